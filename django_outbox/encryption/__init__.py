@@ -18,8 +18,15 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from django_outbox.encryption.blind_index import BlindIndexField
-    from django_outbox.encryption.conf import keyring, reload_keyrings
+    from django_outbox.encryption.conf import keyring, load_keyrings, reload_keyrings
     from django_outbox.encryption.erasure import begin_anew, erase, export_subject
+    from django_outbox.encryption.exceptions import (
+        EncryptionError,
+        ErasureRefused,
+        InvalidSubject,
+        JournalError,
+        SubjectErased,
+    )
     from django_outbox.encryption.field_types import EncryptedJSONField
     from django_outbox.encryption.keys.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
@@ -41,14 +48,20 @@ if TYPE_CHECKING:
 #: ``field_types``.
 _HOMES = {
     "BlindIndexField": "blind_index",
+    "EncryptionError": "exceptions",
     "Erased": "subjects",
+    "ErasureRefused": "exceptions",
+    "InvalidSubject": "exceptions",
+    "JournalError": "exceptions",
     "Subject": "subjects",
+    "SubjectErased": "exceptions",
     "Undecryptable": "masking",
     "begin_anew": "erasure",
     "erase": "erasure",
     "export_subject": "erasure",
     "is_erased": "subjects.keys",
     "keyring": "conf",
+    "load_keyrings": "conf",
     "mask": "masking",
     "masked": "masking",
     "parse_keyring": "keys.keyrings",
@@ -68,14 +81,20 @@ __all__ = [
     "EncryptedIntegerField",
     "EncryptedJSONField",
     "EncryptedTextField",
+    "EncryptionError",
     "Erased",
+    "ErasureRefused",
+    "InvalidSubject",
+    "JournalError",
     "Subject",
+    "SubjectErased",
     "Undecryptable",
     "begin_anew",
     "erase",
     "export_subject",
     "is_erased",
     "keyring",
+    "load_keyrings",
     "mask",
     "masked",
     "parse_keyring",

@@ -163,6 +163,22 @@ def load_keyring(name: str) -> Keyring:
     return ring
 
 
+def load_keyrings() -> None:
+    """Load every configured keyring and topic key now, instead of on first use.
+
+    Call this function when a process starts. It then fails at once if a key is not available, and
+    neither it nor its forked workers need the KMS later.
+
+    :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
+    :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
+    """
+    configured = encryption_settings()
+    for name in configured.providers:
+        keyring(name)
+    for topic in configured.topic_providers:
+        topic_keys(topic)
+
+
 def reload_keyrings() -> None:
     """Reload all keyrings and topic keys that this process has loaded.
 

@@ -18,7 +18,7 @@ import time
 from base64 import b64decode, b64encode, urlsafe_b64decode, urlsafe_b64encode
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -31,6 +31,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from django_outbox.encryption.kms.google import crc32c
 from tests.support.certificates import Authority
 from tests.support.ports import free_port, listens
 from tests.support.services import do_without
@@ -51,6 +52,8 @@ class Service:
     rotate: Callable[[str], object]
     #: Makes the service refuse to decrypt what the key has encrypted so far.
     revoke: Callable[[str], object]
+    #: For a stub: functions that see the path and the answer of each request, and may change it.
+    observers: list[Callable[[str, Any], object]] = field(default_factory=list)
 
 
 @contextmanager
@@ -138,7 +141,7 @@ def aws(folder: Path) -> Iterator[Service]:
 
 
 @contextmanager
-def _stub(answer: Callable[..., tuple[int, Any]], tls: Any = None) -> Iterator[int]:
+def _stub(answer: Callable[..., tuple[int, Any]], observers: Any, tls: Any = None) -> Iterator[int]:
     """Serve ``answer(path, headers, body)`` as JSON, and yield the port."""
 
     class Handler(BaseHTTPRequestHandler):
@@ -147,6 +150,8 @@ def _stub(answer: Callable[..., tuple[int, Any]], tls: Any = None) -> Iterator[i
             status, content = answer(
                 urlsplit(self.path).path, self.headers, json.loads(body or "{}")
             )
+            for observe in observers:
+                observe(urlsplit(self.path).path, content)
             self.send_response(status)
             if status == 401:
                 here = f"https://{self.headers['Host']}"
@@ -179,17 +184,26 @@ def google(folder: Path) -> Iterator[Service]:
         name, _, verb = path.removeprefix("/v1/").rpartition(":")
         if not versions.get(name):
             return 404, {"error": {"code": 404, "message": "No key.", "status": "NOT_FOUND"}}
+        sent = "plaintext" if verb == "encrypt" else "ciphertext"
+        if body.get(f"{sent}Crc32c") != str(crc32c(b64decode(body[sent]))):
+            return 400, {"error": {"code": 400, "message": "Sum.", "status": "INVALID_ARGUMENT"}}
         if verb == "encrypt":
             nonce, number = os.urandom(12), len(versions[name])
             data = versions[name][-1].encrypt(nonce, b64decode(body["plaintext"]), None)
-            ciphertext = b64encode(bytes([number]) + nonce + data).decode()
-            return 200, {"name": f"{name}/cryptoKeyVersions/{number}", "ciphertext": ciphertext}
+            return 200, {
+                "name": f"{name}/cryptoKeyVersions/{number}",
+                "verifiedPlaintextCrc32c": True,
+                **with_checksum("ciphertext", bytes([number]) + nonce + data),
+            }
         data = b64decode(body["ciphertext"])
         try:
             plaintext = versions[name][data[0] - 1].decrypt(data[1:13], data[13:], None)
         except InvalidTag:
             return 400, {"error": {"code": 400, "message": "Bad.", "status": "INVALID_ARGUMENT"}}
-        return 200, {"plaintext": b64encode(plaintext).decode()}
+        return 200, with_checksum("plaintext", plaintext)
+
+    def with_checksum(name: str, data: bytes) -> dict[str, str]:
+        return {name: b64encode(data).decode(), f"{name}Crc32c": str(crc32c(data))}
 
     def rotate(name: str) -> str:
         versions.setdefault(name, []).append(AESGCM(os.urandom(32)))
@@ -203,8 +217,10 @@ def google(folder: Path) -> Iterator[Service]:
         }
 
     keys = "projects/shop/locations/europe/keyRings/shop/cryptoKeys"
-    with _stub(answer) as port:
-        yield Service(port, options, lambda: rotate(f"{keys}/{uuid4().hex}"), rotate, versions.pop)
+    with _stub(answer, observers := []) as port:
+        yield Service(
+            port, options, lambda: rotate(f"{keys}/{uuid4().hex}"), rotate, versions.pop, observers
+        )
 
 
 class _AzureCredential:
@@ -257,5 +273,5 @@ def azure(folder: Path) -> Iterator[Service]:
     authority = Authority(folder)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(*authority.issue("vault", "127.0.0.1"))
-    with _stub(answer, tls) as port:
-        yield Service(port, options, lambda: rotate(uuid4().hex), rotate, versions.pop)
+    with _stub(answer, observers := [], tls) as port:
+        yield Service(port, options, lambda: rotate(uuid4().hex), rotate, versions.pop, observers)

@@ -7,6 +7,9 @@ from typing import Any
 
 from django_outbox.encryption.kms.base import VendorService, Wrapped
 
+#: Matches the region in the ARN of a multi-Region key.
+_MULTI_REGION = re.compile(r"(?<=:kms:)[\w-]+(?=:\d+:key/mrk-)")
+
 
 class AwsKms(VendorService):
     """Wrap keys with a symmetric key in AWS KMS. Options go to ``boto3.client("kms")``."""
@@ -38,6 +41,12 @@ class AwsKms(VendorService):
         return Wrapped(answer["KeyId"], answer["CiphertextBlob"])
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
-        """Decrypt a ciphertext from ``wrap()`` with the AWS KMS key ``name``."""
-        answer = self.client().decrypt(KeyId=self.checked(name), CiphertextBlob=ciphertext)
+        """Decrypt a ciphertext from ``wrap()`` with the AWS KMS key ``name``.
+
+        For a multi-Region key, its replica in the client's region is used.
+        """
+        name, client = self.checked(name), self.client()
+        if _MULTI_REGION.search(name):
+            name = _MULTI_REGION.sub(client.meta.region_name, name)
+        answer = client.decrypt(KeyId=name, CiphertextBlob=ciphertext)
         return bytes(answer["Plaintext"])

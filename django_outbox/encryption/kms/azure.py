@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Any
 
+from django_outbox.encryption.jwe import decode_bytes, encode_bytes
 from django_outbox.encryption.kms.base import VendorService, Wrapped
 
 _ALGORITHM = "RSA-OAEP-256"
@@ -54,6 +55,13 @@ class AzureKeyVault(VendorService):
 
     def unwrap(self, name: str, ciphertext: bytes) -> bytes:
         """Decrypt a ciphertext from ``wrap()`` with the Key Vault key ``name/version``."""
+        from azure.core.rest import HttpRequest
+
         key, _, version = self.checked(name).partition("/")
-        cipher = self.client().get_cryptography_client(key, key_version=version)
-        return bytes(cipher.unwrap_key(_ALGORITHM, ciphertext).key)
+        # CryptographyClient would first try to download the key, which needs another permission.
+        client = self.client()
+        url = f"{client.vault_url}/keys/{key}/{version}/unwrapkey"
+        body = {"alg": _ALGORITHM, "value": encode_bytes(ciphertext)}
+        answer = client.send_request(HttpRequest("POST", url, json=body))
+        answer.raise_for_status()
+        return decode_bytes(answer.json()["value"].rstrip("="))

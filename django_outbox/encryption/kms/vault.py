@@ -8,6 +8,7 @@ from base64 import b64decode, b64encode
 from pathlib import Path
 from typing import Any
 
+from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.keys.keyrings import without_invisible
 from django_outbox.encryption.kms.base import VendorService, Wrapped
 
@@ -43,6 +44,7 @@ class VaultTransit(VendorService):
 
     def wrap(self, name: str, plaintext: bytes) -> Wrapped:
         """Encrypt the bytes with the latest version of Vault's transit key ``name``."""
+        self._refuse_missing(name)
         answer = self._transit().encrypt_data(
             self.checked(name), plaintext=b64encode(plaintext).decode(), mount_point=self._mount
         )
@@ -54,6 +56,22 @@ class VaultTransit(VendorService):
             self.checked(name), ciphertext=ciphertext.decode(), mount_point=self._mount
         )
         return b64decode(answer["data"]["plaintext"])
+
+    def _refuse_missing(self, name: str) -> None:
+        """Raise ``KeyringError`` if the key does not exist, because encrypting would create it.
+
+        Decrypting something invalid finds this out, and needs no permission to read the key.
+        """
+        from hvac.exceptions import InvalidRequest
+
+        try:
+            self.unwrap(name, b"vault:v1:")
+        except InvalidRequest as error:
+            if "key not found" in str(error):
+                raise KeyringError(
+                    f"cannot be wrapped, because Vault has no transit key {name!r}. Check the name,"
+                    f" or create the key: vault write -f {self._mount}/keys/{name}"
+                ) from None
 
     def _transit(self) -> Any:
         client = self.client()

@@ -17,11 +17,12 @@ from django.core.management import CommandError, call_command
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.delivery import deliver
 from django_outbox.consumers.policy import Postpone
-from django_outbox.encryption import conf, crypto, keyring, reload_keyrings
+from django_outbox.encryption import conf, crypto, keyring, load_keyrings, reload_keyrings
 from django_outbox.encryption.exceptions import KeyringError, provider_outage
 from django_outbox.encryption.jwe import encode_bytes
 from django_outbox.encryption.keys import fingerprints, reloading
 from django_outbox.encryption.keys.keyrings import parse_keyring
+from django_outbox.encryption.kms.google import crc32c
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import SECRETS, entry, put_stored
 from tests.support import kms as servers
@@ -205,6 +206,87 @@ def test_a_new_process_reports_an_outage_in_checks_and_commands(database, restar
     assert "django_outbox_encryption.E011" in {each.id for each in found}
     with pytest.raises(CommandError, match="ConnectionError"):
         keys("generate", "--wrap", kms_key)
+
+
+def test_keys_that_were_loaded_at_startup_outlast_the_permission(service, settings, kms_key):
+    rings = {
+        name: {"BACKEND": WRAPPED_KEYS, "KEYS": keys("generate", "--ring", name, "--wrap", kms_key)}
+        for name in conf.RINGS
+    }
+    settings.OUTBOX_ENCRYPTION = {**settings.OUTBOX_ENCRYPTION, "KEYRINGS": rings}
+    load_keyrings()
+    service.revoke(kms_key)
+    assert [keyring(name).name for name in rings] == list(rings)
+    settings.OUTBOX_ENCRYPTION = {**settings.OUTBOX_ENCRYPTION}
+    with pytest.raises(KeyringError):
+        load_keyrings()
+
+
+def test_a_misspelt_name_creates_no_key_in_vault(service, restart):
+    transit = conf.encryption_settings().key_services["default"].client().secrets.transit
+    name = service.create()
+    with pytest.raises(CommandError, match="no transit key"):
+        keys("generate", "--wrap", f"{name}x")
+    assert f"{name}x" not in transit.list_keys()["data"]["keys"]
+
+
+def test_the_documented_vault_policy_is_enough_to_wrap(service, restart):
+    client, name = conf.encryption_settings().key_services["default"].client(), service.create()
+    rules = (
+        f'path "transit/{verb}crypt/{name}" {{capabilities=["update"]}}' for verb in ("en", "de")
+    )
+    client.sys.create_or_update_policy(name, "\n".join(rules))
+    service.revoke(name)  # Version 1 can no longer decrypt.
+    restart(TOKEN=client.auth.token.create(policies=[name])["auth"]["client_token"])
+    assert ":primary:kms." in keys("generate", "--wrap", name)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("service", ["aws"], indirect=True)
+@pytest.mark.parametrize(("key", "region"), [("mrk-1234", "us-east-2"), ("1234", "eu-west-1")])
+def test_a_multi_region_key_is_used_in_the_clients_region(restart, key, region):
+    from botocore.stub import Stubber
+
+    restart(REGION_NAME="us-east-2")
+    aws = conf.encryption_settings().key_services["default"]
+    arn = f"arn:aws:kms:{{}}:123456789012:key/{key}"
+    # moto cannot decrypt with a multi-Region key.
+    with Stubber(aws.client()) as stub:
+        expected = {"KeyId": arn.format(region), "CiphertextBlob": b"wrapped"}
+        stub.add_response("decrypt", {"Plaintext": b"key"}, expected)
+        assert aws.unwrap(arn.format("eu-west-1"), b"wrapped") == b"key"
+
+
+def test_the_checksum_matches_rfc_3720():
+    assert [crc32c(bytes(32)), crc32c(bytes(range(32)))] == [0x8A9136AA, 0x46DD794E]
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("service", ["google"], indirect=True)
+@pytest.mark.parametrize(
+    "damage",
+    [{"verifiedPlaintextCrc32c": False}, {"ciphertextCrc32c": "1"}, {"plaintextCrc32c": "1"}],
+)
+def test_a_wrong_checksum_of_google_is_refused(service, kms_key, damage):
+    service.observers.append(lambda path, answer: answer.update(damage))
+    try:
+        with pytest.raises(CommandError, match="CRC32C"):
+            keys("generate", "--wrap", kms_key)
+    finally:
+        service.observers.clear()
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("service", ["azure"], indirect=True)
+def test_unwrapping_does_not_try_to_download_the_key_from_azure(service, restart, kms_key):
+    restart()
+    paths = []
+    service.observers.append(lambda path, answer: paths.append(path))
+    try:
+        assert keyring().primary.kid == "a"
+    finally:
+        service.observers.clear()
+    assert {path.rpartition("/")[2] for path in paths} == {"unwrapkey"}
 
 
 def test_migrate_records_the_fingerprint(database, kms_key):
