@@ -283,6 +283,8 @@ def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
     __traceback_hide__ = True
     header = f"{SUBJECT_PREFIX}{key.key_id}."
     tag, _, encoded = stored.partition(header)
+    if tag and not tag.endswith(BAR):  # The separator is not part of the authenticated data.
+        raise DecryptionFailed(FAILED, kid=key.key_id)
     aead, data = _subject_cipher(key.secret, header, context, tag[:-1] if tag else None)
     try:
         body = decode_bytes(encoded)

@@ -5,7 +5,8 @@ from pathlib import Path
 
 import pytest
 
-from django_outbox.encryption import Subject, crypto, jwe
+from django_outbox import encryption
+from django_outbox.encryption import Subject, crypto, exceptions, jwe
 from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
 from django_outbox.encryption.keys.keyrings import Key
 from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
@@ -36,6 +37,19 @@ def test_a_tag_cannot_be_added_or_removed():
     for stored in (f"{FIELD['tag']}|{FIELD['token']}", FIELD["indexed_stored"].partition("|")[2]):
         with pytest.raises(DecryptionFailed):
             crypto.open_for_subject(stored, KEY, FIELD["context"])
+
+
+@pytest.mark.parametrize("separator", ["!", " ", "", "||"])
+def test_the_separator_cannot_be_altered(separator):
+    with pytest.raises(DecryptionFailed):
+        crypto.open_for_subject(
+            FIELD["indexed_stored"].replace("|", separator), KEY, FIELD["context"]
+        )
+
+
+def test_the_exceptions_of_erasure_can_be_imported_from_the_package():
+    for name in ("ErasureRefused", "InvalidSubject", "JournalError", "SubjectErased"):
+        assert getattr(encryption, name) is getattr(exceptions, name)
 
 
 def test_the_field_of_a_payload():
