@@ -12,12 +12,18 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.models import CharField, JSONField, TextField
 
 from django_outbox.databases import compat
+from django_outbox.databases.mysql_json import JSONText
 
 if TYPE_CHECKING:
     _CharField = CharField[str, str]
     _TextField = TextField[str, str]
 else:
     _CharField, _TextField = CharField, TextField  # They are generic only in the type stubs.
+
+
+def exact_collation(connection: BaseDatabaseWrapper) -> str:
+    """Return the collation of MySQL or MariaDB in which only identical strings are equal."""
+    return "utf8mb4_nopad_bin" if compat.is_mariadb(connection) else "utf8mb4_0900_bin"
 
 
 class ExactCharField(_CharField):
@@ -31,9 +37,8 @@ class ExactCharField(_CharField):
     def db_parameters(self, connection: BaseDatabaseWrapper) -> Any:
         parameters: dict[str, Any] = dict(super().db_parameters(connection))
         if connection.vendor == "mysql":
-            is_mariadb = compat.is_mariadb(connection)
             parameters["type"] += " CHARACTER SET utf8mb4"
-            parameters["collation"] = "utf8mb4_nopad_bin" if is_mariadb else "utf8mb4_0900_bin"
+            parameters["collation"] = exact_collation(connection)
         return parameters
 
 
@@ -48,10 +53,11 @@ class UnicodeTextField(_TextField):
 
 
 class ExactJSONField(JSONField):
-    """A ``JSONField`` that stores its value as JSON text on MongoDB.
+    """A ``JSONField`` that stores numbers unchanged on MongoDB and MySQL.
 
-    MongoDB documents cannot hold every number or nesting depth that JSON allows. On other
-    databases, and in migrations, this field is Django's own ``JSONField``.
+    On MongoDB the value is stored as JSON text, because documents cannot hold every number or
+    nesting depth that JSON allows. For MySQL, see ``mysql_json``. On other databases, and in
+    migrations, this field is Django's own ``JSONField``.
     """
 
     def get_db_prep_value(
@@ -60,6 +66,11 @@ class ExactJSONField(JSONField):
         if connection.vendor == "mongodb" and not hasattr(value, "resolve_expression"):
             return json.dumps(value, cls=self.encoder, ensure_ascii=False)
         return super().get_db_prep_value(value, connection, prepared)
+
+    def get_db_prep_save(self, value: Any, connection: BaseDatabaseWrapper) -> Any:
+        saved = super().get_db_prep_save(value, connection)
+        is_mysql = connection.vendor == "mysql" and not compat.is_mariadb(connection)
+        return JSONText(saved) if is_mysql and isinstance(saved, str) else saved
 
     def from_db_value(self, value: Any, expression: Any, connection: BaseDatabaseWrapper) -> Any:
         found = super().from_db_value(value, expression, connection)

@@ -46,7 +46,9 @@ from django_outbox.databases.claims import (
     Settled,
 )
 from django_outbox.databases.clock import as_stored
+from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
+from django_outbox.databases.mysql_json import json_value
 from django_outbox.exceptions import EffectUndone
 from django_outbox.routing import Kind
 
@@ -61,7 +63,9 @@ NOW = "UTC_TIMESTAMP(6)"
 _INSERT = """
 INSERT INTO {table} ({columns}, available_at, created_at, status, published_at) VALUES {rows}
 """
-_VALUES = f"({', '.join(['%s'] * len(NEW_COLUMNS))}, {{due}}, {NOW}, {{settled}})"
+_PLACES = ", ".join("{payload}" if name == "payload" else "%s" for name in NEW_COLUMNS)
+_VALUES = f"({_PLACES}, {{due}}, {NOW}, {{settled}})"
+_PAYLOAD = list(NEW_COLUMNS).index("payload")
 #: The SQL values of ``status`` and ``published_at`` for a new row, keyed by whether the message is
 #: for Debezium. Such a message is stored as published.
 _SETTLED = {True: f"'published', {NOW}", False: "'pending', NULL"}
@@ -180,11 +184,22 @@ _GALERA = (
 _VARIABLES = """
 SHOW SESSION VARIABLES WHERE Variable_name IN ('log_bin', 'binlog_format', 'wsrep_on')
 """
+_CHARACTER_SETS = """
+SELECT table_name, character_set_name FROM information_schema.columns
+WHERE table_schema = DATABASE() AND table_name LIKE %s AND character_set_name <> %s
+GROUP BY table_name, character_set_name ORDER BY table_name
+"""
+_DEFAULT_CHARACTER_SET = """
+SELECT schema_name, default_character_set_name FROM information_schema.schemata
+WHERE schema_name = DATABASE()
+"""
 
 
 #: The rows that a claim may take. Each row id maps to the row's aggregate, or to None if the
 #: message is unordered.
 _Candidates: TypeAlias = dict[int, tuple[str, ...] | None]
+#: The SQL expression and the parameters of each new message's payload, by message id.
+_Payloads: TypeAlias = Mapping[UUID, tuple[str, list[Any]]]
 
 
 class MySQL(Database):
@@ -207,17 +222,24 @@ class MySQL(Database):
         unique = {row.message_id: row for row in reversed(rows)}
         wanted = [row for row in rows if unique[row.message_id] is row]
         found: list[tuple[Any, ...]] = []
-        with self.connection.cursor() as cursor:
+        connection = self.connection
+        # This may refuse a payload, which must happen before the first row is written.
+        payloads = {
+            row.message_id: json_value(connection, row.payload, row.topic) for row in wanted
+        }
+        with connection.cursor() as cursor:
             for chunk in message_chunks(wanted):
-                found += self._insert(cursor, chunk)
+                found += self._insert(cursor, chunk, payloads)
         return inserted(found)
 
-    def _insert(self, cursor: CursorWrapper, rows: Sequence[NewMessage]) -> list[tuple[Any, ...]]:
+    def _insert(
+        self, cursor: CursorWrapper, rows: Sequence[NewMessage], payloads: _Payloads
+    ) -> list[tuple[Any, ...]]:
         for attempt in range(INSERT_ATTEMPTS):
             if not rows:
                 break
             try:
-                return self._insert_or_fail(cursor, rows)
+                return self._insert_or_fail(cursor, rows, payloads)
             except IntegrityError as error:
                 # InnoDB has rolled back only the statement, so the transaction can continue.
                 if not is_duplicate_key(error) or attempt + 1 == INSERT_ATTEMPTS:
@@ -227,13 +249,16 @@ class MySQL(Database):
         return []
 
     def _insert_or_fail(
-        self, cursor: CursorWrapper, rows: Sequence[NewMessage]
+        self, cursor: CursorWrapper, rows: Sequence[NewMessage], payloads: _Payloads
     ) -> list[tuple[Any, ...]]:
         values, params = [], []
         for row in rows:
             due, due_params = self._due(row)
-            values.append(_VALUES.format(due=due, settled=_SETTLED[row.kind == Kind.DEBEZIUM]))
-            params += [row.message_id.hex, *row.values[1:]]
+            payload, payload_params = payloads[row.message_id]
+            settled, given = _SETTLED[row.kind == Kind.DEBEZIUM], row.values
+            values.append(_VALUES.format(payload=payload, due=due, settled=settled))
+            params += [row.message_id.hex, *given[1:_PAYLOAD], *payload_params]
+            params += given[_PAYLOAD + 1 :]
             params += due_params
         sql = _INSERT.format(
             table=self.table, columns=", ".join(NEW_COLUMNS), rows=", ".join(values)
@@ -446,7 +471,29 @@ class MySQL(Database):
             found.append(
                 (_GALERA, "Put the outbox on a server that is not part of a Galera cluster.")
             )
-        return found
+        return [*found, *self._character_set_problems()]
+
+    def _character_set_problems(self) -> Iterator[tuple[str, str]]:
+        """Yield a problem and its fix if our tables, or those of later migrations, are not utf8mb4."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(_DEFAULT_CHARACTER_SET)
+            name, default = cursor.fetchone()
+            cursor.execute(_CHARACTER_SETS, [r"django\_outbox\_%", _EVERY_CHARACTER])
+            tables = dict(cursor.fetchall())
+        if not (others := {default, *tables.values()} - {_EVERY_CHARACTER}):
+            return
+        # CONVERT also sets the collation of each ExactCharField, which must stay exact.
+        collation = exact_collation(self.connection)
+        to = f"CHARACTER SET {_EVERY_CHARACTER}"
+        fixes = [f"ALTER DATABASE {self.quote(name)} {to};"] if default in others else []
+        fixes += [f"ALTER TABLE {each} CONVERT TO {to} COLLATE {collation};" for each in tables]
+        caveat = " Each ALTER TABLE rewrites its table and blocks writes to it." if tables else ""
+        problem = (
+            f"The database {self.alias!r} or its outbox tables use the character set"
+            f" {', '.join(sorted(others))}. A topic, a webhook's id or an error text with a character"
+            " that it lacks, such as a Japanese one or an emoji, cannot be stored."
+        )
+        yield problem, f"Run this SQL: {' '.join(fixes)}{caveat}"
 
     @contextmanager
     def one_at_a_time(self, name: str) -> Iterator[bool]:

@@ -50,6 +50,7 @@ from django_outbox.consumers.registry import (
 )
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
+from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.source import running_delivery
@@ -610,8 +611,10 @@ def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
         text = json.dumps(value)
+    database = database_for(_alias())
+    exact = json_value(database.connection, text, message.topic)  # This may refuse it too.
     if run is None:
-        store_success(database_for(_alias()), _worker_id(), text)
+        store_success(database, _worker_id(), exact)
     else:
         now: Any = DatabaseNow()
         run.status, run.finished_at, run.return_value = TaskResultStatus.SUCCESSFUL, now, value

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 from functools import lru_cache
+from typing import Any
 from uuid import UUID
 
 from django.db import connections
@@ -28,7 +29,7 @@ UNKNOWN_WORKER = "unknown"
 
 _SUCCEED = """
 INSERT INTO {runs} (message_id, status, started_at, last_attempted_at, finished_at, worker_ids, errors, return_value)
-SELECT message_id, 'SUCCESSFUL', coalesce(started_at, {now}), {last_attempted}, {now}, {json}, '[]', {json}
+SELECT message_id, 'SUCCESSFUL', coalesce(started_at, {now}), {last_attempted}, {now}, {json}, '[]', {value}
 {from_delivery}
 """
 _CHANGED = ("status", "last_attempted_at", "finished_at", "return_value")
@@ -76,13 +77,14 @@ def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> 
     )
 
 
-def store_success(database: Database, worker: str, return_value: str) -> None:
+def store_success(database: Database, worker: str, return_value: tuple[str, list[Any]]) -> None:
     """Store a successful ``TaskRun`` for the running task's first attempt, just before its
     transaction commits.
 
-    ``return_value`` is JSON text.
+    ``return_value`` is a result of ``json_value()``.
     """
-    write_with_settle(Statement(_statement(database), [_as_worker_ids(worker), return_value]))
+    sql, params = return_value
+    write_with_settle(Statement(_statement(database, sql), [_as_worker_ids(worker), *params]))
 
 
 @lru_cache(maxsize=1)
@@ -91,7 +93,7 @@ def _as_worker_ids(worker: str) -> str:
 
 
 @lru_cache(maxsize=64)
-def _statement(database: Database) -> str:
+def _statement(database: Database, value: str) -> str:
     now, params = sql_of_now(database.connection)
     assert not params  # noqa: S101 - the clock is a plain SQL function on every database
     # A TaskRun row exists if a relay or a broker's worker attempted the task before its route was
@@ -108,4 +110,5 @@ def _statement(database: Database) -> str:
         now=now,
         last_attempted=f"coalesce(delivery.last_attempted_at, {now})",
         json="%s::jsonb" if database.vendor == "postgresql" else "%s",
+        value=f"{value}::jsonb" if database.vendor == "postgresql" else value,
     )

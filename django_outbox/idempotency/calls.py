@@ -23,6 +23,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.mysql_json import is_short
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.error_details import error_summary
 from django_outbox.exceptions import (
@@ -446,7 +447,7 @@ def _is_plain(value: Any, levels: int = MAX_DEPTH) -> bool:
     """Return whether the JSON column of every supported database stores this value unchanged.
 
     PostgreSQL rejects NUL characters and lone surrogates, and turns large floats into integers.
-    MariaDB rejects deeply nested values. MySQL rounds integers of more than 64 bits.
+    MariaDB rejects deeply nested values. MySQL rounds integers of more than 64 bits, and long floats.
     """
     match value:
         case None | bool():
@@ -456,7 +457,7 @@ def _is_plain(value: Any, levels: int = MAX_DEPTH) -> bool:
         case int():
             return -(2**63) <= value < 2**63
         case float():
-            return abs(value) < 2**53
+            return is_short(value)
         case dict():
             members = [*value, *value.values()]
             is_reserved = [*value] in ([_AS_TEXT], [ENCRYPTED])

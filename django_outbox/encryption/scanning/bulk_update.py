@@ -72,36 +72,51 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     # Without BINARY, MySQL treats "ali", "ALI" and "ali " as equal.
     exact = "BINARY " if is_mysql else ""
     same += [f"{exact}target.{column} = {value}" for column, value in old_pairs]
-    where, row = " AND ".join(same), ", ".join(["%s"] * len(given))
+    where = " AND ".join(same)
+    places, parameters = _rows(fields, changes, connection)
     if is_mysql:
         # The empty SELECT gives the batch its column names and the table's collations.
         named = ", ".join(f"{column} AS column{n}" for n, column in enumerate(given, 1))
-        rows = f" UNION ALL SELECT {row}" * len(changes)
+        rows = "".join(f" UNION ALL SELECT {row}" for row in places)
         new = ", ".join(f"target.{column} = {value}" for column, value in new_pairs)
         sql = (
             f"UPDATE {table} AS target JOIN (SELECT {named} FROM {table} WHERE 1 = 0{rows}) AS batch"
             f" ON {where} SET {new}"
         )
     else:
-        rows = ", ".join([f"({row})"] * len(changes))
+        rows = ", ".join(f"({row})" for row in places)
         new = ", ".join(f"{column} = {value}" for column, value in new_pairs)
         sql = f"UPDATE {table} AS target SET {new} FROM (VALUES {rows}) AS batch WHERE {where}"
-    parameters: list[Any] = []
-    for pk, values, old in changes:
-        parts = pk if len(keys) > 1 else [pk]
-        parameters += [
-            key.get_db_prep_value(part, connection)
-            for key, part in zip(meta.pk_fields, parts, strict=True)
-        ]
-        parameters += [
-            field.get_db_prep_save(value, connection)
-            for field, value in zip(fields, values, strict=True)
-        ]
-        parameters += [] if old is None else [old]
     with connection.cursor() as cursor:
         cursor.execute(sql, parameters)
         written: int = cursor.rowcount
     return written
+
+
+def _rows(
+    fields: Sequence[Any], changes: Sequence[Change], connection: Any
+) -> tuple[list[str], list[Any]]:
+    """Return the SQL of each change's values, and the parameters of all of them."""
+    __traceback_hide__ = True
+    keys = fields[0].model._meta.pk_fields
+    rows: list[str] = []
+    parameters: list[Any] = []
+    for pk, values, old in changes:
+        parts = zip(keys, pk if len(keys) > 1 else [pk], strict=True)
+        given = [key.get_db_prep_value(part, connection) for key, part in parts]
+        given += [
+            field.get_db_prep_save(value, connection)
+            for field, value in zip(fields, values, strict=True)
+        ]
+        given += [] if old is None else [old]
+        # As in Django's own UPDATE, a prepared value may bring its own SQL.
+        compiled = [
+            each.as_sql(None, connection) if hasattr(each, "as_sql") else ("%s", [each])
+            for each in given
+        ]
+        rows.append(", ".join(sql for sql, _ in compiled))
+        parameters += [each for _, own in compiled for each in own]
+    return rows, parameters
 
 
 def _update_document(fields: Sequence[Any], change: Change, using: str) -> int:

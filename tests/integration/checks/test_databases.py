@@ -245,3 +245,21 @@ def test_a_server_that_a_relay_cannot_work_with_is_reported(database, run_checks
     monkeypatch.setattr("django_outbox.databases.mysql._VARIABLES", variables)
     found = [m.msg for m in run_checks(databases=["default"]) if m.id == "django_outbox.W014"]
     assert ["binlog_format" in found[0], "Galera" in found[1]] == [True, True]
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_a_table_in_latin1_is_reported_with_the_sql_that_converts_it(database):
+    def hints():
+        return [m.hint for m in check_server(databases=["default"]) if "latin1" in m.msg]
+
+    with connections["default"].cursor() as cursor:
+        cursor.execute("CREATE TABLE django_outbox_latin (id varchar(9)) CHARACTER SET latin1")
+        try:
+            [hint] = hints()
+            cursor.execute(hint[hint.index("ALTER TABLE") : hint.rindex(";")])
+            assert hints() == []
+            cursor.execute("INSERT INTO django_outbox_latin VALUES ('注文'), ('a'), ('A'), ('a ')")
+            cursor.execute("SELECT COUNT(DISTINCT id) FROM django_outbox_latin")
+            assert cursor.fetchone() == (4,)
+        finally:
+            cursor.execute("DROP TABLE django_outbox_latin")

@@ -297,3 +297,11 @@ def test_a_relay_is_not_alive_while_a_task_exceeds_the_consumer_timeout(
             goes_on.set()
         alive.unlink()
         wait_until(alive.exists, "it is updated again")
+
+
+@on_every_database
+def test_long_numbers_reach_a_task_and_come_back_unchanged():
+    numbers = [20 * 10**18 + 1, 0.9999999999999999, 0.21291890726713458]
+    result = take_first.enqueue([numbers])
+    consume()
+    assert refreshed(result).return_value == numbers
