@@ -44,6 +44,10 @@ class Cause(StrEnum):
     """The mail server refused an e-mail permanently, or one of its addresses is invalid."""
     MAIL_DEFERRED = auto()
     """The mail server refused an e-mail temporarily."""
+    MAIL_ACCOUNT = auto()
+    """An e-mail was refused for a reason that usually concerns the whole account, such as a quota."""
+    MAIL_SINGLED_OUT = auto()
+    """An e-mail was refused for such a reason, but other e-mail was accepted afterwards."""
 
     # Handling.
     UNHANDLED = auto()

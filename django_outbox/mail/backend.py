@@ -19,7 +19,8 @@ from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import class_name
 from django_outbox.mail.content import Content, content_size, to_content
-from django_outbox.mail.mailers import DEFAULT, real_backend, topic_of
+from django_outbox.mail.mailers import DEFAULT, real_backend, real_backend_class, topic_of
+from django_outbox.mail.options import UnstorableOption
 from django_outbox.packed_messages import write_document
 from django_outbox.routing import Kind
 
@@ -33,7 +34,7 @@ class EmailBackend(BaseEmailBackend):
     from ``mail_admins()``, which includes Django's error reports, is sent immediately instead.
 
     :param fail_silently: If true, ``send_messages()`` drops the mails that it should store, and
-        logs a warning, if one of them is too large or if a database error occurs outside a
+        logs a warning, if one of them cannot be stored or if a database error occurs outside a
         transaction. A database error inside a transaction is still raised. Errors in sending mail
         from ``mail_admins()`` are ignored.
     :param using: In ``MAILERS``, the alias of the mailer that really sends the mail.
@@ -71,6 +72,8 @@ class EmailBackend(BaseEmailBackend):
 
         :raises MessageTooLarge: If a message to be stored exceeds ``OUTBOX["MAIL"]["MAX_BYTES"]``,
             unless ``fail_silently`` is set.
+        :raises UnstorableOption: If the real backend reads an attribute of a message that cannot be
+            stored, unless ``fail_silently`` is set.
         :raises ValueError: If a header or an address contains a line break.
         """
         __traceback_hide__ = True
@@ -99,6 +102,7 @@ class EmailBackend(BaseEmailBackend):
                 "No relay would send this mail, because neither EMAIL_BACKEND nor MAILERS names"
                 " 'django_outbox.mail.EmailBackend'. Name it there, or set OUTBOX['MAIL'] to a dict."
             )
+        backend = real_backend_class(self._mailer)
         database = database_for(outbox_alias())
         is_joining = database.is_in_transaction
         try:
@@ -108,8 +112,8 @@ class EmailBackend(BaseEmailBackend):
                     raise MessageTooLarge(topic, size, config.mail.max_bytes, setting=setting)
             with database.savepoint() if is_joining else database.atomic():
                 for message in messages:
-                    store_mail(database, self._mailer, to_content(message))
-        except (MessageTooLarge, DatabaseError) as error:
+                    store_mail(database, self._mailer, to_content(message, backend))
+        except (MessageTooLarge, UnstorableOption, DatabaseError) as error:
             if not self.fail_silently or (is_joining and isinstance(error, DatabaseError)):
                 raise
             logger.warning(

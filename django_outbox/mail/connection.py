@@ -29,8 +29,9 @@ class Connection:
         self._backend = backend
         self._expires, self._mails = monotonic() + _MAX_AGE, 0
         self._refused: dict[str, Answer] = {}
-        if isinstance(backend, SmtpBackend):
+        if vars(backend).get("fail_silently"):
             backend.fail_silently = False
+        if isinstance(backend, SmtpBackend):
             backend.timeout = backend.timeout or DEFAULT_TIMEOUT
         try:
             backend.open()

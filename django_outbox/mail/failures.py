@@ -1,6 +1,7 @@
 """Decide what an error of a mail backend means for the mail. This module does no I/O.
 
 A reason contains status codes and class names only, because a server's answer usually quotes an address.
+The exceptions of optional packages are recognised by their names, so that none has to be imported.
 """
 
 from __future__ import annotations
@@ -9,8 +10,10 @@ import errno
 import re
 import smtplib
 import socket
-from collections.abc import Iterable
-from typing import Final, TypeAlias
+import ssl
+from collections.abc import Iterable, Iterator
+from traceback import walk_tb
+from typing import Any, Final, TypeAlias
 from uuid import UUID
 
 from django_outbox.causes import Cause
@@ -27,14 +30,39 @@ _ENHANCED_CODE: Final = re.compile(r"[245]\.\d{1,3}\.\d{1,3}(?= |$)")
 _NOT_CONNECTED: Final = frozenset({errno.ECONNREFUSED, errno.ENETUNREACH, errno.EHOSTUNREACH})
 #: The maximum number of chained exceptions that are inspected for a connection error.
 _CHAIN: Final = 10
+#: Providers use no common code for a used-up quota or a missing login, so their words are read too.
+_ABOUT_THE_ACCOUNT: Final = re.compile(
+    r"^[45]\.(4\.5|7\.8|7\.57)\b|submissionquota|throttl|rate.?limit|credits exceeded"
+    r"|\b(daily|hourly|monthly|sending|sender|send|relay|outgoing)\b.{0,30}\b(quota|limit)"
+    r"|\b(quota|limit|too many|max)\b.{0,40}\b(per|this|an|a) (hour|day|month)"
+    r"|authentication (is )?(required|needed)|(requires?|without) authentication"
+    r"|(must|please) (be )?(authenticate|log ?in)|not (logged in|authenticated)"
+    r"|relay(ing)? (access )?(denied|not permitted|not allowed)"
+)
+#: A recipient's mailbox has quotas and limits too, and so has the size of one mail.
+_ABOUT_THE_MAIL: Final = re.compile(
+    r"^(?!.*submissionquota)([45]\.(2\.[123]|3\.4)\b|.*\b(mailbox (is )?(full|quota)|size)\b)"
+)
+#: Several services answer 402 or 403 if the credit is used up or the key is wrong.
+_ACCOUNT_STATUSES: Final = frozenset({401, 402, 403, 429, 503})
+#: The errors of HTTP clients and of Amazon SES that say the same without such a status.
+_ACCOUNT_ERRORS: Final = frozenset(
+    {"ConnectTimeout", "ConnectTimeoutError", "ProxyError", "NoCredentialsError"}
+    | {"AccountSuspendedException", "LimitExceededException", "SendingPausedException"}
+)
+#: The errors with which Anymail says that a mail can never be sent as it is.
+_PERMANENT_ERRORS: Final = frozenset(
+    {"AnymailInvalidAddress", "AnymailRecipientsRefused"}
+    | {"AnymailSerializationError", "AnymailUnsupportedFeature"}
+)
 
 
 def is_permanent(answer: Answer) -> bool:
     """Return whether an SMTP answer refuses the mail for good (RFC 5321, section 4.2.1).
 
-    That is any 5xx code, except those that ask for a login or for encryption.
+    That is any 5xx code, unless the answer may concern the whole account.
     """
-    return 500 <= answer[0] < 600 and answer[0] not in _LOGIN_CODES
+    return 500 <= answer[0] < 600 and not _may_concern_account(answer)
 
 
 def codes_of(answers: Iterable[Answer]) -> str:
@@ -56,8 +84,9 @@ def outage_reason(error: BaseException) -> str:
 def receipt_for(message_id: UUID, error: Exception) -> Receipt:
     """Return the receipt for a mail whose backend raised this error while sending it.
 
-    Its outcome is ``BROKER_DOWN`` if the server is unusable for all mail, ``REJECTED`` if the
-    server refused this mail permanently, and otherwise ``FAILED``, which leads to a retry.
+    Its outcome is ``BROKER_DOWN`` if the server is unusable for all mail, ``POSTPONED`` if the error
+    may concern the whole account, ``REJECTED`` if this mail was refused permanently, and otherwise
+    ``FAILED``, which leads to a retry.
     """
     if _is_outage(error):
         return Receipt(message_id, Outcome.BROKER_DOWN, outage_reason(error))
@@ -68,11 +97,69 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
         what = "the sender" if isinstance(error, smtplib.SMTPSenderRefused) else "the mail"
         answers = [(error.smtp_code, error.smtp_error)]
     else:
-        return Receipt(message_id, Outcome.FAILED, f"the mail backend raised {class_name(error)}")
+        return _receipt_without_answer(message_id, error)
     reason = f"the mail server refused {what}: {codes_of(answers)}"
+    if any(map(_may_concern_account, answers)):
+        return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
     if all(map(is_permanent, answers)):
         return Receipt(message_id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True)
     return Receipt(message_id, Outcome.FAILED, reason, Cause.MAIL_DEFERRED)
+
+
+def receipt_for_status(message_id: UUID, status: int) -> Receipt:
+    """Return the receipt for a mail that a service did not accept, given its HTTP status."""
+    reason = f"the mail service answered {status} and did not accept the mail"
+    if status in _ACCOUNT_STATUSES:
+        return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
+    return Receipt(message_id, Outcome.FAILED, reason)
+
+
+def http_status(source: Any) -> int | None:
+    """Return the status of an HTTP response, or of the response that an exception reports."""
+    for each in (source, getattr(source, "response", None)):
+        if isinstance(each, dict):  # boto3
+            found = [each.get("ResponseMetadata", {}).get("HTTPStatusCode")]
+        else:
+            found = [getattr(each, name, None) for name in ("status_code", "status")]
+        for status in found:
+            if isinstance(status, int) and 100 <= status < 600:
+                return status
+    return None
+
+
+def _receipt_without_answer(message_id: UUID, error: Exception) -> Receipt:
+    """Return the receipt for an error that is not the answer of an SMTP server."""
+    reason = f"the mail backend raised {class_name(error)}"
+    if _class_names(error) & _PERMANENT_ERRORS:
+        return Receipt(message_id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True)
+    for cause in _chain(error):
+        if _class_names(cause) & _ACCOUNT_ERRORS or _failed_to_connect(cause):
+            reason = f"the mail service is unavailable ({class_name(cause)})"
+            return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
+    if status := next(filter(None, map(http_status, _chain(error))), None):
+        return receipt_for_status(message_id, status)
+    return Receipt(message_id, Outcome.FAILED, reason)
+
+
+def _may_concern_account(answer: Answer) -> bool:
+    """Return whether an SMTP answer reports a used-up quota, demands a login or ends the session."""
+    code, text = answer
+    words = (text.decode("latin-1") if isinstance(text, bytes) else text).lower().split()
+    text = " ".join(word for word in words if "@" not in word)
+    return code in (_SHUTTING_DOWN, *_LOGIN_CODES) or bool(
+        _ABOUT_THE_ACCOUNT.search(text) and not _ABOUT_THE_MAIL.match(text)
+    )
+
+
+def _failed_to_connect(error: BaseException) -> bool:
+    """Return whether the error occurred while a connection was made or its encryption was set up.
+
+    Only the traceback tells a timeout of the TLS handshake from one after the mail was sent.
+    """
+    functions = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
+    return isinstance(error, ssl.SSLCertVerificationError) or (
+        isinstance(error, OSError) and bool(functions & {"create_connection", "do_handshake"})
+    )
 
 
 def _is_outage(error: BaseException) -> bool:
@@ -81,19 +168,25 @@ def _is_outage(error: BaseException) -> bool:
     Examples are a refused connection and a failed login.
     """
     if isinstance(error, smtplib.SMTPSenderRefused):
-        return error.smtp_code == _SHUTTING_DOWN or error.smtp_code in _LOGIN_CODES
-    if isinstance(
+        return error.smtp_code == _SHUTTING_DOWN
+    return isinstance(
         error, smtplib.SMTPConnectError | smtplib.SMTPHeloError | smtplib.SMTPAuthenticationError
-    ):
-        return True
-    # The backends of mail services wrap the errors of their HTTP clients.
+    ) or any(
+        isinstance(cause, socket.gaierror | ConnectionRefusedError)
+        or (isinstance(cause, OSError) and cause.errno in _NOT_CONNECTED)
+        for cause in _chain(error)
+    )
+
+
+def _chain(error: BaseException) -> Iterator[BaseException]:
+    """Yield the error and its causes. The backends of mail services wrap the errors of HTTP clients."""
     cause: BaseException | None = error
     for _ in range(_CHAIN):
         if cause is None:
-            break
-        if isinstance(cause, socket.gaierror | ConnectionRefusedError) or (
-            isinstance(cause, OSError) and cause.errno in _NOT_CONNECTED
-        ):
-            return True
+            return
+        yield cause
         cause = cause.__cause__ or cause.__context__
-    return False
+
+
+def _class_names(error: BaseException) -> set[str]:
+    return {each.__name__ for each in type(error).__mro__}

@@ -13,6 +13,7 @@ from django.conf import settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends.base import BaseEmailBackend
+from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -109,6 +110,25 @@ def real_backend(mailer: str) -> BaseEmailBackend:
         )
     sending: BaseEmailBackend = backend
     return sending
+
+
+def real_backend_class(mailer: str) -> type | None:
+    """Return the class of ``real_backend(mailer)``, or None if the settings name none.
+
+    No instance is created, because only the relay needs the credentials for that.
+    """
+    defined = defined_mailers()
+    try:
+        path = outbox_settings().mail.backend
+        if defined is not None:
+            config = defined[mailer]
+            if config.get("BACKEND") in _BACKENDS:
+                config = defined[config["OPTIONS"]["using"]]
+            path = config.get("BACKEND", "django.core.mail.backends.smtp.EmailBackend")
+        found: type = import_string(path)
+    except (ImportError, LookupError, TypeError):
+        return None
+    return found
 
 
 def _stores_mail(backend: object) -> bool:

@@ -24,21 +24,33 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
-from django_outbox.logs import class_name
+from django_outbox.logs import Traceback, class_name
 from django_outbox.mail.backend import store_mail
 from django_outbox.mail.connection import Connection
 from django_outbox.mail.content import Content, StoredEmail, for_recipients
-from django_outbox.mail.failures import Answer, codes_of, is_permanent, outage_reason, receipt_for
+from django_outbox.mail.failures import (
+    Answer,
+    codes_of,
+    http_status,
+    is_permanent,
+    outage_reason,
+    receipt_for,
+    receipt_for_status,
+)
 from django_outbox.mail.mailers import DEFAULT, real_backend
+from django_outbox.mail.refusals import Refusals
 from django_outbox.messages import Message
 from django_outbox.packed_messages import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.signals import mail_sent, notify
 from django_outbox.tenants import UnknownTenant, current_tenant, in_tenant_of
 
 logger = logging.getLogger("django_outbox.mail")
 
 #: The connection stays open for this long after a mail, in case another one follows.
 _IDLE_SECONDS = 1.0
+#: The statuses of a recipient with which Anymail says that the service may deliver the mail.
+_ACCEPTED = frozenset({"sent", "queued", "unknown"})
 
 
 class MailPublisher(InProcessPublisher):
@@ -65,6 +77,7 @@ class MailPublisher(InProcessPublisher):
         self._connected_for: tuple[str, str | None] | None = None
         """The mailer and the tenant of the connection. A backend may choose its server by the tenant."""
         self._closing: threading.Timer | None = None
+        self._refusals = Refusals()
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Send each mail, and return its receipt. If the server is down, the remaining mails are
@@ -139,9 +152,32 @@ class MailPublisher(InProcessPublisher):
             raise
         except Exception as error:  # A backend can raise anything.
             return Receipt(message.id, Outcome.BROKER_DOWN, outage_reason(error))
+        receipt = self._attempt(connection, message, mail, content)
+        if receipt.cause is Cause.MAIL_ACCOUNT:
+            return self._refusals.judge(message, receipt)
+        if receipt.outcome is Outcome.CONFIRMED:
+            self._refusals.accepted(message)
+            service_id = getattr(getattr(mail, "anymail_status", None), "message_id", None)
+            notify(mail_sent, message=message, email=mail, service_id=service_id)
+        return receipt
+
+    def _attempt(
+        self, connection: Connection, message: Message, mail: StoredEmail, content: Content
+    ) -> Receipt:
+        __traceback_hide__ = True
         try:
             refused = connection.send(mail)
         except Exception as error:
+            if _statuses(mail) & _ACCEPTED:
+                # One of Anymail's post_send receivers has failed. A retry would repeat the mail.
+                logger.error(
+                    "The mail %s was sent, but its backend then raised %s.\n%s",
+                    message.id,
+                    class_name(error),
+                    Traceback(error),
+                    extra={"event": "signal_receiver_failed", "error": class_name(error)},
+                )
+                return Receipt(message.id, Outcome.CONFIRMED)
             self.close()
             failed = Failed(Failure.RAISED, class_name(error), report=report_of(error))
             store_failure(MAIL_BACKEND, message, failed)
@@ -155,11 +191,9 @@ class MailPublisher(InProcessPublisher):
                     message.id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True
                 )
             return receipt_for(message.id, error)
-        if refused is None:
-            return Receipt(message.id, Outcome.FAILED, "the mail backend has sent nothing")
         if refused:
             _store_for_refused(message, content, refused)
-        return Receipt(message.id, Outcome.CONFIRMED)
+        return _receipt_after_return(message, mail, is_sent=refused is not None)
 
     def _connect(self, mailer: str) -> Connection:
         wanted = (mailer, current_tenant())
@@ -171,6 +205,24 @@ class MailPublisher(InProcessPublisher):
             self.close()
             self._connection, self._connected_for = Connection(self._backend_for(mailer)), wanted
         return self._connection
+
+
+def _statuses(mail: StoredEmail) -> set[str]:
+    """Return the statuses that Anymail has recorded for the recipients. Other backends record none."""
+    return set(getattr(getattr(mail, "anymail_status", None), "status", None) or ())
+
+
+def _receipt_after_return(message: Message, mail: StoredEmail, *, is_sent: bool) -> Receipt:
+    """Return the receipt for a mail whose backend raised no exception."""
+    anymail, statuses = getattr(mail, "anymail_status", None), _statuses(mail)
+    if anymail is not None and "failed" in statuses and not statuses & _ACCEPTED:
+        # Anymail counts such a mail as sent, for example after Mailjet has answered 400.
+        return receipt_for_status(message.id, http_status(anymail.esp_response) or 200)
+    if is_sent:
+        return Receipt(message.id, Outcome.CONFIRMED)
+    if anymail is not None and anymail.esp_response is None:
+        return Receipt(message.id, Outcome.EXPIRED, "a pre_send receiver has cancelled the mail")
+    return Receipt(message.id, Outcome.FAILED, "the mail backend has sent nothing")
 
 
 def _store_for_refused(message: Message, content: Content, refused: Mapping[str, Answer]) -> None:

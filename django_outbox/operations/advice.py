@@ -33,6 +33,14 @@ _ADVICE: dict[str, Promise] = {
     Cause.MAIL_DEFERRED: _(
         "The mail server asked to try again later. If that continues, check its log and its sending limits."
     ),
+    Cause.MAIL_ACCOUNT: _(
+        "The mail service is unreachable or refuses the account. Check the credentials, the quota and the"
+        " network. No attempts are counted, and the mail is sent when the service accepts it."
+    ),
+    Cause.MAIL_SINGLED_OUT: _(
+        "The mail service refuses this mail but accepts others. Check that the account may send from"
+        " its sender to its recipients. Requeue the message if it is dead."
+    ),
     Cause.NACKED: _(
         "The broker rejected the message, usually because a queue has reached its length limit. Consume"
         " messages from the queue or raise the limit, then requeue the message."

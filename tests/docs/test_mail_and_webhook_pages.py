@@ -72,7 +72,7 @@ def test_the_page_on_mail(tmp_path):
                     "settings.py",
                     SETTINGS + mailers.replace('"use_tls": True', f'"port": {server.port}'),
                 )
-                project.run("$ check", sign_up.format("bob"), *commands)
+                project.run("$ check", sign_up.format("bob"), *commands, PYTEST)
         finally:
             server.stop()
     names = ["ada", "bob"] if HAS_MAILERS else ["ada"]

@@ -237,6 +237,40 @@ def test_an_unavailable_server_counts_no_attempt(smtp, answer):
     assert relay().published == 1
 
 
+@pytest.mark.parametrize(
+    ("answer", "state"),
+    [
+        ("550 5.4.5 Daily user sending limit exceeded", ("pending", 0)),
+        ("454 Throttling failure: Daily message quota exceeded", ("pending", 0)),
+        ("554 5.2.2 mailbox full; SubmissionQuotaExceededException", ("pending", 0)),
+        ("550 Domain has exceeded the max emails per hour", ("pending", 0)),
+        ("530 5.7.0 Must issue a STARTTLS command first", ("pending", 0)),
+        ("550 5.7.1 Authentication required", ("pending", 0)),
+        ("554 5.7.1 Relay access denied", ("pending", 0)),
+        ("452 4.2.2 The recipient is over quota", ("pending", 1)),
+        ("552 5.2.2 Mailbox full, daily quota exceeded", ("dead", 1)),
+        ("552 Quota exceeded", ("dead", 1)),
+        ("552 Outgoing message size limit exceeded", ("dead", 1)),
+        ("550 5.1.1 <ratelimit@example.com> is unknown", ("dead", 1)),
+    ],
+)
+def test_an_answer_about_the_account_counts_no_attempt(smtp, answer, state):
+    send(ADA)
+    send(BOB)
+    smtp.recipient_answers, smtp.data_answer = {ADA: answer}, answer
+    relay()
+    assert [(row.status, row.attempts) for row in rows.all()] == [state] * 2
+
+
+def test_a_file_name_in_a_header_that_is_set_as_text_survives(smtp):
+    message, image = EmailMessage("Hi", "Text", to=[ADA]), MIMEImage(b"\x89PNG", "png")
+    image["Content-Disposition"] = 'attachment; filename="März.png"'
+    message.attach(image)
+    message.send()
+    Outbox().drain()
+    assert mail.outbox[0].attachments[0].items() == image.items()
+
+
 def test_starttls_and_login_work_and_their_failures_are_outages(
     server, database, monkeypatch, tmp_path, caplog
 ):
