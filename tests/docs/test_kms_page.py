@@ -50,4 +50,5 @@ def test_the_example_and_a_rotation(tmp_path):
             for command, file in re.findall(r"manage\.py (outbox_keys .*) >> ([\w.]+)", page)
         ]
         assert len(steps) == 3
-        project.run(*steps, "$ makemigrations crm", "$ migrate -v0", ROTATE)
+        startup = re.search(r"```python\n# At the end of wsgi.py.*?\n(.*?)```", PAGE, re.DOTALL)[1]
+        project.run(*steps, startup, "$ makemigrations crm", "$ migrate -v0", ROTATE)

@@ -8,19 +8,17 @@ entries of a copy.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
-from django.db import connections, router
+from django.db import DatabaseError, connections, router, transaction
 
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_table
 
 LABEL_LENGTH = 12
-_MAY_ASK = """
-SELECT has_function_privilege(to_regprocedure('pg_catalog.pg_control_system()')::oid, 'EXECUTE')
-"""
 
 
 def current(using: str) -> DatabaseAddress:
@@ -42,11 +40,14 @@ def _address(connection: Any) -> str:
     address = f"{host}:{port}/{name}" if port else f"{host}/{name}"
     if connection.vendor == "postgresql":
         # Behind a local proxy or in containers, different servers have the same host name.
-        with connection.cursor() as cursor:
-            cursor.execute(_MAY_ASK)
-            if cursor.fetchone()[0]:
-                cursor.execute("SELECT system_identifier FROM pg_catalog.pg_control_system()")
-                address += f" (cluster {cursor.fetchone()[0]})"
+        # Some services that imitate or host PostgreSQL do not offer this function.
+        with (
+            suppress(DatabaseError),
+            transaction.atomic(connection.alias),
+            connection.cursor() as cursor,
+        ):
+            cursor.execute("SELECT system_identifier FROM pg_catalog.pg_control_system()")
+            address += f" (cluster {cursor.fetchone()[0]})"
     return address
 
 

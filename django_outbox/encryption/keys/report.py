@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django_outbox.encryption import conf, rotation
-from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.models import ExportedKey, KeyFingerprint
@@ -115,7 +115,11 @@ def unreadable(
             if ring is None:
                 yield Unreadable(source, using, name, kid, count, "could not be loaded.")
             elif (wrong := fingerprints.key_problem(ring, kid, known)) is not None:
-                yield Unreadable(source, using, name, kid, count, wrong.reason)
+                is_replaceable = name == conf.SUBJECTS and isinstance(wrong, KeyDestroyed)
+                reason = (
+                    f"has been destroyed. {LOAD_NEWEST_DUMP}" if is_replaceable else wrong.reason
+                )
+                yield Unreadable(source, using, name, kid, count, reason)
 
 
 def find_unreadable(source: Source, using: str, rings: Iterable[Keyring]) -> list[Unreadable]:

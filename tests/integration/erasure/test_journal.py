@@ -113,6 +113,13 @@ def test_the_address_of_postgresql_names_the_cluster():
         pytest.skip("needs PostgreSQL")
     assert "(cluster " in addresses.current("default").address
 
+    def without_the_function(execute, sql, *args):
+        return execute(sql.replace("pg_control_system", "missing"), *args)
+
+    with connection.execute_wrapper(without_the_function):
+        assert "(cluster " not in addresses.current("default").address
+        assert erase(subject(patient())).is_journalled
+
 
 def test_a_dump_of_a_copy_does_not_erase_anybody(tmp_path):
     dump = str(tmp_path / "keys.json")
@@ -204,6 +211,8 @@ def test_after_a_restore_the_checks_name_the_dump_of_the_keys(rings):
     assert all("loaddata" in hint and "original key" not in hint for hint in hints)
     with pytest.raises(KeyDestroyed, match="loaddata"):
         names()
+    with pytest.raises(CommandError, match="loaddata"):
+        run("outbox_keys", "status")
 
 
 def test_other_services_learn_in_order_that_a_person_came_back(outbox_settings, caplog):

@@ -81,6 +81,7 @@ class Command(BaseCommand):
         """Erase the person, or with ``--again`` repeat the erasures that a restore has undone."""
         if again == (subject is not None):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
+        self.shows_traceback = options["traceback"]
         apply, dismiss = set(options["apply_from"]), set(options["dismiss_from"])
         if (apply or dismiss) and not again:
             raise CommandError("--apply-from and --dismiss-from need --again.")
@@ -162,10 +163,12 @@ class Command(BaseCommand):
         try:
             report = restores.repeat(rows, dry_run=dry_run)
         except Exception as error:  # Receivers and custom places raise their own errors.
+            if self.shows_traceback:
+                raise
             reason = error if isinstance(error, EncryptionError) else type(error).__name__
             return (
-                f"{rows[0].subject} is NOT erased: {reason}\nFix the cause, which outbox_erase"
-                f" {rows[0].subject} --traceback shows, and run this command again."
+                f"{rows[0].subject} is NOT erased: {reason}\nFix the cause, and run this command"
+                " again. With --traceback, it stops at the error and shows it."
             )
         self.show(report)
         action.count += 1
