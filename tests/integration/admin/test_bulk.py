@@ -8,11 +8,12 @@ from dataclasses import replace
 import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
+from django.db import transaction
 from django.utils import timezone
 
 from django_outbox.admin import actions, bulk
 from django_outbox.models import AuditEntry, OutboxMessage, Status
-from django_outbox.operations.bulk import Step
+from django_outbox.operations.bulk import Step, advance
 from django_outbox.operations.messages.changes import Action
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
@@ -103,6 +104,24 @@ def test_a_step_that_is_cancelled_while_it_runs_is_undone(started, browse, monke
     assert step(client, address)["is_over"]
     entry = AuditEntry.objects.get()
     assert (publish_again(), entry.count, entry.outcome) == (2, 2, "cancelled")
+
+
+def test_a_step_that_another_request_has_taken_over_records_nothing(started):
+    entry = AuditEntry.objects.get(outcome="unfinished")
+    before, reached = (entry.count, entry.plan), []
+
+    def slow_step(step):
+        other = AuditEntry.objects.get(pk=entry.pk)
+        assert not advance(other, reached.append, 0)  # The lease is still held.
+        AuditEntry.objects.update(busy_until=timezone.now() - hours(1))
+        assert advance(other, lambda step: False, 0)
+        with transaction.atomic():
+            step.record(2, after=10**6)
+        reached.append(step)
+        return True
+
+    advance(entry, slow_step, 0)
+    assert (reached, entry.outcome, (entry.count, entry.plan)) == ([], "unfinished", before)
 
 
 def test_each_step_needs_the_permission_and_the_user_who_started(started, browse):

@@ -305,3 +305,28 @@ def test_long_numbers_reach_a_task_and_come_back_unchanged():
     result = take_first.enqueue([numbers])
     consume()
     assert refreshed(result).return_value == numbers
+
+
+@pytest.mark.parametrize(
+    "newer",
+    [
+        {"task": f"{tasks.__name__}.added_later"},
+        {"task": "tests.added_later.tasks.book"},
+        {"backend": "added_later"},
+        {"queue_name": "added_later"},
+    ],
+)
+def test_a_task_that_only_newer_code_knows_waits_without_an_attempt(newer, settings):
+    settings.TASKS = {"default": {**settings.TASKS["default"], "QUEUES": ["default"]}}
+    result = tasks.book.enqueue("ledger", 7)
+    known = OutboxMessage.objects.get().payload
+    OutboxMessage.objects.update(payload=known | newer)
+    for _ in range(3):
+        consume()
+        make_due()
+    assert list(Delivery.objects.values_list("status", "attempts")) == [("pending", 0)]
+    assert not TaskRun.objects.exists()
+
+    OutboxMessage.objects.update(payload=known)
+    consume()
+    assert (refreshed(result).status, result.attempts, result.errors) == (SUCCESSFUL, 1, [])

@@ -67,3 +67,31 @@ def test_groups_and_excluded_tasks_are_refused(add, outbox_settings):
     outbox_settings(CELERY={"EXCLUDE": ["calls.add"]})
     with pytest.raises(InvalidKey):
         send_with_key(add.s(1, 1), Unique("k"))
+
+
+@pytest.mark.parametrize("seal", [False, True])
+@pytest.mark.parametrize(
+    ("first", "second", "outcome"),
+    [
+        (-1, 600, KeyOutcome.REPLACED),
+        (60, 600, KeyOutcome.REPLACED),
+        (600, None, KeyOutcome.REPLACED),
+        (600, 60, KeyOutcome.DROPPED),
+        (None, 600, KeyOutcome.DROPPED),
+    ],
+)
+def test_unique_keeps_the_call_that_expires_last(
+    add, outbox_settings, seal, first, second, outcome
+):
+    outbox_settings(CELERY={"SEAL": seal})
+    send_with_key(add.s(1, 1).set(expires=first), Unique("k"))
+    kept = send_with_key(add.s(2, 2).set(expires=second), Unique("k"))
+    assert kept.outcome is outcome
+    assert [each["id"] for each in sent(add)] == [kept.result.id]
+
+
+def test_a_call_that_replaces_an_expiring_one_is_not_due_later(add):
+    send_with_key(add.s(1, 1).set(countdown=30, expires=600), Unique("k"))
+    due = OutboxMessage.objects.get().available_at
+    send_with_key(add.s(2, 2).set(countdown=300, expires=900), Unique("k"))
+    assert OutboxMessage.objects.pending().get().available_at == due
