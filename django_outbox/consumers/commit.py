@@ -67,7 +67,7 @@ def effect_transaction(
     # A handler may process other messages itself, and the hook is not meant for those.
     token = _hook.set(None) if hook else None
     try:
-        with database.atomic():
+        with database.sharing_write_lock(), database.atomic():
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)

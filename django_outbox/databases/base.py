@@ -7,13 +7,14 @@ import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from functools import cached_property
 from time import monotonic, sleep
 from typing import Any, ClassVar, NamedTuple, TypeVar
 from uuid import UUID
+from weakref import WeakKeyDictionary
 
 from django.apps import apps
 from django.conf import settings
@@ -51,9 +52,10 @@ from django_outbox.databases.claims import (
     selected,
 )
 from django_outbox.databases.clock import as_model_value
-from django_outbox.databases.connecting import refresh
-from django_outbox.databases.errors import is_lock_timeout, is_retryable
+from django_outbox.databases.connecting import notice_lost_server, refresh
+from django_outbox.databases.errors import ReadOnlyServer, is_lock_timeout, is_retryable
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
+from django_outbox.databases.watchdog import is_watched, patience
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
@@ -97,6 +99,8 @@ INBOX_LOCK_TIMEOUT = 5.0
 _NEXT_LOCK_TIMEOUT = 0.1
 #: The maximum number of message ids that are remembered so that they get ``_NEXT_LOCK_TIMEOUT``.
 _MOST_HELD = 1000
+#: The maximum seconds between two checks of whether the server has become read-only.
+_ROLE_INTERVAL = 5.0
 #: The maximum number of rows and message bytes in one INSERT. MariaDB closes the connection if a
 #: statement exceeds 16 MiB, and escaping the quotes in JSON makes a statement larger.
 ROWS_PER_STATEMENT = 1000
@@ -224,6 +228,7 @@ class Database(ABC):
     def __init__(self, alias: str) -> None:
         self.alias = alias
         self._held_elsewhere: set[tuple[str, object]] = set()
+        self._asks_role_at: WeakKeyDictionary[BaseDatabaseWrapper, float] = WeakKeyDictionary()
 
     @property
     def connection(self) -> BaseDatabaseWrapper:
@@ -714,6 +719,13 @@ class Database(ABC):
         """
         return False
 
+    def sharing_write_lock(self) -> AbstractContextManager[object]:
+        """Return a context manager to put around a handler's transaction, so that others can write too.
+
+        Only SQLite needs this, because there a transaction locks the whole database.
+        """
+        return nullcontext()
+
     def begin_effect(self) -> str | None:
         """Prepare to detect whether the open transaction is rolled back while a handler runs.
 
@@ -807,12 +819,26 @@ class Database(ABC):
         On other databases, this method does nothing.
         """
 
-    def notice_lost_server(self) -> None:  # noqa: B027 - a setting of one driver
-        """Make this thread's PostgreSQL connection detect an unreachable server within seconds.
+    def notice_lost_server(self) -> None:
+        """Make this thread's connection fail instead of hanging if the server stops answering.
 
-        Use this in long-running loops, which could otherwise hang for about 15 minutes. On other
-        databases, this method does nothing.
+        Use this in long-running loops. It has no effect on SQLite and MongoDB.
         """
+        notice_lost_server(self.connection)
+
+    def require_primary(self) -> None:
+        """Raise ``ReadOnlyServer`` if this thread is connected to a server that refuses writes.
+
+        A loop calls this while it is idle. It only reads then, so it would not notice that a
+        switchover has moved the work to another server. The server is asked every few seconds, and
+        only on a connection for which ``notice_lost_server()`` was called.
+        """
+        connection, now = self.connection, monotonic()
+        if not is_watched(connection) or now < self._asks_role_at.get(connection, 0.0):
+            return
+        if not compat.in_atomic_block(connection) and self.is_read_only:
+            raise ReadOnlyServer(f"The database {self.alias!r} is read-only.")
+        self._asks_role_at[connection] = now + min(patience(), _ROLE_INTERVAL)
 
     def notice_lost_client(self) -> None:  # noqa: B027 - a setting of one server
         """Make PostgreSQL end this thread's session soon if this machine stops responding.

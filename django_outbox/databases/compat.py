@@ -11,6 +11,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Sequence
 from typing import Any
+from weakref import WeakKeyDictionary
 
 from django.core.exceptions import FullResultSet
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -71,6 +72,48 @@ def had_errors(connection: BaseDatabaseWrapper) -> bool:
 def ignore_max_age(connection: BaseDatabaseWrapper) -> None:
     """Keep the open connection from being closed because of ``CONN_MAX_AGE``."""
     connection.close_at = None
+
+
+# Watching a connection.
+
+
+def wrap_method(connection: BaseDatabaseWrapper, name: str, wrapper: Callable[..., Any]) -> None:
+    """Make a method of this one connection call ``wrapper(method, *arguments)`` instead."""
+    method = getattr(connection, name)
+    setattr(connection, name, lambda *arguments: wrapper(method, *arguments))
+
+
+def wrap_round_trips(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> None:
+    """Make each call that waits for the server go through ``wrapper(call, *arguments)``.
+
+    Django's hook covers only statements, so the other methods are wrapped one by one.
+    """
+    # ``execute_wrapper()`` removes the last item when its block ends, so this one goes first.
+    connection.execute_wrappers.insert(0, wrapper)
+    for name in ("_commit", "_rollback", "_set_autocommit", "is_usable"):
+        wrap_method(connection, name, wrapper)
+
+
+def socket_of(driver: Any) -> int:
+    """Return the file descriptor of a connection of psycopg, mysqlclient or PyMySQL, or else -1."""
+    owner = getattr(driver, "_sock", driver)  # PyMySQL has no fileno().
+    return int(owner.fileno()) if hasattr(owner, "fileno") else -1
+
+
+def connect_in_time(
+    connection: BaseDatabaseWrapper, connect: Callable[[Any], Any], params: dict[str, Any]
+) -> Any:
+    """Return ``connect(params)``, and apply ``connect_timeout`` to the server's greeting too.
+
+    Only PyMySQL needs help with that.
+    """
+    __traceback_hide__ = True
+    is_pymysql = connection.Database.__name__ == "pymysql"  # type: ignore[attr-defined]
+    if not is_pymysql or params.get("read_timeout"):
+        return connect(params)
+    driver = connect({**params, "read_timeout": params["connect_timeout"]})
+    driver._read_timeout = None
+    return driver
 
 
 # Queries, instances and migrations.
@@ -148,14 +191,24 @@ def is_repeatable_read(connection: Any) -> bool:
 def sees_later_commits(connection: Any) -> bool:
     """Return whether a transaction on this connection sees what others commit after it began.
 
-    This is true unless the database's ``OPTIONS`` set REPEATABLE READ or SERIALIZABLE. The function
-    connects if necessary.
+    This is true unless the level is REPEATABLE READ or SERIALIZABLE. The function connects if
+    necessary. If ``OPTIONS`` set no level, it asks the server for its default, once per connection.
     """
     from django.db.backends.postgresql.psycopg_any import IsolationLevel
 
     connection.ensure_connection()
-    snapshots = (IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE)
-    return connection.isolation_level not in snapshots
+    if "isolation_level" in connection.settings_dict["OPTIONS"]:
+        snapshots = (IsolationLevel.REPEATABLE_READ, IsolationLevel.SERIALIZABLE)
+        return connection.isolation_level not in snapshots
+    # Django then reports READ COMMITTED, but does not set it.
+    if connection.connection not in _default_levels:
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW default_transaction_isolation")
+            (_default_levels[connection.connection],) = cursor.fetchone()
+    return _default_levels[connection.connection] not in ("repeatable read", "serializable")
+
+
+_default_levels: WeakKeyDictionary[Any, str] = WeakKeyDictionary()
 
 
 def bind_on_client(cursor: CursorWrapper) -> None:

@@ -10,6 +10,8 @@ from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat
+from django_outbox.databases.sessions import SESSIONS
+from django_outbox.databases.watchdog import is_watched, watch
 
 View = TypeVar("View", bound=Callable[..., Any])
 
@@ -57,27 +59,62 @@ def own_connection(alias: str) -> BaseDatabaseWrapper:
     """Return a new connection to this database in autocommit mode. The caller must close it.
 
     The connection bypasses Django's connection pool, so its settings, LISTEN channels and locks end
-    when it is closed.
+    when it is closed. It notices a lost server.
     """
     connection = connections.create_connection(alias)
-    settings = connection.settings_dict
-    options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
-    connection.settings_dict = {**settings, "AUTOCOMMIT": True, "OPTIONS": options}
+    connection.settings_dict = {**connection.settings_dict, "AUTOCOMMIT": True}
+    notice_lost_server(connection)
     return connection
 
 
-def notice_lost_server(connection: BaseDatabaseWrapper) -> None:
-    """Set timeouts on a PostgreSQL connection, so that it detects an unreachable server.
+@contextmanager
+def without_pools() -> Iterator[None]:
+    """Make this thread's connections bypass Django's connection pool while the block runs.
 
-    Values in ``OPTIONS`` take precedence. Outside a transaction, an open connection is closed,
-    because the timeouts apply only to new connections and a long-running loop would keep the old
-    one.
+    Use this in a thread that keeps its connections. A pool is sized for requests, which give theirs
+    back. It would run dry, and it would hand out connections to the old server after a failover.
     """
-    if not compat.in_atomic_block(connection):
-        connection.close()
+    pooled = [
+        connections[alias]
+        for alias, settings in connections.settings.items()
+        if settings.get("OPTIONS", {}).get("pool")
+    ]
+    before = {each: each.settings_dict for each in pooled if not compat.in_atomic_block(each)}
+    for connection in before:
+        _leave_pool(connection)
+    try:
+        yield
+    finally:
+        for connection, settings in before.items():
+            connection.close()
+            connection.settings_dict = settings
+
+
+def _leave_pool(connection: BaseDatabaseWrapper) -> None:
     settings = connection.settings_dict
-    options = {**_NOTICE_LOST_SERVER, **settings["OPTIONS"]}
-    connection.settings_dict = {**settings, "OPTIONS": options}
+    if settings["OPTIONS"].get("pool"):
+        connection.close()
+        options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+        connection.settings_dict = {**settings, "OPTIONS": options}
+
+
+def notice_lost_server(connection: BaseDatabaseWrapper) -> None:
+    """Make a connection fail instead of hanging if its server is unreachable or goes silent.
+
+    Timeouts in ``OPTIONS`` take precedence. An open connection is closed, because this applies only
+    to new connections, and those bypass Django's pool. Inside ``atomic()``, nothing is changed.
+    """
+    if connection.vendor not in SESSIONS or compat.in_atomic_block(connection):
+        return
+    if is_watched(connection):
+        return
+    _leave_pool(connection)
+    connection.close()
+    if connection.vendor == "postgresql":
+        settings = connection.settings_dict
+        options = {**_NOTICE_LOST_SERVER, **settings["OPTIONS"]}
+        connection.settings_dict = {**settings, "OPTIONS": options}
+    watch(connection)
 
 
 def leads_to_server(connection: BaseDatabaseWrapper) -> bool:

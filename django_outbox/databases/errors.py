@@ -52,6 +52,10 @@ _UNKNOWN_NUMBERS = frozenset({1146, 1054})
 _UNKNOWN_TEXTS = ("no such table", "no such column", "has no column named")
 
 
+class ReadOnlyServer(OperationalError):
+    """Raised if a connection that needs the primary leads to a server that refuses writes."""
+
+
 def is_retryable(error: BaseException) -> bool:
     """Return whether the error is a conflict, so that retrying the transaction may succeed.
 
@@ -73,7 +77,7 @@ def is_disconnect(error: BaseException) -> bool:
 
     This covers a lost or refused connection, and a server that has become read-only.
     """
-    if isinstance(error, InterfaceError):
+    if isinstance(error, InterfaceError | ReadOnlyServer):
         return True
     if not isinstance(error, DatabaseError):
         return False

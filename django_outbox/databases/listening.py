@@ -24,10 +24,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.connecting import (
     leads_to_server,
-    notice_lost_server,
     own_connection,
 )
-from django_outbox.databases.errors import is_transient
+from django_outbox.databases.errors import ReadOnlyServer, is_transient
 from django_outbox.databases.round_trip import run_together
 
 logger = logging.getLogger("django_outbox.databases.listening")
@@ -76,6 +75,13 @@ def channel_of(oid: str) -> str:
     return f"'django_outbox_' || {oid}"
 
 
+def is_read_only(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether a PostgreSQL connection refuses writes, as it does on a standby."""
+    with connection.cursor() as cursor:
+        cursor.execute("SHOW transaction_read_only")
+        return bool(cursor.fetchone() == ("on",))
+
+
 class PostgreSQLListener(WorkListener):
     """Listen for new messages on a separate PostgreSQL connection in autocommit mode.
 
@@ -110,10 +116,9 @@ class PostgreSQLListener(WorkListener):
             connection = self._connection or self._connect()
             if connection is None:
                 return False
-            if self._announced:
-                # Send a query, because a firewall may silently drop an idle connection.
-                with connection.cursor() as cursor:
-                    cursor.execute("SELECT 1")
+            # The query also shows whether a firewall has silently dropped the idle connection.
+            if is_read_only(connection):
+                raise ReadOnlyServer
             self._heard = False  # The caller is about to look for the announced rows.
             self._announced = self._announced or not self._announces or self._lock(connection)
         except (DatabaseError, InterfaceError) as error:
@@ -146,7 +151,6 @@ class PostgreSQLListener(WorkListener):
         """Open a connection that listens for new messages, or return None if there is a pooler."""
         connection = own_connection(self._alias)
         connection.inc_thread_sharing()  # A worker's threads take turns at listening.
-        notice_lost_server(connection)
         try:
             if not leads_to_server(connection):
                 self._warn_of_pooler()

@@ -42,11 +42,10 @@ from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Diale
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import (
     leads_to_server,
-    notice_lost_server,
     own_connection,
 )
 from django_outbox.databases.errors import is_lock_timeout, is_serialization_failure, is_void_plan
-from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, lock_key
+from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, is_read_only, lock_key
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.routing import Kind
@@ -727,9 +726,7 @@ class PostgreSQL(Database):
 
     @property
     def is_read_only(self) -> bool:
-        with self.connection.cursor() as cursor:
-            cursor.execute("SHOW transaction_read_only")
-            return bool(cursor.fetchone() == ("on",))
+        return is_read_only(self.connection)
 
     def server_problems(self) -> list[tuple[str, str]]:
         with self.connection.cursor() as cursor:
@@ -760,9 +757,6 @@ class PostgreSQL(Database):
             options = {each["OPTIONS"].get("options") for each in (ours, theirs)}
             return ours["NAME"] == theirs["NAME"] and len(options) == 1
         return len(identities) == 1
-
-    def notice_lost_server(self) -> None:
-        notice_lost_server(self.connection)
 
     def notice_lost_client(self) -> None:
         connection = self.connection

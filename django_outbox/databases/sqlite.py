@@ -10,6 +10,8 @@ import sqlite3
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager
+from math import inf
+from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, cast
 from uuid import UUID
 
@@ -101,12 +103,25 @@ RETURNING message_id
 
 #: The first version of SQLite that supports UPDATE … RETURNING and MATERIALIZED.
 OLDEST = (3, 35, 0)
+#: SQLite has no queue for its write lock. A waiting writer tries again every 0.1 seconds, so it needs
+#: a pause of this many seconds between two handlers.
+_PAUSE = 0.12
+#: The seconds for which handlers may follow each other without such a pause.
+_LONGEST_BUSY = 0.5
+#: The seconds for which a thread waits for the other handlers of its process.
+_LONGEST_QUEUE = 30.0
 
 
 class SQLite(Database):
     """The operations for SQLite 3.35 and later."""
 
     vendor = "sqlite"
+
+    def __init__(self, alias: str) -> None:
+        super().__init__(alias)
+        self._handler_lock = threading.RLock()
+        self._busy_since = self._busy_until = -inf
+        """The monotonic times between which handlers have been running without a pause."""
 
     @property
     def connection(self) -> DatabaseWrapper:
@@ -168,6 +183,27 @@ class SQLite(Database):
                 cursor.execute(sql, (consumer, json.dumps(values)))
                 new.update(UUID(message_id) for (message_id,) in cursor.fetchall())
         return new
+
+    @contextmanager
+    def sharing_write_lock(self) -> Iterator[None]:
+        if self.is_in_transaction or compat.is_in_memory(self.connection):
+            yield
+            return
+        # Otherwise, another thread's handler would use up the pause. A handler that hangs must not
+        # block the others here, where SQLite's own timeout does not apply.
+        is_mine = self._handler_lock.acquire(timeout=_LONGEST_QUEUE)
+        try:
+            now = monotonic()
+            if now > self._busy_until + _PAUSE:
+                self._busy_since = now
+            elif now > self._busy_since + _LONGEST_BUSY:
+                sleep(_PAUSE)
+                self._busy_since = monotonic()
+            yield
+        finally:
+            self._busy_until = monotonic()
+            if is_mine:
+                self._handler_lock.release()
 
     def problems(self) -> list[tuple[str, str]]:
         found = super().problems()

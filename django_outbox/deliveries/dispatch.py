@@ -279,6 +279,7 @@ class Dispatcher:
             is_moving |= self.gate.has_parked
         if has_more:
             return self._claim(limit, names)
+        self.store.database.require_primary()
         self._is_moving = is_moving
         seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
         # Neither the end of a pause nor the end of a lock wakes anybody.

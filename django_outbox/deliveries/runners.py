@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Protocol, TypeAlias
 
 from django.db import connections
 
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.connecting import without_pools
 from django_outbox.encryption.tenancy import configured
 
 if TYPE_CHECKING:
@@ -109,14 +111,16 @@ def in_parallel(calls: Sequence[Callable[[], object]], stop: Stop) -> None:
 def start_thread(work: Callable[[], object], name: str) -> threading.Thread:
     """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
 
-    The thread closes its database connections when it ends. Return the thread.
+    The thread bypasses Django's connection pool, and closes its connections when it ends. Return
+    the thread.
     """
     hook = configured()
     tenant = None if hook is None else hook.current()
 
     def run() -> None:
         try:
-            with nullcontext() if hook is None else hook.activate(tenant):
+            with without_pools(), nullcontext() if hook is None else hook.activate(tenant):
+                database_for(outbox_alias()).notice_lost_server()
                 work()
         finally:
             connections.close_all()

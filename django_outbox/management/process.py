@@ -13,6 +13,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.conf import task_backends
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
+from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.management.output import OutboxCommand
 
@@ -21,6 +22,11 @@ _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: loggin
 
 class ProcessCommand(OutboxCommand):
     """The base class of commands that run until stopped and can start while the database is down."""
+
+    def execute(self, *args: Any, **options: Any) -> Any:
+        """Run the command with database connections of its own, instead of those of Django's pool."""
+        with without_pools():
+            return super().execute(*args, **options)
 
     def get_check_kwargs(self, options: dict[str, Any]) -> Any:
         """Run the system checks without databases, because some model checks query the server."""

@@ -125,6 +125,7 @@ class Heartbeat:
         """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""
         processes = RelayProcess.objects.using(self._database.alias)
         with suppress(DatabaseError), temporary_connection(self._database.alias):
+            self._database.notice_lost_server()
             processes.filter(name=self._name).update(seen_at=DatabaseNow())
 
 

@@ -527,6 +527,7 @@ class Relay:
     def _sleep(self, stop: Stop, wakeup: Wakeup) -> None:
         """Sleep until a message may be due, or until the next broker probe or heartbeat."""
         self.database.refresh_connection()
+        self.database.require_primary()
         at_most = min(
             self._breakers.seconds_to_probe(), max(self._heartbeat.seconds_to_next, _RECEIPTS_WAIT)
         )

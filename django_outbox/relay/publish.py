@@ -15,7 +15,7 @@ from __future__ import annotations
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence, Set
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from math import inf
 from queue import Empty, SimpleQueue
@@ -181,10 +181,15 @@ class InFlightBatches:
         and get a receipt that says that they are unroutable.
         """
         inline, self._inline = self._inline, []
-        if inline:
-            with self._prolonging_leases(inline[0].batch):
-                for part in inline:
-                    self._publish(part)
+        # Creating deliveries runs no handler. If it takes long, the relay hangs, and another relay
+        # must be able to take over.
+        runs_handlers = not all(
+            each.publisher is None or creates_deliveries(self._publishers[each.publisher])
+            for each in inline
+        )
+        with self._prolonging_leases(inline[0].batch) if runs_handlers else nullcontext():
+            for part in inline:
+                self._publish(part)
 
     def next_finished(self, wait: float) -> InFlightBatch | None:
         """Return the next batch that has its receipts, or None if none finishes within ``wait``
@@ -255,7 +260,10 @@ class InFlightBatches:
                     # Do this before checking the time, because rows that are still waiting after
                     # half of the lease are released.
                     part.waiting.difference_update([each.row_id for each in turn])
-                    self._call_ends = monotonic() + self._longest_call * len(turn)
+                    longest = (
+                        half_time if is_atomic else monotonic() + self._longest_call * len(turn)
+                    )
+                    self._call_ends = longest
                 is_stopping = self._stop is not None and self._stop.is_set
                 if is_stopping or monotonic() > half_time:
                     return

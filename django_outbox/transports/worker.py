@@ -17,7 +17,7 @@ from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
 from django_outbox.consumers.registry import Consumer, all_consumers
-from django_outbox.databases import database_for
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.policies import retry_delay
@@ -142,6 +142,8 @@ class Worker:
             try:
                 for consumer in () if until_empty else self.consumers:
                     database_for(inbox_alias(consumer)).notice_lost_server()
+                if not until_empty:  # It holds the pauses and the deliveries.
+                    database_for(outbox_alias()).notice_lost_server()
                 self._loop()
                 self._waiting.settle_held(now=True)
                 if until_empty and self._waiting.held:

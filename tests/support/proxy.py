@@ -22,6 +22,8 @@ class _End:
     is_client: bool
     pending: bytearray = field(default_factory=bytearray)
     other: _End | None = None
+    is_silent: bool = False
+    is_discarding: bool = False
 
 
 class TcpProxy:
@@ -84,6 +86,20 @@ class TcpProxy:
         with self._lock:
             while self._abandoned:
                 self._abandoned.pop().close()
+
+    def silence(self) -> None:
+        """Forward nothing more on the open connections, not even their end. New connections work."""
+        with self._lock:
+            for end in self._ends:
+                end.is_silent = True
+            self._update_all()
+
+    def pass_on_closing(self) -> None:
+        """From now on, close a connection that ``silence`` has hit when its client closes it."""
+        with self._lock:
+            for end in self._ends:
+                end.is_discarding = end.is_silent and end.is_client
+            self._update_all()
 
     def reject(self, is_rejecting: bool = True) -> None:
         """Reset every connection, including new ones. Unlike ``refuse``, this keeps the port reserved."""
@@ -175,6 +191,8 @@ class TcpProxy:
             self._update(end)
 
     def _serve(self, end: _End, events: int) -> None:
+        if end.is_silent and not end.is_discarding:
+            return
         try:
             if events & selectors.EVENT_READ:
                 self._read(end)
@@ -195,6 +213,8 @@ class TcpProxy:
         if not data:
             self._drop(end)
             return
+        if end.is_silent:
+            return
         if end.is_client:
             if self._cut_after is not None and self.forwarded + len(data) >= self._cut_after:
                 end.other.sock.send(data[: self._cut_after - self.forwarded])
@@ -213,7 +233,9 @@ class TcpProxy:
     def _update(self, end: _End) -> None:
         assert end.other is not None
         events = 0
-        if not self._is_stalled:
+        if end.is_silent:
+            events = selectors.EVENT_READ if end.is_discarding else 0
+        elif not self._is_stalled:
             # What the other side has not taken holds the reading back, as in a real network.
             events |= selectors.EVENT_READ if len(end.other.pending) < _CHUNK else 0
             events |= selectors.EVENT_WRITE if end.pending else 0

@@ -209,6 +209,7 @@ class Command(ProcessCommand):
             if not isinstance(workers, DeliveryWorkers):
                 others += movers()
             if options["once"]:
+                database_for(alias).notice_lost_server()
                 self._drain(workers, others, relay, stop)
             else:
                 run_together([workers, *others], stop)

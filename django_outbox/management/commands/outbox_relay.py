@@ -152,6 +152,7 @@ class Command(ProcessCommand):
             close_publishers()
 
     def _drain(self, relay: Relay, stop: Stop, workers: DeliveryWorkers | None) -> None:
+        relay.database.notice_lost_server()
         if workers:
             drain_together([RelayRunner(relay), workers], stop)
         else:

@@ -272,6 +272,7 @@ class Sender:
             self._database.refresh_connection()
             self._schedule.sweep()
             self._sweep_at = now + _SWEEP
+        self._database.require_primary()
         self._alarm.listen()
         due, has_more = self._choose()
         shortest, longest = (each.total_seconds() for each in self._outbox.poll_interval)

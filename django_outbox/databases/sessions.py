@@ -1,0 +1,119 @@
+"""Identify a connection's session on the server, ask what that session is doing, and end it.
+
+The functions take a connection of the driver, because they run while Django is still setting up a
+connection, or on a connection that Django does not manage.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from contextlib import closing
+from typing import Any, ClassVar, Final, Protocol, TypeAlias
+
+#: Values that tell a session from all others, including those of another server. It is None if the
+#: session is unknown, as it is behind a pooler, where each transaction may use a different one.
+Session: TypeAlias = tuple[Any, ...] | None
+
+
+class Sessions(Protocol):
+    """Access to the sessions of one kind of database server."""
+
+    def identify(self, driver: Any) -> Session:
+        """Return the session of this connection, which must be in autocommit mode."""
+
+    def awaits_answer(self, driver: Any) -> bool:
+        """Return False if the driver has certainly not sent a statement. Any thread may call this."""
+
+    def is_working(self, driver: Any, session: Session) -> bool:
+        """Return whether ``session`` runs a statement, or has finished one within the last second.
+
+        For an unknown session, return whether any statement has been running for a second or more.
+        """
+
+    def end(self, driver: Any, session: tuple[Any, ...]) -> None:
+        """End ``session`` if it still exists, which releases its locks."""
+
+    def is_refusal(self, error: Exception) -> bool:
+        """Return whether a failure to connect is the server's answer, such as "too many clients"."""
+
+
+def _rows(driver: Any, sql: str, params: Sequence[Any] | None = None) -> list[tuple[Any, ...]]:
+    with closing(driver.cursor()) as cursor:
+        cursor.execute(sql, params)
+        return list(cursor.fetchall())
+
+
+class _PostgreSQL:
+    # Process ids are reused, so the session must also be old enough and on the same server.
+    _SAME: ClassVar = (
+        "pid = %s AND extract(epoch FROM pg_postmaster_start_time())::text = %s"
+        " AND extract(epoch FROM backend_start) <= %s::numeric"
+    )
+    _RUNS: ClassVar = "left(state, 4) <> 'idle' AND wait_event IS DISTINCT FROM 'ClientRead'"
+    _RECENT: ClassVar = "clock_timestamp() - INTERVAL '1 second'"
+    _IDENTITY: ClassVar = (
+        "SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time())::text,"
+        " extract(epoch FROM clock_timestamp())::text"
+    )
+    #: libpq's PQTRANS_ACTIVE.
+    _ACTIVE: ClassVar = 1
+
+    def identify(self, driver: Any) -> Session:
+        [session] = _rows(driver, self._IDENTITY)
+        return session if session[0] == driver.info.backend_pid else None
+
+    def awaits_answer(self, driver: Any) -> bool:
+        return bool(driver.info.transaction_status == self._ACTIVE)
+
+    def is_working(self, driver: Any, session: Session) -> bool:
+        if session is None:
+            condition = (
+                "datname = current_database() AND backend_type = 'client backend' AND"
+                f" {self._RUNS} AND coalesce(state_change < {self._RECENT}, TRUE)"
+            )
+        else:
+            condition = f"{self._SAME} AND ({self._RUNS} OR state_change > {self._RECENT})"
+        return bool(_rows(driver, f"SELECT 1 FROM pg_stat_activity WHERE {condition}", session))
+
+    def end(self, driver: Any, session: tuple[Any, ...]) -> None:
+        sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {self._SAME}"
+        _rows(driver, sql, session)
+
+    def is_refusal(self, error: Exception) -> bool:
+        # libpq gives no SQLSTATE for a failure to connect.
+        return "FATAL" in str(error)
+
+
+class _MySQL:
+    _SERVER: ClassVar = "CONCAT_WS(' ', @@hostname, @@port, @@server_id)"
+    _SESSIONS: ClassVar = "FROM information_schema.processlist WHERE"
+    # ``host`` includes the client's port.
+    _SAME: ClassVar = f"id = %s AND host = %s AND {_SERVER} = %s"
+    #: The numbers of the errors that the client library raises itself.
+    _CLIENT_ERRORS: ClassVar = range(2000, 3000)
+
+    def identify(self, driver: Any) -> Session:
+        sql = f"SELECT id, host, {self._SERVER} {self._SESSIONS} id = CONNECTION_ID()"
+        return next((each for each in _rows(driver, sql) if each[0] == driver.thread_id()), None)
+
+    def awaits_answer(self, driver: Any) -> bool:
+        return True
+
+    def is_working(self, driver: Any, session: Session) -> bool:
+        if session is None:
+            condition = "db = DATABASE() AND command IN ('Query', 'Execute') AND time >= 1"
+        else:
+            condition = f"{self._SAME} AND (command <> 'Sleep' OR time < 1)"
+        return bool(_rows(driver, f"SELECT 1 {self._SESSIONS} {condition}", session))
+
+    def end(self, driver: Any, session: tuple[Any, ...]) -> None:
+        for (number,) in _rows(driver, f"SELECT id {self._SESSIONS} {self._SAME}", session):
+            _rows(driver, f"KILL {number:d}")
+
+    def is_refusal(self, error: Exception) -> bool:
+        number = error.args[0] if error.args else None
+        return isinstance(number, int) and number not in self._CLIENT_ERRORS
+
+
+#: By ``connection.vendor``. SQLite has no server, and MongoDB's driver monitors its servers itself.
+SESSIONS: Final[Mapping[str, Sessions]] = {"postgresql": _PostgreSQL(), "mysql": _MySQL()}

@@ -1,0 +1,278 @@
+"""End the wait for a database connection that has gone silent.
+
+A proxy can stop forwarding while it keeps the connection open. TCP's timeouts do not notice that,
+because the proxy's machine still answers, and the server's timeouts cannot reach the client.
+
+A plain deadline would also end slow statements, such as a handler's report. So when a statement has
+had no answer for a quarter of the lease, a background thread asks the server, on a new connection,
+whether it is working on that statement. If it is not, or if the server cannot be reached, the thread
+shuts the socket down, and the waiting thread gets the driver's error for a lost connection. The
+thread also ends the session on the server, where it would keep its locks.
+"""
+
+from __future__ import annotations
+
+import logging
+import os
+import socket
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
+from dataclasses import dataclass, field
+from functools import partial
+from math import ceil, inf
+from time import monotonic, sleep
+from typing import Any, Final, TypeVar
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import compat
+from django_outbox.databases.sessions import SESSIONS, Session
+
+logger = logging.getLogger(__name__)
+
+#: Seconds between two looks at the statements that are waiting.
+_TICK: Final = 0.25
+#: The shortest wait before the server is asked, and the seconds until it is asked a second time.
+_SHORTEST: Final = 1.0
+#: The shortest and the longest timeout for connecting, in seconds.
+_CONNECT_TIMEOUTS: Final = (3, 10)
+#: The watchdog's thread ends when no statement has been waiting at this many looks in a row.
+_IDLE_TICKS: Final = 40
+#: For this many seconds, a thread tries to reach the server in order to end an abandoned session.
+_KEEP_TRYING: Final = 600.0
+
+T = TypeVar("T")
+
+
+def watch(connection: BaseDatabaseWrapper) -> None:
+    """Make the statements of this Django connection fail if it goes silent.
+
+    The connection must be one of PostgreSQL, MySQL or MariaDB. This applies from the next time that
+    it connects. It does not apply while the connection uses Django's pool.
+    """
+    if "_outbox_watch" not in vars(connection):
+        vars(connection)["_outbox_watch"] = _Watch(connection)
+
+
+def is_watched(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether ``watch()`` has been called for this connection, and applies to it."""
+    is_pooled = connection.settings_dict["OPTIONS"].get("pool")
+    return "_outbox_watch" in vars(connection) and not is_pooled
+
+
+def patience() -> float:
+    """Return the seconds for which a process may fail to notice that its server has been replaced."""
+    return max(outbox_settings().lease.total_seconds() / 4, _SHORTEST)
+
+
+@dataclass(eq=False, slots=True)
+class _Link:
+    """One connection of the driver."""
+
+    driver: Any
+    descriptor: int
+    """It is read once, because a driver may not give it out while a statement is running."""
+    address: object = None
+    session: Session = None
+    opened: float = field(default_factory=monotonic)
+
+    def __post_init__(self) -> None:
+        with suppress(OSError), self._socket() as borrowed:
+            self.address = borrowed.getsockname()
+
+    def cut(self) -> None:
+        """Shut the socket down, which ends a wait in another thread. The driver still closes it."""
+        with suppress(OSError), self._socket() as borrowed:
+            if borrowed.getsockname() == self.address:  # The descriptor may have been reused.
+                borrowed.shutdown(socket.SHUT_RDWR)
+
+    @contextmanager
+    def _socket(self) -> Iterator[socket.socket]:
+        with socket.socket(fileno=socket.dup(self.descriptor)) as borrowed:
+            yield borrowed
+
+
+@dataclass(eq=False, slots=True)
+class _Wait:
+    """A call that is waiting for the server."""
+
+    link: _Link
+    since: float
+    """The monotonic time at which it began, or at which the server was last asked about it."""
+
+
+class _Watch:
+    """Tells the watchdog when one Django connection waits, and examines a wait that takes long."""
+
+    def __init__(self, connection: BaseDatabaseWrapper) -> None:
+        self._connection, self._sessions = connection, SESSIONS[connection.vendor]
+        self._error: type[Exception] = connection.Database.Error  # type: ignore[attr-defined]
+        self._patience = patience()
+        shortest, longest = _CONNECT_TIMEOUTS
+        self._connect_timeout = min(max(ceil(self._patience), shortest), longest)
+        self._link: _Link | None = None
+        compat.wrap_method(connection, "get_new_connection", self._connect)
+        compat.wrap_method(connection, "init_connection_state", self._identify)
+        compat.wrap_round_trips(connection, self._waiting)
+
+    def _connect(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> Any:
+        __traceback_hide__ = True
+        self._link = None
+        if not is_watched(self._connection):
+            return connect(params)
+        self._link = self._open(connect, params)
+        return self._link.driver
+
+    def _open(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> _Link:
+        __traceback_hide__ = True  # The parameters include the password.
+        params = {"connect_timeout": self._connect_timeout, **params}
+        driver = compat.connect_in_time(self._connection, connect, params)
+        return _Link(driver, compat.socket_of(driver))
+
+    def _identify(self, initialize: Callable[[], None]) -> None:
+        link = self._link
+        if link and self._connection.settings_dict["AUTOCOMMIT"]:
+            # If the connection is broken, the next statement says so.
+            with suppress(self._error):
+                link.session = self._waiting(self._sessions.identify, link.driver)
+        self._waiting(initialize)
+
+    def _waiting(self, call: Callable[..., T], *args: Any) -> T:
+        __traceback_hide__ = True  # The arguments include the statement's parameters.
+        if self._link is None:
+            return call(*args)
+        waits = _watchdog.waits
+        outer = waits.get(self)
+        try:
+            waits[self] = _Wait(self._link, monotonic())
+            if not _watchdog.is_running:
+                _watchdog.start()
+            return call(*args)
+        finally:
+            if outer is None:
+                waits.pop(self, None)
+            else:
+                waits[self] = outer
+
+    def is_overdue(self, wait: _Wait) -> bool:
+        """Return whether it is time to ask the server about this wait."""
+        # Connections usually go silent together, and threads may use them one after the other.
+        is_suspect = wait.link.opened < _watchdog.last_cut.get(self._connection.alias, -inf)
+        return monotonic() > wait.since + (_SHORTEST if is_suspect else self._patience)
+
+    def examine(self, wait: _Wait) -> None:
+        """Cut the connection if two tests in a row show that no answer is coming."""
+        try:
+            if not self._is_in_vain(wait):
+                return
+            sleep(_SHORTEST)
+            if self._is_in_vain(wait):
+                self._abandon(wait.link)
+        finally:
+            wait.since = monotonic()
+
+    def _is_in_vain(self, wait: _Wait) -> bool:
+        is_connected = False
+        try:
+            if not self._is_pending(wait):
+                return False
+            with self._second_connection() as driver:
+                is_connected = True
+                is_working = self._sessions.is_working(driver, wait.link.session)
+        except self._error as error:
+            # If the server or a pooler is only too busy to answer, nothing is known.
+            is_working = is_connected or self._sessions.is_refusal(error)
+        with suppress(self._error):
+            return not is_working and self._is_pending(wait)
+        return False
+
+    def _is_pending(self, wait: _Wait) -> bool:
+        return _watchdog.waits.get(self) is wait and self._sessions.awaits_answer(wait.link.driver)
+
+    def _abandon(self, link: _Link) -> None:
+        alias = self._connection.alias
+        _watchdog.last_cut[alias] = began = monotonic()
+        logger.warning(
+            "A connection to the database %r has stopped answering, so it is being closed.",
+            alias,
+            extra={"event": "connection_silent", "database": alias},
+        )
+        # The session ends first, because a process that is stopping exits right after the cut.
+        is_ended = self._end_session(link.session)
+        link.cut()
+        while not is_ended and monotonic() < began + _KEEP_TRYING:
+            sleep(self._patience)
+            is_ended = self._end_session(link.session)
+
+    def _end_session(self, session: Session) -> bool:
+        if session is None:
+            return True
+        with suppress(self._error), self._second_connection() as driver:
+            self._sessions.end(driver, session)
+            return True
+        return False
+
+    @contextmanager
+    def _second_connection(self) -> Iterator[Any]:
+        """Yield a new connection of the driver to the same database. It is cut after a few seconds."""
+        __traceback_hide__ = True
+        other = type(self._connection)(self._connection.settings_dict, self._connection.alias)
+        params = {**other.get_connection_params(), "connect_timeout": self._connect_timeout}
+        link = self._open(other.get_new_connection, params)
+        deadline = threading.Timer(self._connect_timeout, link.cut)
+        deadline.daemon = True
+        with closing(link.driver):
+            deadline.start()
+            try:
+                yield link.driver
+            finally:
+                deadline.cancel()
+
+
+class _Watchdog:
+    """The thread of this process that looks for overdue statements."""
+
+    def __init__(self) -> None:
+        self.forget()
+
+    def forget(self) -> None:
+        """Start from scratch, as a forked process must: it has none of its parent's threads."""
+        self.waits: dict[_Watch, _Wait] = {}
+        self.last_cut: dict[str, float] = {}
+        """The monotonic time at which a connection was last found to be silent, by alias."""
+        self.is_running = False
+        self._lock = threading.Lock()
+
+    def start(self) -> None:
+        with self._lock:
+            if not self.is_running:
+                _in_background(self._run)
+                self.is_running = True
+
+    def _run(self) -> None:
+        idle = 0
+        while idle < _IDLE_TICKS or not self._retire():
+            sleep(_TICK)
+            waits = self.waits.copy()
+            idle = 0 if waits else idle + 1
+            for watched, wait in waits.items():
+                if watched.is_overdue(wait):
+                    wait.since = inf
+                    _in_background(partial(watched.examine, wait))
+
+    def _retire(self) -> bool:
+        with self._lock:
+            self.is_running = False  # A statement that begins from now on starts another thread.
+            self.is_running = bool(self.waits)
+            return not self.is_running
+
+
+def _in_background(work: Callable[[], object]) -> None:
+    threading.Thread(target=work, name="outbox watchdog", daemon=True).start()
+
+
+_watchdog: Final = _Watchdog()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_watchdog.forget)

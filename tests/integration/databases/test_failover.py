@@ -1,0 +1,265 @@
+"""Connections that go silent, and servers that become read-only."""
+
+import socket
+import threading
+from contextlib import ExitStack, closing
+
+import pytest
+from django.db import Error as DatabaseError
+from django.db import connection, transaction
+
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.databases import watchdog
+from django_outbox.databases.errors import ReadOnlyServer, is_disconnect
+from django_outbox.databases.sessions import SESSIONS
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.publishers.database import DatabasePublisher
+from django_outbox.relay.loop import Relay
+from tests.support.aliases import set_up
+from tests.support.deliveries import SETTINGS, book, booked, running, send
+from tests.support.pgbouncer import pgbouncer
+from tests.support.proxy import TcpProxy
+from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
+from tests.testapp.models import LedgerEntry
+
+servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def short_lease(outbox_settings):
+    outbox_settings(**SETTINGS, LEASE=4, CONFIRM_TIMEOUT=1)
+    with isolated_registry():
+        yield
+
+
+@pytest.fixture
+def proxy(database):
+    found = connection.settings_dict
+    with TcpProxy(found["HOST"], int(found["PORT"])) as proxy, set_up(PORT=proxy.port):
+        yield proxy
+
+
+def execute(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+def sleep_in_server(seconds):
+    execute(f"SELECT {'pg_sleep' if connection.vendor == 'postgresql' else 'SLEEP'}({seconds})")
+
+
+@servers
+def test_a_silent_commit_fails_and_its_locks_are_released(database, proxy, caplog):
+    entry = LedgerEntry.objects.create(account="ledger", amount=1)
+    database.notice_lost_server()
+
+    with pytest.raises(DatabaseError) as raised, transaction.atomic():
+        LedgerEntry.objects.update(amount=2)
+        proxy.silence()
+
+    assert is_disconnect(raised.value)
+    assert "connection_silent" in [getattr(each, "event", "") for each in caplog.records]
+    connection.close()
+    with transaction.atomic():
+        assert LedgerEntry.objects.select_for_update().get(pk=entry.pk).amount == 1
+
+
+@pytest.mark.thorough
+@servers
+def test_a_slow_statement_is_left_alone(database, monkeypatch):
+    sessions, answers = SESSIONS[database.vendor], []
+    ask = sessions.is_working
+    monkeypatch.setattr(
+        sessions, "is_working", lambda *args: answers.append(ask(*args)) or answers[-1]
+    )
+    database.notice_lost_server()
+
+    sleep_in_server(4)
+
+    assert answers[0] is True
+
+
+@pytest.mark.thorough
+@servers
+def test_a_statement_fails_if_new_connections_are_silent_too(database, proxy):
+    database.notice_lost_server()
+    execute("SELECT 1")
+    proxy.stall()
+
+    with pytest.raises(DatabaseError) as raised:
+        execute("SELECT 1")
+
+    proxy.flow()
+    assert is_disconnect(raised.value)
+
+
+@pytest.mark.thorough
+@servers
+def test_connecting_fails_if_the_server_never_greets(database):
+    with socket.create_server(("127.0.0.1", 0)) as mute:
+        with set_up(PORT=mute.getsockname()[1], OPTIONS={"connect_timeout": 2}):
+            database.notice_lost_server()
+            with pytest.raises(DatabaseError) as raised:
+                execute("SELECT 1")
+
+    assert is_disconnect(raised.value)
+
+
+@pytest.mark.thorough
+@postgresql
+def test_behind_a_pooler_only_a_silent_statement_fails(database):
+    with (
+        pgbouncer(sessions=3) as port,
+        TcpProxy("127.0.0.1", port) as proxy,
+        set_up(PORT=proxy.port),
+    ):
+        database.notice_lost_server()
+        sleep_in_server(4)
+        proxy.silence()
+
+        with pytest.raises(DatabaseError):
+            execute("SELECT 1")
+
+
+@servers
+def test_a_session_is_not_taken_for_one_of_another_server(database):
+    sessions = SESSIONS[database.vendor]
+    connection.ensure_connection()
+    session = sessions.identify(connection.connection)
+    namesake = (session[0], "another", session[2])
+
+    sessions.end(connection.connection, namesake)
+
+    assert sessions.is_working(connection.connection, session)
+    assert not sessions.is_working(connection.connection, namesake)
+
+
+@pytest.mark.thorough
+@servers
+def test_a_worker_and_its_relay_recover_from_a_silent_proxy(database, proxy):
+    consumer("order.placed", name="ledger")(book)
+    with running("--relay", "--concurrency=2"):
+        send(1)
+        wait_until(lambda: booked() == [1], "the worker is running")
+        connection.close()
+
+        proxy.silence()
+
+        send(2)
+        wait_until(lambda: booked() == [1, 2], "the worker has recovered")
+        connection.close()
+        proxy.silence()  # The command must also be able to stop.
+
+
+@pytest.mark.thorough
+def test_a_relay_that_hangs_while_it_creates_deliveries_loses_its_lease(
+    database, outbox_settings, monkeypatch
+):
+    outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.2)
+    consumer("order.placed", name="ledger")(book)
+    store_consumers()
+    hangs, goes_on, publish = threading.Event(), threading.Event(), DatabasePublisher.publish
+
+    def hang_once(self, messages):
+        if not hangs.is_set():
+            hangs.set()
+            goes_on.wait(2 * PATIENCE)
+        return publish(self, messages)
+
+    monkeypatch.setattr(DatabasePublisher, "publish", hang_once)
+    send(1)
+    with ExitStack() as cleanup:
+        cleanup.callback(elsewhere(lambda: Relay().drain()).result)
+        cleanup.callback(goes_on.set)
+        wait_for(hangs, "the first relay hangs")
+
+        wait_until(lambda: Relay().drain().published, "another relay has taken over", every=0.2)
+
+    assert OutboxMessage.objects.get().status == "published"
+
+
+@postgresql
+def test_an_idle_loop_is_told_of_a_read_only_server(database):
+    database.notice_lost_server()
+    execute("SET default_transaction_read_only = on")
+
+    with pytest.raises(ReadOnlyServer) as raised:
+        database.require_primary()
+
+    assert is_disconnect(raised.value)
+    connection.close()
+    database.require_primary()
+
+
+@postgresql
+def test_a_listener_leaves_a_read_only_server(database):
+    with closing(database.listener()) as listener:
+        assert listener.prepare()
+        listener._connection.cursor().execute("SET default_transaction_read_only = on")
+
+        assert not listener.prepare()
+
+        wait_until(listener.prepare, "the listener has a new session")
+
+
+@postgresql
+def test_a_worker_needs_no_connection_of_djangos_pool(database):
+    pytest.importorskip("psycopg_pool")
+    consumer("order.placed", name="ledger")(book)
+    with set_up(OPTIONS={"pool": {"min_size": 1, "max_size": 1, "timeout": 600}}):
+        try:
+            send(1, 2, 3)  # This thread keeps the pool's only connection.
+            with running("--relay", "--concurrency=3"):
+                wait_until(lambda: sorted(booked()) == [1, 2, 3], "all are handled")
+        finally:
+            connection.close()
+            connection.close_pool()
+
+
+@postgresql
+def test_a_long_handler_succeeds_at_the_servers_repeatable_read(database, outbox_settings):
+
+    outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.2)
+    levels = []
+
+    def lease():
+        return elsewhere(lambda: Delivery.objects.get().lease_expires_at).result()
+
+    @consumer("order.placed", name="ledger", max_attempts=1)
+    def slow(message):
+        before = lease()
+        wait_until(lambda: lease() != before, "the lease has been extended", every=0.1)
+        with connection.cursor() as cursor:
+            cursor.execute("SHOW transaction_isolation")
+            levels.extend(cursor.fetchone())
+
+    with set_up(OPTIONS={"options": r"-c default_transaction_isolation=repeatable\ read"}):
+        send(1)
+        with running("--relay"):
+            wait_until(Delivery.objects.exclude(finished_at=None).exists, "the delivery has ended")
+
+    assert (Delivery.objects.get().status, levels) == ("done", ["repeatable read"])
+
+
+@servers
+def test_the_watchdog_sees_every_call_that_waits_for_the_server(database, monkeypatch):
+    """A canary for the private methods that ``compat.wrap_round_trips`` wraps."""
+    seen, waiting = [], watchdog._Watch._waiting
+
+    def note(self, call, *args):
+        seen.append(getattr(call, "__name__", ""))
+        return waiting(self, call, *args)
+
+    monkeypatch.setattr(watchdog._Watch, "_waiting", note)
+    with set_up():
+        database.notice_lost_server()
+        with transaction.atomic():
+            pass
+        with database.rolled_back():
+            pass
+        connection.is_usable()
+
+    assert {"_commit", "_rollback", "_set_autocommit", "is_usable"} <= set(seen)
