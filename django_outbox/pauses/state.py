@@ -13,9 +13,9 @@ from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import BooleanField, Case, F, Q, QuerySet, When
 
-from django_outbox.databases import Database, outbox_alias
+from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.errors import is_unmigrated
+from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
 from django_outbox.databases.parking import is_parked
 from django_outbox.models import Pause, PauseKind
 from django_outbox.routing import NO_TOPIC, TopicSelection
@@ -159,9 +159,15 @@ class PauseWatch:
     def current_or_last(self) -> Paused:
         """Return what is paused, or the last known state if reading it raises a database error."""
         began = monotonic()
+        if began < self._read_again_at:
+            return self.paused
+        database = database_for(self._alias or outbox_alias())
         try:
+            database.require_primary()
             return self.current()
-        except DatabaseError:
+        except DatabaseError as error:
+            if isinstance(error, ReadOnlyServer):
+                database.connection.close()
             # The consumers may use another database, so do not spend their time on connection timeouts.
             now = monotonic()
             self._read_again_at = now + max(INTERVAL, 10 * (now - began))

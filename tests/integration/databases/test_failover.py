@@ -56,9 +56,13 @@ def test_a_silent_commit_fails_and_its_locks_are_released(database, proxy, caplo
     entry = LedgerEntry.objects.create(account="ledger", amount=1)
     database.notice_lost_server()
 
-    with pytest.raises(DatabaseError) as raised, transaction.atomic():
+    @transaction.atomic
+    def change():
         LedgerEntry.objects.update(amount=2)
         proxy.silence()
+
+    with pytest.raises(DatabaseError) as raised:
+        change()
 
     assert is_disconnect(raised.value)
     assert "connection_silent" in [getattr(each, "event", "") for each in caplog.records]
@@ -82,7 +86,7 @@ def test_a_slow_statement_is_left_alone(database, monkeypatch):
     assert answers[0] is True
 
 
-@pytest.mark.thorough
+@pytest.mark.deep
 @servers
 def test_a_statement_fails_if_new_connections_are_silent_too(database, proxy):
     database.notice_lost_server()
@@ -99,11 +103,13 @@ def test_a_statement_fails_if_new_connections_are_silent_too(database, proxy):
 @pytest.mark.thorough
 @servers
 def test_connecting_fails_if_the_server_never_greets(database):
-    with socket.create_server(("127.0.0.1", 0)) as mute:
-        with set_up(PORT=mute.getsockname()[1], OPTIONS={"connect_timeout": 2}):
-            database.notice_lost_server()
-            with pytest.raises(DatabaseError) as raised:
-                execute("SELECT 1")
+    with (
+        socket.create_server(("127.0.0.1", 0)) as mute,
+        set_up(PORT=mute.getsockname()[1], OPTIONS={"connect_timeout": 2}),
+    ):
+        database.notice_lost_server()
+        with pytest.raises(DatabaseError) as raised:
+            execute("SELECT 1")
 
     assert is_disconnect(raised.value)
 
@@ -242,6 +248,29 @@ def test_a_long_handler_succeeds_at_the_servers_repeatable_read(database, outbox
             wait_until(Delivery.objects.exclude(finished_at=None).exists, "the delivery has ended")
 
     assert (Delivery.objects.get().status, levels) == ("done", ["repeatable read"])
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+def test_on_sqlite_a_backlog_leaves_others_time_to_write(database, outbox_settings):
+    outbox_settings(LEASE=60)
+    started, has_written = threading.Event(), threading.Event()
+
+    @consumer("order.placed", name="ledger")
+    def slow(message):
+        started.set()
+        has_written.wait(0.2)
+
+    send(*range(150))
+    with running("--relay", "--concurrency=2"):
+        wait_for(started, "the worker holds the lock")
+        for amount in range(3):
+            LedgerEntry.objects.create(account="web", amount=amount)
+            started.clear()
+            wait_for(started, "the worker holds the lock again")
+        done = Delivery.objects.filter(status="done").count()
+        has_written.set()
+
+    assert done < 100
 
 
 @servers
