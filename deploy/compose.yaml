@@ -73,6 +73,7 @@ services:
     <<: *project
     command:
       - outbox_relay
+      - --prune
       - --liveness-file=/tmp/alive
       - --readiness-file=/tmp/ready
       - --metrics-port=9300

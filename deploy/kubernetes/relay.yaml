@@ -29,6 +29,7 @@ spec:
           image: registry.example.com/billing:1.0
           args:
             - outbox_relay
+            - --prune
             - --liveness-file=/run/outbox/alive
             - --readiness-file=/run/outbox/ready
             - --metrics-port=9300

@@ -23,7 +23,7 @@ from django_outbox.operations.audit import Actor
 from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
 from django_outbox.operations.pauses.status import other_pauses, pause_warnings
-from django_outbox.operations.pauses.targets import broker_queues
+from django_outbox.operations.pauses.targets import queue_names
 from django_outbox.times import as_element
 
 if TYPE_CHECKING:
@@ -137,7 +137,7 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
             for warning in pause_warnings(stored):
                 site.message_user(request, warning, messages.WARNING)
             return HttpResponseRedirect(site.list_address())
-    names = {each.name for each in all_consumers()} | {each.name for each in broker_queues()}
+    names = {each.name for each in all_consumers()} | queue_names()
     context = {"title": _("Pause"), "form": form, "names": sorted(names)}
     return site.respond(request, "form.html", context)
 

@@ -34,6 +34,7 @@ from django_outbox.consumers.registry import (
     consumer_named,
     is_registered,
 )
+from django_outbox.consumers.stale import log_stale
 from django_outbox.context import HandlingContext, InContext, fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import is_locked_file, is_write_conflict, lost_connection
@@ -298,7 +299,7 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
 #: The length of the column ``AggregateCursor.aggregate_type``.
 _TYPE_LENGTH = 100
 #: The initial sequence of a new ``AggregateCursor`` row. It is lower than any real sequence number.
-_BEFORE_FIRST = -(2**63)
+BEFORE_FIRST = -(2**63)
 
 
 def advance(alias: str, consumer: str, message: Message) -> bool:
@@ -316,7 +317,13 @@ def advance(alias: str, consumer: str, message: Message) -> bool:
     if _move_cursor(alias, consumer, message):
         return True
     _create_cursors(alias, consumer, [message])
-    return _move_cursor(alias, consumer, message)
+    if _move_cursor(alias, consumer, message):
+        return True
+    cursor = _cursors(alias, consumer).filter(_any_of({_aggregate(message): message}))
+    # A locking read sees the newest value at every isolation level.
+    highest = cursor.select_for_update().values_list("sequence", flat=True)
+    log_stale(alias, consumer, [(message, each) for each in highest])
+    return False
 
 
 def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[bool]:
@@ -341,6 +348,7 @@ def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[
     cursors = {(each.aggregate_type, each.aggregate_id): each for each in locked}
     moved: dict[tuple[str, str], AggregateCursor] = {}
     passed: list[bool] = []
+    dropped: list[tuple[Message, int]] = []
     for message in messages:
         is_fresh = True
         if message.sequence is not None and message.is_ordered:
@@ -349,8 +357,11 @@ def advance_all(alias: str, consumer: str, messages: Sequence[Message]) -> list[
             if is_fresh:
                 cursors[key].sequence = message.sequence
                 moved[key] = cursors[key]
+            else:
+                dropped.append((message, cursors[key].sequence))
         passed.append(is_fresh)
     _cursors(alias, consumer).bulk_update(moved.values(), ["sequence"])
+    log_stale(alias, consumer, dropped)
     return passed
 
 
@@ -392,7 +403,7 @@ def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> N
             consumer=consumer,
             aggregate_type=kind,
             aggregate_id=identifier,
-            sequence=_BEFORE_FIRST if each.aggregate_type else noted.get(identifier, _BEFORE_FIRST),
+            sequence=BEFORE_FIRST if each.aggregate_type else noted.get(identifier, BEFORE_FIRST),
         )
         for each in messages
         for kind, identifier in (_aggregate(each),)

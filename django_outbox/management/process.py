@@ -15,7 +15,9 @@ from django_outbox.conf import task_backends
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.runners import Runner
 from django_outbox.management.output import OutboxCommand
+from django_outbox.operations.pruner import Pruner
 
 _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
@@ -81,6 +83,21 @@ def task_consumer(queues: Sequence[str]) -> Consumer:
             f"No backend in TASKS has the queue {unknown[0]!r}. Known queues: {', '.join(sorted(known))}."
         )
     return consumer_named(TASK_CONSUMER)
+
+
+def add_prune_argument(parser: ArgumentParser) -> None:
+    """Add ``--prune``."""
+    parser.add_argument(
+        "--prune",
+        action="store_true",
+        help="Also delete the rows that are older than OUTBOX['RETENTION'], in the background. You"
+        " then do not have to schedule outbox_prune.",
+    )
+
+
+def pruners(options: Mapping[str, Any]) -> list[Runner]:
+    """Return a list with the runner that prunes if ``--prune`` was given, or else an empty list."""
+    return [Pruner(options["database"])] if options["prune"] else []
 
 
 def add_metrics_arguments(parser: ArgumentParser) -> None:

@@ -56,6 +56,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "calls.resolve": _("Resolve external calls"),
     "consumers.remove": _("Remove a stored consumer"),
     "consumers.remove_patterns": _("Remove patterns of a stored consumer"),
+    "consumers.reset_sequences": _("Reset a consumer's sequences"),
     "persons.erase": _("Erase persons"),
     "persons.export": _("Export a person's data"),
     "keys.export": _("Export a topic's key"),

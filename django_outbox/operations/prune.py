@@ -13,6 +13,8 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
+from functools import partial
+from itertools import count
 from time import monotonic
 from typing import Any
 
@@ -93,7 +95,7 @@ class Pruned:
     others_at_work: bool = False
     """Whether a database was skipped because another process was already pruning it."""
     is_complete: bool = True
-    """False if the time limit was reached before all expired rows were deleted."""
+    """False if the limit on time or chunks was reached before all expired rows were deleted."""
     consumer_processes: int = field(default=0, kw_only=True)
     message_keys: int = 0
     deliveries: int = 0
@@ -111,8 +113,6 @@ class _DueRows:
     resumes_at: str = ""
     """The ordering column at which each chunk continues, or an empty string to start from the
     beginning.
-
-    It is set if many old rows must be kept, so that each chunk does not scan past them again.
 
     It is set if many old rows must be kept, so that each chunk does not scan past them again.
     """
@@ -145,6 +145,7 @@ def prune(
     dry_run: bool = False,
     chunk: int = CHUNK,
     progress: Callable[[int], object] | None = None,
+    max_chunks: int | None = None,
 ) -> Pruned:
     """Delete all rows that are older than ``OUTBOX["RETENTION"]`` allows.
 
@@ -154,6 +155,8 @@ def prune(
     :param dry_run: Count the rows without deleting them.
     :param chunk: The number of rows to delete per transaction.
     :param progress: A function that is called after each chunk with the number of rows deleted so far.
+    :param max_chunks: Delete at most this many chunks of each kind of row in each database, so that a
+        large backlog in one table does not delay the others.
     :returns: The numbers of deleted rows.
     :raises ArchiveFailed: If the archive fails to store a batch. Earlier batches are already
         deleted. The failed batch and later ones stay in the table.
@@ -162,6 +165,9 @@ def prune(
     archive = configured_archive()
     counts = Counter[str]()
     others_at_work, is_complete, partitions = False, True, 0
+    delete = partial(
+        _delete, chunk=chunk, most=max_chunks, ends=ends, counts=counts, progress=progress
+    )
 
     def prune_database(alias: str) -> None:
         nonlocal others_at_work, is_complete, partitions
@@ -177,7 +183,7 @@ def prune(
                 if dry_run:
                     counts[rows.name] += rows.due.count()
                 else:
-                    is_complete &= _delete(rows, chunk, ends, counts, progress)
+                    is_complete &= delete(rows)
             months, dropped = _months(alias), _NONE
             if months is not None:
                 names = _drop_months(months, archive is not None, dry_run=dry_run)
@@ -191,7 +197,7 @@ def prune(
                     due = rows.due.exclude(dropped) if is_message else rows.due
                     counts[rows.name] += due.count()
                 else:
-                    is_complete &= _delete(rows, chunk, ends, counts, progress)
+                    is_complete &= delete(rows)
 
     try:
         _in_each_database(prune_database)
@@ -394,17 +400,22 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
 
 def _delete(
     rows: _DueRows,
+    *,
     chunk: int,
+    most: int | None,
     ends: float | None,
     counts: Counter[str],
     progress: Callable[[int], object] | None,
 ) -> bool:
     """Delete the expired rows in chunks, and add their number to ``counts``.
 
-    Return False if the ``monotonic()`` time ``ends`` was reached first, and True otherwise.
+    Return False if ``most`` chunks or the ``monotonic()`` time ``ends`` were reached first, and True
+    otherwise.
     """
     every_row = rows.due
-    while ends is None or monotonic() < ends:
+    for _ in count() if most is None else range(most):
+        if ends is not None and monotonic() >= ends:
+            break
         if rows.resumes_at:
             first = _first_values(rows.due, rows.resumes_at, 1)
             if not first:

@@ -19,7 +19,7 @@ from django_outbox.publishers.base import Bounded, Publisher
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import Broker
-    from django_outbox.transports import Receivable, Source, Worker
+    from django_outbox.transports import HasQueues, Receivable, Source, Worker
 
 _publishers: dict[str, Publisher] = {}
 _lock = threading.Lock()
@@ -151,6 +151,31 @@ def broker_of(alias: str) -> Broker | None:
 def _broker_class(alias: str) -> str:
     config = outbox_settings().publishers.get(alias)
     return getattr(publisher_class(config.backend), "outbox_broker", "") if config else ""
+
+
+def is_own_transport(alias: str) -> bool:
+    """Return whether the publisher ``alias`` is one that a user has written, with its own source."""
+    try:
+        backend = publisher_class(outbox_settings().publishers[alias].backend)
+    except ImportError:  # The system checks report this error.
+        return False
+    return hasattr(backend, "create_source") and not _broker_class(alias)
+
+
+def own_transports() -> dict[str, HasQueues]:
+    """Return the publishers that users have written and that name their queues, by alias."""
+    from django_outbox.transports import HasQueues  # It needs Django's models.
+
+    found = {}
+    for alias, config in outbox_settings().publishers.items():
+        if not is_own_transport(alias):
+            continue
+        backend = publisher_class(config.backend)
+        # Other publishers are not created here, because this also runs in web processes.
+        may_have = any(hasattr(backend, name) for name in ("queue_names", "backlog", "requeue"))
+        if may_have and isinstance(publisher := publisher_for(alias), HasQueues):
+            found[alias] = cast("HasQueues", publisher)
+    return found
 
 
 def receiver_for(

@@ -39,6 +39,7 @@ from django_outbox.conf import (
 )
 from django_outbox.consumers.queues import ConsumedQueue, queues_by_name, read_queue
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
+from django_outbox.publishers.registry import is_own_transport
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.options import (
     CONNECTION_KEYS,
@@ -332,7 +333,7 @@ def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
     raw = settings.topology
     if not (isinstance(raw, Mapping) and "URL" in raw) and "default" in settings.publishers:
         options = settings.publishers["default"].options
-        if "URL" in options:
+        if "URL" in options and not is_own_transport("default"):
             return _connecting(options), "OUTBOX['PUBLISHERS']['default']"
     return _connecting(raw if isinstance(raw, Mapping) else {}), WHERE
 

@@ -6,11 +6,15 @@ Import this package only after Django has loaded its apps.
 """
 
 from django_outbox.transports.base import (
+    Extendable,
+    HasQueues,
     Incoming,
     KeptAlive,
     Leased,
+    Measurable,
     Pausable,
     Receivable,
+    Requeueable,
     SkipsQueues,
     Source,
     SourceMisconfigured,
@@ -24,12 +28,16 @@ from django_outbox.transports.wire import decode, encode
 from django_outbox.transports.worker import Worker
 
 __all__ = [
+    "Extendable",
+    "HasQueues",
     "InMemorySource",
     "Incoming",
     "KeptAlive",
     "Leased",
+    "Measurable",
     "Pausable",
     "Receivable",
+    "Requeueable",
     "SkipsQueues",
     "Source",
     "SourceMisconfigured",

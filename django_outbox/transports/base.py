@@ -138,12 +138,15 @@ class Source(ABC):
     A worker calls ``fetch()``, runs the consumers, and then settles each message with ``ack()``,
     ``retry()`` or ``dead_letter()``. The transport must redeliver a message that is never settled.
 
-    Only one thread uses a source. It connects in ``fetch()``, not in its constructor. Its methods
+    Only one thread uses a source, except for ``Extendable.extend()``. It connects in ``fetch()``, not in its constructor. Its methods
     raise only ``SourceUnavailable`` and ``SourceMisconfigured``.
     """
 
     name: str = ""
-    """A name for the source in log messages, such as the name of its queue."""
+    """A name for the source in log messages, such as the name of its queue.
+
+    If ``queues`` is empty, operators see and pause the source as a queue with this name.
+    """
     transport: str = ""
     """The name of the transport on the dashboard and in metrics, such as ``"sqs"``."""
     fetch_size: int = 1
@@ -178,6 +181,15 @@ class Source(ABC):
     """
     logger: logging.Logger = logging.getLogger("django_outbox.consumers")
     """The logger to which the worker reports outages of this source."""
+
+    @property
+    def only_queue(self) -> str:
+        """Return the name under which operators see a source that has no ``queues``.
+
+        It is empty if the source has ``queues``, or if it applies pauses itself.
+        """
+        is_queue = not self.queues and not self.obeys_pauses
+        return (self.name or self.transport or type(self).__name__) if is_queue else ""
 
     @abstractmethod
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
@@ -332,6 +344,24 @@ class KeptAlive(Protocol):
 
 
 @runtime_checkable
+class Extendable(Protocol):
+    """An optional interface for a ``Source`` whose messages are redelivered after a deadline, such as
+    a visibility timeout. It lets a handler run for longer than that deadline.
+    """
+
+    extend_every: float
+    """The seconds between two calls of ``extend()``. A third of the deadline is a good value."""
+
+    def extend(self, items: Sequence[Incoming]) -> None:
+        """Extend the deadlines of these fetched messages, which have not been settled yet.
+
+        Unlike the source's other methods, this one is called in a background thread. It needs a
+        timeout, because the worker does not settle a message during the call. It is not called while
+        a handler has been running for longer than ``CONSUMER_TIMEOUT``.
+        """
+
+
+@runtime_checkable
 class Leased(Protocol):
     """An optional interface for a ``Source`` that leases the messages that it fetches.
 
@@ -390,6 +420,44 @@ class Receivable(Protocol):
         :raises ImproperlyConfiguredOutbox: If the arguments do not suit this transport.
         """
         ...
+
+
+@runtime_checkable
+class HasQueues(Protocol):
+    """An optional interface for a ``Receivable`` publisher that names its queues.
+
+    The queues are then listed in the statistics, and can be paused while no worker is running.
+    """
+
+    @property
+    def queue_names(self) -> Sequence[str]:
+        """Return the ``Source.name`` of each queue that this project reads, without connecting."""
+        ...
+
+
+@runtime_checkable
+class Measurable(HasQueues, Protocol):
+    """An optional interface for a ``Receivable`` publisher that reports the backlog of its queues."""
+
+    def backlog(self, queue: str) -> int:
+        """Return the number of messages that are waiting in this queue.
+
+        This is called in a background thread. If it raises an exception, the backlog is shown as
+        unknown.
+        """
+        ...
+
+
+@runtime_checkable
+class Requeueable(HasQueues, Protocol):
+    """An optional interface for a ``Receivable`` publisher whose dead letters are in the database.
+
+    Its source passes them to ``store_dead_letter()``. Operators can then list, requeue and discard
+    them with ``outbox_dead_letters`` and in the admin.
+    """
+
+    def requeue(self, queue: str, headers: Mapping[str, Any], body: bytes) -> None:
+        """Add a dead letter to this queue as a message without failures, or raise an exception."""
 
 
 class Stop(Protocol):

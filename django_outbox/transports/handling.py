@@ -168,6 +168,7 @@ class Handlers:
         self._warned_topics: set[str] = set()
         self._slow_consumers: set[str] = set()
         self._queue_names = {name: queue.name for name, queue in source.queues.items()}
+        self._only_queue = source.only_queue
         self.activity = Activity(source.transport or type(source).__name__, self._subscriptions())
         """The counts that the process's heartbeat reports."""
         self.turns: Turns | None = None
@@ -180,7 +181,7 @@ class Handlers:
         """Yield the (queue, consumer) pairs of names that this worker reports in its heartbeats.
 
         Each queue also gets a pair with an empty consumer, for unhandled messages. If the source
-        has no queues, the queue's name is empty.
+        has no queues, the queue's name is ``Source.only_queue``.
         """
         for queue in self._source.queues.values():
             yield queue.name, ""
@@ -189,7 +190,7 @@ class Handlers:
                 if any(overlap(*pair) for pair in pairs):
                     yield queue.name, each.name
         if not self._source.queues:
-            yield from (("", each.name) for each in self._consumers)
+            yield from ((self._only_queue, each.name) for each in self._consumers)
 
     def count(self, item: Incoming, consumer: str, disposition: Disposition) -> None:
         """Add a message's outcome to the statistics that this process regularly stores for the
@@ -197,7 +198,7 @@ class Handlers:
 
         ``consumer`` is the consumer's name, or empty if no consumer received the message.
         """
-        queue = self._queue_names.get(item.queue, "")
+        queue = self._queue_names.get(item.queue, self._only_queue)
         if isinstance(disposition, Ack):
             self.activity.count(queue, consumer)
         else:
@@ -322,7 +323,7 @@ class Handlers:
         dispositions: list[Disposition] = []
         for part in [batch] if consumer.batch else [[each] for each in batch]:
             began, first, known = monotonic(), part[0], len(dispositions)
-            queue = self._queue_names.get(first.item.queue, "")
+            queue = self._queue_names.get(first.item.queue, self._only_queue)
             self.activity.begin(queue, consumer.name, _age(first.message))
             with self._acking_in_transaction(consumer, part):
                 if consumer.batch:

@@ -56,7 +56,8 @@ class SourcePauses:
         """
         stopped = [each for each in self._consumers if each.name in paused.consumers]
         if not self._source.queues:
-            return frozenset({self._source.name} if stopped else ())
+            name = self._source.only_queue
+            return frozenset({name} if stopped or name in paused.queues else ())
         return frozenset(
             name
             for name, queue in self._source.queues.items()

@@ -29,6 +29,7 @@ from django_outbox.transports.base import (
     SourceUnavailable,
     Stop,
 )
+from django_outbox.transports.extending import Extender
 from django_outbox.transports.handling import (
     Fetched,
     Handlers,
@@ -83,6 +84,7 @@ class Worker:
         self._handlers = Handlers(source, self.consumers, self._wait_for_database)
         self._kept_alive = source if isinstance(source, KeptAlive) else None
         self._leased = source if isinstance(source, Leased) else None
+        self._extender = Extender(source)
         self._pauses = SourcePauses(source, self.consumers)
         self._batch = max((each.batch or 1 for each in self.consumers), default=1)
         self._stop: Stop = _NeverStop()
@@ -138,6 +140,7 @@ class Worker:
         with (
             nullcontext() if until_empty else counting_repeats(),
             nullcontext() if until_empty else heartbeat(self._handlers.activity),
+            self._extender.running(),
         ):
             try:
                 for consumer in () if until_empty else self.consumers:
@@ -204,6 +207,7 @@ class Worker:
     def _fetch(self, timeout: float) -> Sequence[Incoming]:
         limit = min(max(self._batch, self.source.fetch_size), self._max_messages - self._count)
         items = self.source.fetch(int(limit), min(timeout, self._waiting.seconds_until_due()))
+        self._extender.add(items)
         if self._leased:
             self._unsettled |= dict.fromkeys(items)
         # The source may have reconnected, and these items must not queue up behind lost ones.
@@ -431,6 +435,7 @@ class Worker:
             case _ as never:
                 assert_never(never)
         self._unsettled.pop(item, None)
+        self._extender.remove(item)
         self._waiting.settle(item, call)
 
     def _dead_letter(self, item: Incoming, reason: str) -> None:
@@ -439,6 +444,7 @@ class Worker:
 
     def _between_messages(self, *, idle: bool) -> None:
         self.on_turn()
+        self._extender.progressed_at = monotonic()
         if self._kept_alive:
             try:  # noqa: SIM105 - suppress() is slower, and this runs for every message
                 self._kept_alive.keep_alive(idle=idle)

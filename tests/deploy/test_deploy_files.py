@@ -23,9 +23,7 @@ from tests.support.services import do_without
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 UNITS = sorted((DEPLOY / "systemd").iterdir())
-MANIFESTS = [
-    DEPLOY / "kubernetes" / f"{name}.yaml" for name in ("relay", "consumer", "prune", "migrate")
-]
+MANIFESTS = [DEPLOY / "kubernetes" / f"{name}.yaml" for name in ("relay", "consumer", "migrate")]
 KEDA = DEPLOY / "kubernetes" / "keda.yaml"
 COMPOSE = DEPLOY / "compose.yaml"
 SETTINGS = OutboxSettings()
@@ -70,9 +68,6 @@ def commands() -> Iterator[tuple[str, list[str]]]:
             yield f"compose {name}", service["command"]
     for manifest in ("relay.yaml", "consumer.yaml"):
         yield manifest, container(manifest)["args"]
-    (job,) = documents(DEPLOY / "kubernetes" / "prune.yaml")
-    pod = job["spec"]["jobTemplate"]["spec"]["template"]["spec"]
-    yield "prune.yaml", pod["containers"][0]["args"]
     (job,) = documents(DEPLOY / "kubernetes" / "migrate.yaml")
     pod = job["spec"]["template"]["spec"]
     for each in (*pod["initContainers"], *pod["containers"]):

@@ -52,6 +52,21 @@ $ python manage.py outbox_relay --once
 $ python manage.py outbox_consume --publisher default
 ...booked 7
 ```
+
+```{code-block} python
+:caption: mysite/settings.py (at the end)
+
+OUTBOX["PUBLISHERS"]["default"]["BACKEND"] = "redis_operations.ManagedPublisher"
+```
+
+```console
+$ python manage.py shell -c "import issue"
+$ python manage.py outbox_relay --once
+$ python manage.py outbox_stats --json
+..."transport": "redis"...
+$ python manage.py outbox_consume --publisher default
+...booked 7...
+```
 """
 PAGE = (DOCS / "howto/add-a-transport.md").read_text(encoding="utf-8")
 

@@ -38,9 +38,11 @@ from django_outbox.management.arguments import database_errors_in_words, outbox_
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
+    add_prune_argument,
     console_log,
     metrics_port,
     positive,
+    pruners,
     task_consumer,
 )
 from django_outbox.operations.dead_letters.mover import movers
@@ -163,6 +165,7 @@ class Command(ProcessCommand):
             help="A file that is updated between messages while the command runs, and deleted"
             " when it stops.",
         )
+        add_prune_argument(parser)
         add_metrics_arguments(parser)
 
     @database_errors_in_words()
@@ -208,6 +211,7 @@ class Command(ProcessCommand):
                 workers.store_consumers()
             if not isinstance(workers, DeliveryWorkers):
                 others += movers()
+            others += pruners(options)
             if options["once"]:
                 database_for(alias).notice_lost_server()
                 self._drain(workers, others, relay, stop)

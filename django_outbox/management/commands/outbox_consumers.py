@@ -22,6 +22,7 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import DestinationKind
+from django_outbox.operations import sequences
 from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.stored_consumers import (
@@ -33,6 +34,15 @@ from django_outbox.operations.stored_consumers import (
     remove_patterns,
     stored_destinations,
 )
+
+#: The options that need one of some other options.
+_NEEDS = {
+    "pattern": ["remove"],
+    "delete_deliveries": ["remove"],
+    "dry_run": ["remove", "reset_sequences"],
+    "aggregate_type": ["reset_sequences"],
+    "aggregate_id": ["reset_sequences"],
+}
 
 
 class Command(OutboxCommand):
@@ -58,6 +68,23 @@ class Command(OutboxCommand):
             help="Remove this consumer and its finished deliveries. Write publisher:ALIAS for a"
             " publisher that no route names any more.",
         )
+        what.add_argument(
+            "--reset-sequences",
+            type=not_empty,
+            metavar="NAME",
+            help="Make this drop_stale consumer accept any sequence number again, for example after"
+            " the producer's database was restored. This works on every transport.",
+        )
+        parser.add_argument(
+            "--aggregate-type",
+            type=not_empty,
+            help="With --reset-sequences: reset only the aggregates of this type.",
+        )
+        parser.add_argument(
+            "--aggregate-id",
+            type=not_empty,
+            help="With --reset-sequences: reset only the aggregates with this id.",
+        )
         how = parser.add_mutually_exclusive_group()
         how.add_argument(
             "--pattern",
@@ -71,7 +98,9 @@ class Command(OutboxCommand):
             help="With --remove: also delete the open and dead deliveries, which are then never handled.",
         )
         parser.add_argument(
-            "--dry-run", action="store_true", help="With --remove: show what would be removed."
+            "--dry-run",
+            action="store_true",
+            help="With --remove or --reset-sequences: show what would be changed.",
         )
         parser.add_argument(
             "--database", choices=list(connections), help="The alias of the outbox's database."
@@ -79,15 +108,19 @@ class Command(OutboxCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        for name in ("pattern", "delete_deliveries", "dry_run"):
-            if options[name] and not options["remove"]:
-                raise CommandError(f"--{name.replace('_', '-')} can only be used with --remove.")
+        for name, needed in _NEEDS.items():
+            if options[name] and not any(options[each] for each in needed):
+                flags = " or ".join(map(_flag, needed))
+                raise CommandError(f"{_flag(name)} can only be used with {flags}.")
         given = options["database"]
         with (
             outbox_errors_in_words(),
             interruption_in_words(),
             serving(given) if given else nullcontext(),
         ):
+            if options["reset_sequences"]:
+                self._reset(options["reset_sequences"].strip(), options)
+                return
             alias = store_for(given or outbox_alias()).database.alias
             if options["store"]:
                 with audited("consumers.store", "all declared consumers"):
@@ -96,6 +129,19 @@ class Command(OutboxCommand):
                 self._remove(_named(options["remove"].strip(), alias), options)
             else:
                 self._list(alias)
+
+    def _reset(self, name: str, options: dict[str, Any]) -> None:
+        kind, identifier = options["aggregate_type"], options["aggregate_id"]
+        rows = sequences.stored_sequences(name, kind, identifier)
+        if options["dry_run"]:
+            verb, number = "Would reset", rows.count()
+        else:
+            # The aggregate id is left out, because it may identify a person.
+            selection = " ".join(filter(None, [name, kind, identifier and "…"]))
+            with audited("consumers.reset_sequences", selection) as entry:
+                verb, number = "Reset", sequences.reset(rows)
+                entry.count = number
+        self.stdout.write(f"{verb} the sequences of {name} (aggregates: {number:,}).")
 
     def _list(self, alias: str) -> None:
         found = stored_destinations(alias)
@@ -145,6 +191,10 @@ class Command(OutboxCommand):
                 number = remove(stored, with_deliveries=with_deliveries, progress=progress)
                 entry.count = number
         self.stdout.write(f"{verb} {name} and its deliveries ({number:,}).")
+
+
+def _flag(option: str) -> str:
+    return f"--{option.replace('_', '-')}"
 
 
 def _named(name: str, alias: str) -> Stored:

@@ -27,9 +27,11 @@ from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
+    add_prune_argument,
     console_log,
     metrics_port,
     positive,
+    pruners,
     task_consumer,
 )
 from django_outbox.publishers.local import LocalPublisher
@@ -109,6 +111,7 @@ class Command(ProcessCommand):
             metavar="PATH",
             help="A file that exists while the relay can reach the database and every broker.",
         )
+        add_prune_argument(parser)
         add_metrics_arguments(parser)
 
     @database_errors_in_words()
@@ -141,11 +144,11 @@ class Command(ProcessCommand):
                 if workers:
                     workers.store_consumers()
                 if options["once"]:
+                    drain_together(pruners(options), stop)
                     self._drain(relay, stop, workers)
-                elif workers:
-                    run_together([workers, RelayRunner(relay)], stop)
                 else:
-                    relay.run(stop)
+                    first = [workers] if workers else []
+                    run_together([*first, RelayRunner(relay), *pruners(options)], stop)
         except ImproperlyConfiguredOutbox as error:
             raise CommandError(str(error)) from error
         finally:

@@ -19,6 +19,7 @@ from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, de
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.publishers.registry import all_brokers
 from django_outbox.tenants import current_tenant, scoped_id
 
 #: The maximum number of (dead letter, tenant) combinations that are tried in one queue to find the
@@ -71,10 +72,14 @@ def resolution(took_effect: bool, requeued: int) -> str:
 
 def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
     """Yield the dead-letter queue names in ``shown`` that can hold this consumer's messages."""
+    declared = {
+        (broker.alias, queue.dead_letter_queue): queue.consumers
+        for broker in all_brokers()
+        if broker.is_configured
+        for queue in broker.queues()
+    }
     readers = {
-        name: next(
-            (q.consumers for q in each.broker.queues() if q.dead_letter_queue == each.name), ()
-        )
+        name: declared.get((each.alias, each.name), ())
         for name, each in dead_letter_queues().items()
     }
     # A queue that names no consumers can be read by any.

@@ -18,6 +18,7 @@ from django.db.models import F
 
 from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.consumers.dead_letters import DeadLetter, MovableStore, TakenLetter, Visit
+from django_outbox.consumers.headers import dead_letter_headers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
@@ -31,17 +32,23 @@ from django_outbox.logs import class_name, messages_in_words
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of, encrypts
+from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
 from django_outbox.operations.dead_letters.queues import (
     DeadLetterQueue,
     dead_letter_queues,
     keeps_in_table,
+    own_stores,
 )
+from django_outbox.publishers.registry import all_brokers
 from django_outbox.tenants import TENANT_HEADER, tenant_of
 from django_outbox.text import printable, shortened
+from django_outbox.transports import Incoming, SourceMisconfigured, SourceUnavailable
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import QueueMonitor
     from django_outbox.relay.process import Stop
+
+__all__ = ["store_dead_letter"]
 
 logger = logging.getLogger("django_outbox.operations.dead_letters")
 
@@ -70,6 +77,38 @@ def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: 
     return queue.store.move(queue.name, partial(_keep, queue), is_stopped)
 
 
+def store_dead_letter(publisher: str, item: Incoming, reason: str) -> None:
+    """Store a message of your own transport in the table of dead letters, and commit.
+
+    Call this in ``Source.dead_letter()``, and acknowledge the message afterwards.
+
+    :param publisher: The alias of the transport's publisher, which must be ``Requeueable``.
+    :param item: The message, with its ``headers``, its ``body`` and the name of its ``queue``.
+    :param reason: The reason that ``dead_letter()`` has received.
+    :raises SourceUnavailable: If the message could not be stored. The worker tries again.
+    :raises SourceMisconfigured: If the publisher cannot requeue messages to this queue.
+    """
+    __traceback_hide__ = True
+    store = own_stores().get(publisher)
+    if store is None or item.queue not in store.publisher.queue_names:
+        raise SourceMisconfigured(
+            f"Cannot store a dead letter of the queue {item.queue!r}. The publisher {publisher!r}"
+            " needs the method requeue(), and this queue in its queue_names."
+        )
+    queue = DeadLetterQueue(publisher, store, dead_letter_queue_of(item.queue))
+    raw = raw_letter(item.headers, item.body, dead_letter_headers(reason, item.queue, item.cause))
+    identity = b"\0".join(value or b"" for _, value in raw)
+    try:
+        if configured() is None:
+            _prepare(outbox_alias())
+        [refusal] = _keep(queue, [TakenLetter(store.restore(raw), raw, identity, may_recur=True)])
+    except (DatabaseError, OutboxError, EncryptionError) as error:
+        _release_connections()
+        refusal = _in_words(error)
+    if refusal:
+        raise SourceUnavailable(f"Could not store a dead letter in the database: {refusal}")
+
+
 def problem_of(visit: Visit) -> str:
     """Return why ``move_queue()`` left dead letters on the broker. ``visit`` is its result.
 
@@ -92,7 +131,8 @@ class DeadLetterMover:
 
     def run(self, stop: Stop) -> None:
         """Move dead letters until ``stop`` is set. Failures are logged and retried."""
-        brokers = {each.broker.alias: each.broker for each in self._queues.values()}
+        aliases = {each.alias for each in self._queues.values()}
+        brokers = {each.alias: each for each in all_brokers() if each.alias in aliases}
         with ExitStack() as stack:
             monitors = {
                 alias: stack.enter_context(closing(monitor))

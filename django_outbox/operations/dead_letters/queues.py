@@ -7,8 +7,9 @@ from typing import Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.dead_letters import DeadLetterStore, SeveralStores
-from django_outbox.publishers.broker import Broker
-from django_outbox.publishers.registry import all_brokers
+from django_outbox.operations.dead_letters.own_transports import OwnStore
+from django_outbox.publishers.registry import all_brokers, own_transports
+from django_outbox.transports import Requeueable
 
 #: A queue's dead letters can be on the broker and in the table. The place that ``DEAD_LETTERS_IN`` selects is
 #: shown under the queue's name, and the other one under that name with one of these suffixes.
@@ -20,7 +21,8 @@ IN_TABLE: Final = "@table"
 class DeadLetterQueue:
     """One dead-letter queue that the settings name."""
 
-    broker: Broker
+    alias: str
+    """The alias of the broker's publisher."""
     store: DeadLetterStore
     name: str
     """The name of the dead-letter queue on its broker."""
@@ -30,12 +32,18 @@ class DeadLetterQueue:
         """Return ``alias:name``, which identifies this queue in the column
         ``StoredDeadLetter.queue``.
         """
-        return f"{self.broker.alias}:{self.name}"
+        return f"{self.alias}:{self.name}"
 
 
 def keeps_in_table() -> bool:
     """Return whether dead letters are moved from the brokers to the database (``DEAD_LETTERS_IN``)."""
     return outbox_settings().consumers.dead_letters_in == "table"
+
+
+def own_stores() -> dict[str, OwnStore]:
+    """Return the stores of the users' transports that keep dead letters in the table, by alias."""
+    found = own_transports().items()
+    return {alias: OwnStore(each) for alias, each in found if isinstance(each, Requeueable)}
 
 
 def dead_letter_queues() -> dict[str, DeadLetterQueue]:
@@ -44,9 +52,9 @@ def dead_letter_queues() -> dict[str, DeadLetterQueue]:
     Each key is the name shown to users: the queue's name, or ``alias:name`` if an earlier broker
     has a queue of the same name.
     """
-    brokers = {each.alias: each for each in all_brokers() if each.is_configured}
-    stores = {alias: each.dead_letters() for alias, each in brokers.items()}
+    stores = {each.alias: each.dead_letters() for each in all_brokers() if each.is_configured}
+    stores |= own_stores()
     return {
-        shown: DeadLetterQueue(brokers[alias], stores[alias], name)
+        shown: DeadLetterQueue(alias, stores[alias], name)
         for shown, (alias, name) in SeveralStores(stores).places.items()
     }

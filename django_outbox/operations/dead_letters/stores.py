@@ -16,7 +16,7 @@ from django_outbox.operations.dead_letters.actions import (
     dead_letters,
 )
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.dead_letters.queues import ON_BROKER, keeps_in_table
+from django_outbox.operations.dead_letters.queues import ON_BROKER, keeps_in_table, own_stores
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.publishers.registry import all_brokers
 
@@ -42,7 +42,7 @@ class AllDeadLetters:
         self._tables: list[SearchableStore] = []
         if delivers or needs_database:
             self._tables.append(DeadDeliveries.stored_in(outbox_alias()))
-        if needs_database or keeps_in_table():
+        if needs_database or keeps_in_table() or own_stores():
             self._tables.append(DeadLetterTable(outbox_alias()))
         self._in_tables = {queue: store for store in self._tables for queue in store.queues()}
         needs_no_broker = delivers or bool(self._in_tables)

@@ -41,6 +41,7 @@ from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
     dead_letter_queues,
     keeps_in_table,
+    own_stores,
 )
 from django_outbox.operations.messages.selection import Selection
 
@@ -65,9 +66,11 @@ class DeadLetterTable:
         if not has_table(StoredDeadLetter, alias):
             return
         is_on, filled = keeps_in_table(), set(stored_queues(alias))
-        for name, queue in (dead_letter_queues() if is_on or filled else {}).items():
-            if is_on or queue.key in filled:
-                shown = name if is_on else name + IN_TABLE
+        own = own_stores()
+        for name, queue in (dead_letter_queues() if is_on or filled or own else {}).items():
+            is_home = is_on or queue.alias in own
+            if is_home or queue.key in filled:
+                shown = name if is_home else name + IN_TABLE
                 self._configured[shown], self._keys[shown] = queue, queue.key
         for key in sorted(filled - set(self._keys.values())):  # no longer in the settings
             self._keys[key.removeprefix(":") + IN_TABLE] = key
@@ -198,7 +201,7 @@ class DeadLetterTable:
         queue = self._configured.get(shown)
         if name == shown or queue is None:
             return name == shown
-        own = name.removeprefix(f"{queue.broker.alias}:")
+        own = name.removeprefix(f"{queue.alias}:")
         return queue.name in queue.store.queues([own])
 
     def _store(self, queue: str) -> MovableStore:

@@ -28,9 +28,10 @@ from django_outbox.models import Delivery, DeliveryStatus, Destination, Destinat
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
+from django_outbox.operations.monitoring.own_transports import OwnMonitor
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
-from django_outbox.publishers.registry import all_brokers
+from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.routing import CELERY_TASKS
 
 # Deliveries. Four statements read a limited number of rows for each destination.
@@ -275,6 +276,7 @@ def _watched(reported: Mapping[str, set[str]]) -> Iterator[_Watched]:
             _name_of(each): _monitor_of(each, sorted(unlisted.pop(each.transport, ())))
             for each in brokers
         }
+        monitors |= {alias: OwnMonitor(alias, each) for alias, each in own_transports().items()}
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         known, monitors = set(), {}
     of_workers = reported.get("celery", set())

@@ -20,7 +20,7 @@ from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.publishers.local import LocalPublisher
-from django_outbox.publishers.registry import all_brokers
+from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.routing import Kind, Route, covers, may_subscribe, overlap, pattern_regex
 from django_outbox.tenants import current_tenant
 
@@ -49,6 +49,12 @@ def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:
 def broker_queues() -> list[ConsumedQueue]:
     """Return the queues that the settings define on all brokers."""
     return [queue for broker in all_brokers() for queue in broker.queues()]
+
+
+def queue_names() -> set[str]:
+    """Return the names of the brokers' queues, including those of transports that users have written."""
+    own = {name for each in own_transports().values() for name in each.queue_names}
+    return own | {queue.name for queue in broker_queues()}
 
 
 def _routes_of(pattern: str) -> list[Route]:
@@ -85,7 +91,7 @@ def _check_topic(pattern: str) -> None:
 
 def _check_queue(name: str, reports: Sequence[Report]) -> None:
     _refuse_celery(name, [each for each in reports if each.queue == name])
-    known = [queue.name for queue in broker_queues()]
+    known = {*queue_names(), *(each.queue for each in reports if each.transport != "celery")} - {""}
     if name not in known:
         raise _unknown(_("The settings define no queue '%(name)s'. Known: %(known)s."), name, known)
     _refuse_for_one_tenant(name)

@@ -1,0 +1,65 @@
+"""Log the messages that ``drop_stale`` drops, and report sequence numbers that a producer has reused."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Sequence
+from typing import Final
+
+from django_outbox.messages import Message
+from django_outbox.models import ProcessedMessage
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: The number of inbox rows that are searched for a repeated sequence. No index has the aggregate.
+LATEST: Final = 10_000
+
+
+def log_stale(alias: str, consumer: str, dropped: Sequence[tuple[Message, int]]) -> None:
+    """Log each dropped message, as an error if another message has had its sequence number.
+
+    ``dropped`` pairs each message with the highest sequence that the consumer has seen for its
+    aggregate. The messages must be new to the inbox. Aggregate ids are not logged, because they may
+    identify a person.
+    """
+    older = [message for message, highest in dropped if message.sequence != highest]
+    ids = _ids_by_sequence(alias, consumer, older) if older else {}
+    for message, highest in dropped:
+        words = (consumer, message.id, message.topic, message.sequence)
+        extra = {"consumer": consumer, "message_id": str(message.id), "topic": message.topic}
+        others = ids.get((message.aggregate_type, message.aggregate_id, message.sequence), set())
+        if message.sequence == highest or others - {message.id}:
+            logger.error(
+                "%s: %s (%r) was dropped as stale, because another message of its aggregate had the"
+                " same sequence, %s. If the producer's database was restored, run outbox_consumers"
+                " --reset-sequences for this consumer.",
+                *words,
+                extra={"event": "sequence_repeated", **extra},
+            )
+        else:
+            logger.info(
+                "%s: %s (%r) was dropped as stale, because its sequence %s is below %s.",
+                *words,
+                highest,
+                extra={"event": "stale_dropped", **extra},
+            )
+
+
+def _ids_by_sequence(
+    alias: str, consumer: str, messages: Sequence[Message]
+) -> dict[tuple[str, str, int | None], set[object]]:
+    """Return the ids of recently processed messages, by aggregate type, aggregate id and sequence."""
+    rows = ProcessedMessage.objects.using(alias)
+    times = rows.order_by("-processed_at").values_list("processed_at", flat=True)
+    for oldest in times[LATEST : LATEST + 1]:
+        rows = rows.filter(processed_at__gte=oldest)
+    rows = rows.filter(
+        consumer=consumer,
+        aggregate_id__in={each.aggregate_id for each in messages},
+        sequence__in={each.sequence for each in messages},
+    )
+    found: dict[tuple[str, str, int | None], set[object]] = {}
+    columns = ("aggregate_type", "aggregate_id", "sequence", "message_id")
+    for kind, identifier, sequence, message_id in rows.values_list(*columns):
+        found.setdefault((kind, identifier, sequence), set()).add(message_id)
+    return found

@@ -1,0 +1,91 @@
+"""A producer whose database was restored uses its sequence numbers again."""
+
+import logging
+from io import StringIO
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError, call_command
+
+from django_outbox.consumers import consumer, process_once
+from django_outbox.consumers.delivery import deliver_batch
+from django_outbox.consumers.registry import consumer_named, isolated_registry
+from django_outbox.messages import Message
+from django_outbox.models import AuditEntry
+from tests.conftest import WITH_MONGODB
+
+pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+
+
+@pytest.fixture(autouse=True)
+def handled(database, caplog):
+    caplog.set_level(logging.INFO, "django_outbox")
+    seen = []
+    with isolated_registry():
+        consumer("#", name="single", drop_stale=True)(lambda each: seen.append(each.sequence))
+        consumer("#", name="batch", drop_stale=True, batch=5)(
+            lambda batch: seen.extend(each.sequence for each in batch)
+        )
+        yield seen
+
+
+def receive(name, *sequences, customer="ada@example.com"):
+    messages = [
+        Message(
+            id=uuid4(),
+            topic="customer.changed",
+            body="{}",
+            aggregate_type="customer",
+            aggregate_id=customer,
+            sequence=each,
+        )
+        for each in sequences
+    ]
+    if name == "batch":
+        deliver_batch(consumer_named(name), messages)
+    else:
+        for each in messages:
+            process_once(name, each)
+
+
+def command(*arguments):
+    output = StringIO()
+    call_command("outbox_consumers", *arguments, stdout=output)
+    return output.getvalue()
+
+
+@pytest.mark.parametrize("name", ["single", "batch"])
+def test_a_late_message_is_logged_and_a_repeated_sequence_is_an_error(name, caplog):
+    receive(name, 2, customer="bob")
+    receive(name, 1, 3)
+
+    for sequence in (2, 1, 3):
+        receive(name, sequence)
+
+    events = [(each.event, each.levelname) for each in caplog.records if "stale" in each.msg]
+    assert events == [("stale_dropped", "INFO"), *2 * [("sequence_repeated", "ERROR")]]
+    assert "ada@" not in caplog.text
+
+
+@pytest.mark.parametrize("name", ["single", "batch"])
+def test_after_a_reset_the_chosen_aggregates_start_again(name, handled):
+    receive(name, 7)
+    receive(name, 8, customer="bob")
+
+    assert "2" in command("--reset-sequences", name, "--dry-run")
+    command("--reset-sequences", name, "--aggregate-id", "ada@example.com")
+    receive(name, 1)
+    receive(name, 2, customer="bob")
+    command("--reset-sequences", name)
+    receive(name, 3, customer="bob")
+
+    assert handled == [7, 8, 1, 3]
+    assert sorted(AuditEntry.objects.values_list("count", "selection")) == [
+        (1, f"{name} …"),
+        (2, name),
+    ]
+
+
+def test_a_misspelt_consumer_is_an_error():
+    with pytest.raises(CommandError, match="singel"):
+        command("--reset-sequences", "singel")
