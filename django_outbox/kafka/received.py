@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping
 from dataclasses import dataclass
+from datetime import UTC, datetime
 from typing import Any, Final, NamedTuple
 
 from confluent_kafka import Message as Polled
@@ -15,6 +17,31 @@ from django_outbox.wire.amqp import OWN_PREFIX
 
 #: The header that points to the original record, if its value was too large for the dead letter.
 LEFT_AT: Final = f"{OWN_PREFIX}left-at"
+
+
+class Wait(NamedTuple):
+    """The retry state of the record at a group's committed offset.
+
+    It is stored as the metadata of that commit, so it disappears when the offset advances.
+    """
+
+    offset: int
+    failures: int
+    due_at: datetime
+
+    @property
+    def metadata(self) -> str:
+        """Return the text to commit with the offset."""
+        return json.dumps([self.offset, self.failures, self.due_at.timestamp()])
+
+    @classmethod
+    def read(cls, metadata: str | None) -> Wait | None:
+        """Parse the metadata of a commit, or return None if it is empty or another program's."""
+        try:
+            offset, failures, due_at = json.loads(metadata or "")
+            return cls(int(offset), max(int(failures), 0), datetime.fromtimestamp(due_at, UTC))
+        except (TypeError, ValueError, OverflowError, OSError):
+            return None
 
 
 @dataclass(eq=False, slots=True)
@@ -32,6 +59,9 @@ class AssignedPartition:
     is_ours: bool = True
     is_at_end: bool = False
     """Whether the client has read the partition's last record."""
+    wait: Wait | None = None
+    """The retry state that an earlier ``outbox_consume --once`` has left for a record."""
+    is_wait_known: bool = False
 
     def at(self, offset: int) -> TopicPartition:
         """Return the client's ``TopicPartition`` for an offset in this partition."""

@@ -41,7 +41,7 @@ from django_outbox.kafka.publisher import (
     UNROUTABLE,
     in_words,
 )
-from django_outbox.kafka.received import AssignedPartition, Delivery, copy_of
+from django_outbox.kafka.received import AssignedPartition, Delivery, Wait, copy_of
 from django_outbox.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
 from django_outbox.messages import Message
 from django_outbox.routing import matches
@@ -114,6 +114,7 @@ class KafkaSource(Source):
         self._joining_since: float | None = None
         """When this process began to wait for the group to assign partitions, or None if it has."""
         self._has_received = False
+        self._is_pass = False
         self._brokers = _Brokers.UP
         self._last_error = ""
         self._unreported: SourceUnavailable | None = None
@@ -142,6 +143,8 @@ class KafkaSource(Source):
                 )
             if not self._polled:
                 self._wait_for_records(client, limit, timeout)
+            if self._is_pass:
+                self._read_waits(client)
         except KafkaException as failure:
             self._disconnect()
             raise self._outage(error_name(failure)) from None
@@ -215,6 +218,13 @@ class KafkaSource(Source):
                 if not error:
                     self._polled.append(Delivery.of(partition, each))
 
+    def _read_waits(self, client: KafkaClient) -> None:
+        """Read the ``Wait`` of each partition that has delivered its first record."""
+        for partition in {each.partition for each in self._polled}:
+            if not partition.is_wait_known:
+                [committed] = client.committed([partition.at(0)], _ANSWER_TIMEOUT)
+                partition.wait, partition.is_wait_known = Wait.read(committed.metadata), True
+
     def _take(self, limit: int) -> list[Delivery]:
         """Remove and return at most ``limit`` of the records that were already polled.
 
@@ -244,6 +254,8 @@ class KafkaSource(Source):
             ordering_key=delivery.partition,
             retries_may_reorder=not self._queue.is_ordered,
         )
+        if (wait := delivery.partition.wait) and wait.offset == delivery.offset:
+            item.failures, item.hold_until = wait.failures, wait.due_at
         longest = self._longest_waits.get(delivery.partition.topic)
         if longest and delivery.timestamp is not None:
             # A retry waits in its partition for at most its topic's delay, and is then copied again.
@@ -287,6 +299,21 @@ class KafkaSource(Source):
     @property
     def _has_joined(self) -> bool:
         return self._client is not None and self._joining_since is None
+
+    def begin_pass(self) -> None:
+        """Continue the retry schedules that ``note_wait()`` has recorded in earlier passes."""
+        self._is_pass = True
+
+    def note_wait(self, item: Incoming, due_at: datetime, *, failures: int) -> None:
+        """Commit the record's own offset with its retry state, so the record stays unacknowledged."""
+        delivery: Delivery = item.handle
+        partition, wait = delivery.partition, Wait(delivery.offset, failures, due_at)
+        if self._client is not None and self._brokers is _Brokers.UP:
+            place = TopicPartition(partition.topic, partition.number, wait.offset, wait.metadata)
+            with suppress(KafkaException):  # The next pass then repeats this attempt.
+                # Otherwise an automatic commit of the same offset would erase the metadata.
+                self._client.store_offsets(offsets=[place])
+                self._client.commit(offsets=[place], asynchronous=False)
 
     def is_drained(self) -> bool:
         """Return whether there is nothing left to fetch.

@@ -258,6 +258,14 @@ class Source(ABC):
         for a retry in its memory, and those behind them, are still unacknowledged.
         """
 
+    def note_wait(self, item: Incoming, due_at: datetime, *, failures: int) -> None:  # noqa: B027 - optional
+        """Record that an ordered message waits in the memory of a worker with ``until_empty``.
+
+        That worker may return before ``due_at``. If the transport can store the two values, set
+        them as ``Incoming.hold_until`` and ``Incoming.failures`` in the next pass. By default this
+        does nothing, so the next pass tries the message at once. It must not raise.
+        """
+
     def is_drained(self) -> bool:
         """Return whether the source is certain that no message is due, after an empty ``fetch()``.
 

@@ -6,7 +6,7 @@ import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import nullcontext, suppress
-from datetime import UTC, datetime
+from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
 from time import monotonic, sleep
@@ -412,7 +412,10 @@ class Worker:
 
     def _retry_in_place(self, again: Received, until: float, *, is_postponed: bool = False) -> None:
         then = partial(self._handle_alone, again)
-        until = inf if is_postponed and self._pass else until
+        if self._pass:
+            due_at = datetime.now(UTC) + timedelta(seconds=until - monotonic())
+            self.source.note_wait(again.item, due_at, failures=again.message.attempt - 1)
+            until = inf if is_postponed else until
         self._waiting.block(Blocked(again.item, until, then, again, is_postponed))
 
     def _settle(self, item: Incoming, disposition: Disposition, attempt: int) -> None:

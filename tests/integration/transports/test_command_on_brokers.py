@@ -1,8 +1,10 @@
 """The options of ``outbox_consume`` on RabbitMQ and on Kafka."""
 
 import threading
-from datetime import timedelta
+from dataclasses import replace
+from datetime import datetime, timedelta
 from io import StringIO
+from unittest import mock
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -172,3 +174,30 @@ def test_the_options_on_kafka(group):
     assert len(booked()) in (7, 8)
     consume(group.queue, "--once", "--concurrency", "3")
     assert sorted(booked()) == list(range(20))
+
+
+@pytest.mark.thorough
+def test_runs_of_once_on_kafka_continue_a_retry_schedule(group):
+    attempts = []
+
+    @consumer("#", name="ledger", retry=[timedelta(hours=1), timedelta(hours=1)])
+    def fail_second(message):
+        if message.payload["n"] == 1:
+            attempts.append(message.attempt)
+            raise ValueError
+        book(message)
+
+    class Later(datetime):
+        hours = 0
+
+        @classmethod
+        def now(cls, tz):
+            return datetime.now(tz) + timedelta(hours=cls.hours)
+
+    group.publish(*(replace(numbered(n), aggregate_id="7") for n in range(3)))
+    with mock.patch("django_outbox.transports.worker.datetime", Later):
+        for Later.hours, expected in [(0, [1]), (0, [1]), (2, [1, 2]), (4, [1, 2, 3])]:
+            consume(group.queue, "--once")
+            assert attempts == expected
+    assert booked() == [0, 2]
+    assert group.dead_letters(1)
