@@ -14,7 +14,7 @@ from django.contrib import admin
 from django.contrib.auth.models import Group
 from django.core.management.commands import makemigrations, migrate
 from django.core.validators import validate_slug
-from django.db import connection
+from django.db import connection, transaction
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.state import ProjectState
 from django.db.models import F, Field, IntegerField, Q, Value
@@ -188,3 +188,14 @@ def test_connections_keep_their_execute_wrappers_in_a_list(database):
     message = changed("BaseDatabaseWrapper.execute_wrappers", "debug.py")
     assert innermost is wrapper, message
     assert outermost.__module__.startswith("django_outbox."), message
+
+
+def test_a_commit_callback_can_be_put_first(database):
+    calls = []
+    with transaction.atomic():
+        transaction.on_commit(lambda: calls.append("other"))
+        compat.on_commit_first(lambda: calls.append("first"), "default")
+        with transaction.atomic():
+            compat.on_commit_first(lambda: calls.append("rolled back"), "default")
+            transaction.set_rollback(True)
+    assert calls == ["first", "other"], changed("run_on_commit", "compat.py")
