@@ -82,7 +82,7 @@ def to_content(message: EmailMessage, backend: type | None = None) -> Content:
         "attachment_details": [details for _, details in attachments],
         "attributes": packed_attributes(message, backend),
     }
-    message.extra_headers = _as_text(message.extra_headers)
+    message.extra_headers, message.body = _as_text(message.extra_headers), message.body or ""
     if _renders_itself(message):
         content["mime"] = packed(flattened(message.message()))
     else:
@@ -151,16 +151,16 @@ class StoredEmail(EmailMultiAlternatives):
             parsed = email.message_from_bytes(self._mime, _Verbatim, policy=policy)
             parsed.original, parsed.state = self._mime, _state(parsed)
             return parsed
-        headers = self.extra_headers
+        headers, body = self.extra_headers, self.body
         given = {str(name).lower() for name in headers}
         identity = {
             name: each for name, each in self._identity.items() if name.lower() not in given
         }
-        self.extra_headers = _as_text({**headers, **identity})
+        self.extra_headers, self.body = _as_text({**headers, **identity}), body or ""
         try:
             return super().message(**options)
         finally:
-            self.extra_headers = headers
+            self.extra_headers, self.body = headers, body
 
 
 class _Verbatim(email.message.EmailMessage):

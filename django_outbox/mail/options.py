@@ -10,7 +10,7 @@ import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from datetime import date, datetime, time
-from inspect import getattr_static, isroutine
+from inspect import getattr_static
 from typing import Any, Final
 
 from django.core.mail import EmailMessage, EmailMultiAlternatives
@@ -87,7 +87,7 @@ def _names(message: EmailMessage, *, with_properties: bool) -> set[str]:
         if defined is getattr_static(EmailMultiAlternatives, name, _MISSING):
             continue
         is_computed = hasattr(type(defined), "__get__")
-        if not is_computed or (with_properties and not (callable(defined) and isroutine(defined))):
+        if not is_computed or (with_properties and not callable(defined)):
             names.add(name)
     return {name for name in names if not name.startswith("_")}
 
