@@ -55,7 +55,7 @@ messages_pruned = Signal()
 #: Sent when the real backend has accepted an e-mail, before the relay records that. Arguments: ``message``
 #: (Message), ``email`` (EmailMessage), ``service_id`` (the mail service's id of the e-mail, or None).
 mail_sent = Signal()
-#: Sent after each POST request to a view for incoming webhooks. Arguments: ``name`` (the name of the webhook's
+#: Sent after each request to a view for incoming webhooks. Arguments: ``name`` (the name of the webhook's
 #: sender), ``outcome`` (a short code).
 webhook_received = Signal()
 #: Sent after a webhook sender has recorded the results of requests. Arguments: ``attempts`` (list of

@@ -5,6 +5,8 @@ for each consumer, and ``messages`` decrypts the webhook for it. ``senders`` rea
 """
 
 from django_outbox.webhooks.incoming.messages import IncomingWebhook
+from django_outbox.webhooks.incoming.slack import Slack
+from django_outbox.webhooks.incoming.twilio import Twilio
 from django_outbox.webhooks.incoming.verifiers import (
     GitHub,
     Shopify,
@@ -19,8 +21,10 @@ __all__ = [
     "GitHub",
     "IncomingWebhook",
     "Shopify",
+    "Slack",
     "StandardWebhooks",
     "Stripe",
+    "Twilio",
     "Verifier",
     "WebhookRequest",
     "webhook_view",

@@ -36,8 +36,9 @@ from django_outbox.webhooks.incoming.verifiers import parse_json
 class IncomingWebhook(Message):
     """The message that a consumer of an ``incoming-webhook`` topic receives.
 
-    ``body`` is the JSON text that the sender sent, ``payload`` is its parsed value, and ``event_id`` is the
-    sender's id of the event. ``id`` identifies the message in the outbox.
+    ``body`` is the JSON text that the sender sent, or the fields of its form as JSON. ``payload``
+    is its parsed value, and ``event_id`` is the sender's id of the event. ``id`` identifies the message
+    in the outbox.
     """
 
     sender: str

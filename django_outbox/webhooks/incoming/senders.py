@@ -44,6 +44,8 @@ class Sender:
     """By how many seconds a signed timestamp may differ from this machine's clock."""
     secrets: tuple[str, ...] = field(repr=False)
     secrets_from: Callable[[HttpRequest], Mapping[Any, Sequence[str]] | None] | None
+    base_url: str = ""
+    """What precedes the path in the URL that the sender calls, or "" to ask Django for it."""
 
     def secrets_for(self, request: HttpRequest) -> list[tuple[str, str]]:
         """Return an (account id, secret) pair for each secret that may have signed the request.
@@ -117,6 +119,7 @@ def read_sender(name: str) -> tuple[Sender | None, list[Problem]]:
             "SECRETS", lambda value: _secrets(value, verifier), (), required=required
         ),
         secrets_from=reader.read("SECRETS_FROM", _imported, None),
+        base_url=reader.read("BASE_URL", _base_url, ""),
     )
     if sender.remember_for.total_seconds() < 2 * sender.tolerance:
         reader.add(
@@ -194,6 +197,14 @@ def _secrets(value: Any, verifier: Verifier) -> tuple[str, ...]:
     except ValueError as error:
         raise WrongValue(f"has an invalid secret. {error}") from None
     return secrets
+
+
+def _base_url(value: Any) -> str:
+    if not re.fullmatch(r"https?://[^/?#@\s]+(/[^?#\s]*)?", text(value)):
+        raise WrongValue(
+            "must be a URL without a query or a password, such as 'https://shop.example.com'."
+        )
+    return str(value).rstrip("/")
 
 
 def _bytes(value: Any) -> int:

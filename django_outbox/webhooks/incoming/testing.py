@@ -3,18 +3,26 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from time import time
-from typing import Any
+from typing import Any, Final
 from urllib.parse import urlsplit
 from uuid import uuid4
 
 from django.core.serializers.json import DjangoJSONEncoder
 from django.urls import resolve
+from django.utils.datastructures import CaseInsensitiveMapping
+from django.utils.encoding import iri_to_uri
 
 from django_outbox.webhooks.incoming.senders import sender_named
+from django_outbox.webhooks.incoming.verifiers import WebhookRequest
 
 __all__ = ["post_webhook"]
+
+_JSON, _FORM = "application/json", "application/x-www-form-urlencoded"
+#: How the body of a form starts.
+_FIELD: Final = re.compile(rb"[\w.%+-]+=")
 
 
 def post_webhook(
@@ -56,17 +64,30 @@ def post_webhook(
     event_id = event_id or f"evt_{uuid4().hex}"
     body = payload
     if not isinstance(body, bytes):
-        filled = sender.verifier.test_body(
+        body = sender.verifier.test_body(
             {} if payload is None else payload, event_id=event_id, event_type=event_type
         )
-        body = json.dumps(filled, cls=DjangoJSONEncoder).encode()
-    signed = sender.verifier.sign(
-        body,
+    if not isinstance(body, bytes):
+        body = json.dumps(body, cls=DjangoJSONEncoder).encode()
+    given = CaseInsensitiveMapping(headers or {})
+    base_url = sender.base_url or f"http://{given.get('Host') or _host_of(client)}"
+    content_type = given.get("Content-Type") or (_FORM if _FIELD.match(body) else _JSON)
+    request = sender.verifier.signed_test_request(
+        WebhookRequest({"Content-Type": content_type}, body, base_url + iri_to_uri(str(path))),
         secret,
         event_id=event_id,
         event_type=event_type,
         timestamp=int(time()) if timestamp is None else timestamp,
     )
+    sent = {name.lower(): value for name, value in (*request.headers.items(), *given.items())}
     return client.post(
-        path, body, content_type="application/json", headers={**signed, **(headers or {})}
+        request.url.removeprefix(base_url),
+        request.body,
+        content_type=sent.pop("content-type", content_type),
+        headers=sent,
     )
+
+
+def _host_of(client: Any) -> str:
+    defaults = getattr(client, "defaults", {})
+    return str(defaults.get("HTTP_HOST") or defaults.get("SERVER_NAME") or "testserver")

@@ -1,6 +1,6 @@
 """Classes that verify the signatures of incoming webhooks, and find each event's id and type.
 
-There is one class for each supported service. This module does no I/O.
+There is one class for each supported service. Those for Slack and Twilio have modules of their own. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -10,17 +10,21 @@ import json
 import re
 from abc import ABC, abstractmethod
 from base64 import b64encode
-from collections.abc import Mapping
-from dataclasses import dataclass, field
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from decimal import Decimal
 from functools import cached_property
 from typing import Any, ClassVar, Final
-from urllib.parse import unquote_to_bytes
+from urllib.parse import parse_qs, unquote_to_bytes, urlencode
+
+from django.http import HttpResponse
 
 from django_outbox.webhooks import signing
 
 _MIB: Final = 1024 * 1024
+#: Anybody can send a form, and it is parsed before its signature is checked.
+_MAX_FIELDS: Final = 10_000
 _SECONDS: Final = re.compile(r"[0-9]{1,12}")
 
 
@@ -43,6 +47,20 @@ class WebhookRequest:
     """The request's headers. Their names are case-insensitive."""
     body: bytes = field(repr=False)
     """The body, exactly as it was received."""
+    url: str = field(default="", repr=False)
+    """The absolute URL with its query. It starts with the sender's ``BASE_URL`` if that is set."""
+    method: str = "POST"
+    """The HTTP method, which is one of the verifier's ``http_methods``."""
+
+    @cached_property
+    def form(self) -> dict[str, str | list[str]]:
+        """The fields of a URL-encoded body, or of the query in a GET request.
+
+        A repeated field has a list of values. Raises ``ValueError`` if the fields are not UTF-8.
+        """
+        text = self.url.partition("?")[2] if self.method == "GET" else self.body.decode()
+        fields = parse_qs(text, keep_blank_values=True, errors="strict", max_num_fields=_MAX_FIELDS)
+        return {name: each if len(each) > 1 else each[0] for name, each in fields.items()}
 
     @cached_property
     def text(self) -> str:
@@ -79,10 +97,11 @@ class Verifier(ABC):
 
     Subclass it for a service that has no built-in verifier.
 
-    The webhook view calls ``is_signed()`` with each secret until one matches. Only then does it
-    call ``timestamp()``, ``event_id()`` and ``event_type()``. If one of these four methods raises
-    ``ValueError`` or ``LookupError``, for example because a header is missing, the view refuses the
-    request with a 4xx status.
+    The webhook view calls ``answer_unsigned_handshake()``, and then ``is_signed()`` with each secret
+    until one matches. Only then does it call ``timestamp()``, ``json_text()``, ``answer_handshake()``,
+    ``event_id()`` and ``event_type()``. If one of these methods raises an exception, for example
+    because a field is missing, the view refuses the request with a 4xx status. Database errors,
+    ``OSError`` and ``ImproperlyConfigured`` lead to a 5xx status instead.
     """
 
     max_bytes: ClassVar[int] = 5 * _MIB
@@ -97,6 +116,10 @@ class Verifier(ABC):
 
     They are stored encrypted, and consumers get them as ``IncomingWebhook.request_headers``.
     """
+    http_methods: ClassVar[tuple[str, ...]] = ("POST",)
+    """The HTTP methods that the service uses. Any other is answered with 405."""
+    signs_url: ClassVar[bool] = False
+    """Whether the signature covers the URL. If so, the log suggests ``BASE_URL`` when it does not match."""
 
     @abstractmethod
     def is_signed(self, request: WebhookRequest, secret: str) -> bool:
@@ -119,6 +142,35 @@ class Verifier(ABC):
 
     def timestamp(self, request: WebhookRequest) -> int | None:  # noqa: B027 - optional
         """Return the signed time of the request in Unix seconds, or None if the sender signs no time."""
+
+    def json_text(self, request: WebhookRequest) -> str:
+        """Return the JSON text that is stored, and that consumers get as ``body`` and ``payload``.
+
+        By default, that is the request's own JSON. Override this method for another format. For a
+        form, return ``json.dumps(request.form)``.
+        """
+        return request.text
+
+    def answer_handshake(self, request: WebhookRequest) -> HttpResponse | None:  # noqa: B027 - optional
+        """Return the response to a signed request that only tests the URL, or None for an event.
+
+        A request that is answered here is not stored.
+        """
+
+    def answer_unsigned_handshake(  # noqa: B027 - optional
+        self, request: WebhookRequest, secrets: Sequence[str]
+    ) -> HttpResponse | None:
+        """Like ``answer_handshake()``, but for a service that does not sign such a request.
+
+        It is called for every request before the signature is checked, so anybody can get the response.
+        Never return a signature of text that the request has chosen, because it could sign an event.
+        """
+
+    def answer_event(self, request: WebhookRequest) -> HttpResponse | None:  # noqa: B027 - optional
+        """Return the response to an event that has been stored, now or earlier.
+
+        By default, the view answers 200 with the text ``stored`` or ``duplicate``.
+        """
 
     def check_secret(self, secret: str) -> None:  # noqa: B027 - optional
         """Raise ``ValueError`` if the configured secret does not have the format that this service
@@ -143,9 +195,28 @@ class Verifier(ABC):
         """Return the body that the test helper ``post_webhook()`` sends for this payload.
 
         By default, that is the payload itself. Override this method to add the event's id and type
-        if the service puts them in the body.
+        if the service puts them in the body. The result is sent as JSON, unless it is bytes.
         """
         return payload
+
+    def signed_test_request(
+        self,
+        request: WebhookRequest,
+        secret: str,
+        *,
+        event_id: str,
+        event_type: str,
+        timestamp: int,
+    ) -> WebhookRequest:
+        """Return a signed copy of the request that the test helper ``post_webhook()`` is about to send.
+
+        By default, it adds the headers from ``sign()``. Override this method instead of ``sign()`` if
+        the signature covers the URL.
+        """
+        signed = self.sign(
+            request.body, secret, event_id=event_id, event_type=event_type, timestamp=timestamp
+        )
+        return replace(request, headers={**request.headers, **signed})
 
     @staticmethod
     def equal(expected: str, given: str) -> bool:
@@ -168,6 +239,11 @@ def _seconds(text: str) -> int:
 
 def _with_fields(payload: Any, **fields: str) -> Any:
     return {**fields, **payload} if isinstance(payload, dict) else payload
+
+
+def form_body(fields: Mapping[str, Any]) -> bytes:
+    """Return the fields as the body of a URL-encoded form."""
+    return urlencode(fields, doseq=True).encode()
 
 
 class StandardWebhooks(Verifier):

@@ -3,17 +3,17 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
 from hashlib import sha256
-from http import HTTPStatus
 from time import time
-from typing import Any, Final
+from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured, PermissionDenied
 from django.db import Error as DatabaseError
-from django.http import HttpRequest, HttpResponse, UnreadablePostError
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseNotAllowed
 from django.views.decorators.csrf import csrf_exempt
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
-from django.views.decorators.http import require_POST
 
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.exceptions import KeyringError
@@ -21,54 +21,35 @@ from django_outbox.exceptions import MessageTooLarge
 from django_outbox.logs import class_name
 from django_outbox.signals import webhook_received
 from django_outbox.webhooks.incoming.messages import store_webhook
+from django_outbox.webhooks.incoming.reading import Refused, read_request
 from django_outbox.webhooks.incoming.senders import SETTING, Sender, sender_named
-from django_outbox.webhooks.incoming.verifiers import WebhookRequest
+from django_outbox.webhooks.incoming.verifiers import WebhookRequest, parse_json
 
 logger = logging.getLogger("django_outbox.webhooks")
-
-_STATUSES: Final = {
-    "stored": HTTPStatus.OK,
-    "duplicate": HTTPStatus.OK,
-    "bad_signature": HTTPStatus.UNAUTHORIZED,
-    "stale": HTTPStatus.UNAUTHORIZED,
-    "malformed": HTTPStatus.BAD_REQUEST,
-    "too_large": HTTPStatus.REQUEST_ENTITY_TOO_LARGE,
-    "unavailable": HTTPStatus.SERVICE_UNAVAILABLE,
-}
-_READ_BYTES: Final = 256 * 1024
-
-
-class _Refused(Exception):
-    """Raised to refuse an incoming webhook without storing it.
-
-    ``outcome`` selects the HTTP status. ``reason`` is logged, and contains nothing from the
-    request.
-    """
-
-    def __init__(self, outcome: str, reason: str) -> None:
-        super().__init__(reason)
-        self.outcome, self.reason = outcome, reason
 
 
 def webhook_view(sender: str) -> Callable[..., HttpResponse]:
     """Return the view that receives one sender's webhooks.
 
-    The view is exempt from CSRF protection, ``LoginRequiredMiddleware`` and ``ATOMIC_REQUESTS``. It answers
-    200 only after the webhook has been committed.
+    The view is exempt from CSRF protection, ``LoginRequiredMiddleware`` and ``ATOMIC_REQUESTS``. It confirms
+    a webhook only after the webhook has been committed.
 
     :param sender: A key of ``OUTBOX_WEBHOOKS["INCOMING"]``.
     :returns: A view function for ``path()``. It ignores the parameters of the URL.
     """
 
     @csrf_exempt
-    @require_POST
     @sensitive_post_parameters()
     @sensitive_variables()
     def receive_webhook(request: HttpRequest, /, *args: Any, **kwargs: Any) -> HttpResponse:
+        configured = sender_named(sender)
+        if request.method not in configured.verifier.http_methods:
+            return HttpResponseNotAllowed(configured.verifier.http_methods)
         try:
-            outcome = "stored" if _receive(request, sender_named(sender)) else "duplicate"
-        except _Refused as refused:
+            outcome, response = _receive(request, configured)
+        except Refused as refused:
             outcome = refused.outcome
+            response = HttpResponse(outcome, status=refused.status, content_type="text/plain")
             logger.warning(
                 "A webhook from %r was refused: %s.",
                 sender,
@@ -76,7 +57,7 @@ def webhook_view(sender: str) -> Callable[..., HttpResponse]:
                 extra={"event": "webhook_refused", "sender": sender, "reason": outcome},
             )
         webhook_received.send_robust(sender=None, name=sender, outcome=outcome)
-        return HttpResponse(outcome, status=_STATUSES[outcome], content_type="text/plain")
+        return response
 
     view: Any = outside_transactions(receive_webhook)
     # This is what login_not_required() sets. Importing it would load django.contrib.auth.
@@ -86,81 +67,86 @@ def webhook_view(sender: str) -> Callable[..., HttpResponse]:
     return result
 
 
-def _receive(http: HttpRequest, sender: Sender) -> bool:
+def _receive(http: HttpRequest, sender: Sender) -> tuple[str, HttpResponse]:
+    """Return the outcome and the response for a request that is accepted, or raise ``Refused``."""
     __traceback_hide__ = True
-    request = WebhookRequest(http.headers, _read_body(http, sender))
+    request, verifier = read_request(http, sender), sender.verifier
     try:
-        account = _verify(request, sender, sender.secrets_for(http))
-        event_id, event_type = _identify(request, sender)
-        kept = {
-            name: http.headers[name]
-            for name in sender.verifier.kept_headers
-            if name in http.headers
-        }
-        return store_webhook(sender, account, event_id, event_type, request.text, kept)
+        secrets = _secrets(http, sender)
+        with _refusing("malformed", "the verifier could not read it"):
+            response = verifier.answer_unsigned_handshake(request, [each for _, each in secrets])
+        if response is not None:
+            return "handshake", response
+        account = _verify(request, sender, secrets)
+        with _refusing("malformed", "its body does not have the format that the verifier expects"):
+            text = verifier.json_text(request)
+            with suppress(RecursionError):  # Such JSON may be valid.
+                parse_json(text)
+            if (response := verifier.answer_handshake(request)) is not None:
+                return "handshake", response
+        with _refusing("malformed", "the verifier found no event id or type"):
+            event_id = str(verifier.event_id(request) or _content_id(request))
+            event_type = str(verifier.event_type(request) or "unknown")
+        kept = {name: http.headers[name] for name in verifier.kept_headers if name in http.headers}
+        is_new = store_webhook(sender, account, event_id, event_type, text, kept)
     except MessageTooLarge as error:
-        raise _Refused("too_large", str(error).rstrip(".")) from None
+        raise Refused("too_large", str(error).rstrip(".")) from None
     except (DatabaseError, KeyringError) as error:
-        raise _Refused("unavailable", f"storing it raised {class_name(error)}") from None
+        raise Refused("unavailable", f"storing it raised {class_name(error)}") from None
+    outcome = "stored" if is_new else "duplicate"
+    response = verifier.answer_event(request)
+    return outcome, response or HttpResponse(outcome, content_type="text/plain")
 
 
-def _read_body(request: HttpRequest, sender: Sender) -> bytes:
-    """Read the body up to the sender's limit. ``request.body`` would apply Django's limit instead."""
+@contextmanager
+def _refusing(outcome: str, reason: str) -> Iterator[None]:
+    """Refuse the request if a verifier raises an exception, because anybody can send an odd body.
+
+    Errors of the settings or of another service are not the request's fault, and pass through. So
+    do the exceptions with which a verifier chooses a status itself.
+    """
     __traceback_hide__ = True
     try:
-        size = int(request.headers.get("Content-Length") or 0)
-        body = bytearray()
-        while size <= sender.max_bytes and (chunk := request.read(_READ_BYTES)):
-            body += chunk
-            size = max(size, len(body))
-    except (ValueError, UnreadablePostError):
-        raise _Refused("malformed", "its body could not be read") from None
-    if size > sender.max_bytes:
-        limit = f"{SETTING}[{sender.name!r}]['MAX_BYTES']"
-        raise _Refused(
-            "too_large", f"it has more than the {sender.max_bytes:,} bytes that {limit} allows"
-        )
-    return bytes(body)
+        yield
+    except (DatabaseError, KeyringError, ImproperlyConfigured, OSError, Http404, PermissionDenied):
+        raise
+    except Exception as error:
+        raise Refused(outcome, f"{reason} ({class_name(error)})") from None
+
+
+def _secrets(http: HttpRequest, sender: Sender) -> list[tuple[str, str]]:
+    __traceback_hide__ = True
+    try:
+        return sender.secrets_for(http)
+    except (ValueError, LookupError, TypeError, AttributeError, RecursionError) as error:
+        raise Refused("bad_signature", f"SECRETS_FROM raised {class_name(error)}") from None
 
 
 def _verify(request: WebhookRequest, sender: Sender, secrets: list[tuple[str, str]]) -> str:
     """Check the request's signature and age, and return the account whose secret has signed it.
 
-    ``secrets`` has (account, secret) pairs. Raise ``_Refused`` if either check fails.
+    ``secrets`` has (account, secret) pairs. Raise ``Refused`` if either check fails.
     """
     __traceback_hide__ = True
-    try:
-        for candidate, secret in secrets:
-            if sender.verifier.is_signed(request, secret):
-                account = candidate
-                break
-        else:
-            raise _Refused("bad_signature", "its signature matches none of the secrets")
-        timestamp = sender.verifier.timestamp(request)
-    except (ValueError, LookupError):
-        raise _Refused(
-            "bad_signature", "a header of its signature is missing or malformed"
-        ) from None
-    if timestamp is not None and abs(time() - timestamp) > sender.tolerance:
-        raise _Refused(
+    verifier = sender.verifier
+    with _refusing("bad_signature", "a header or field of its signature is missing or malformed"):
+        account = next((each for each, key in secrets if verifier.is_signed(request, key)), None)
+        timestamp = None if account is None else verifier.timestamp(request)
+        is_fresh = timestamp is None or abs(time() - timestamp) <= sender.tolerance
+    if account is None:
+        reason = "its signature matches none of the secrets"
+        if verifier.signs_url:
+            setting = f"{SETTING}[{sender.name!r}]['BASE_URL']"
+            reason += f", or a proxy has changed its URL and {setting} does not undo that"
+        raise Refused("bad_signature", reason)
+    if not is_fresh:
+        raise Refused(
             "stale", f"its timestamp is more than {sender.tolerance:g} s from this machine's clock"
         )
     return account
 
 
-def _identify(request: WebhookRequest, sender: Sender) -> tuple[str, str]:
+def _content_id(request: WebhookRequest) -> str:
+    """Return the id of an event to which its sender has given none."""
     __traceback_hide__ = True
-    try:
-        request.json  # noqa: B018 - raises ValueError
-    except ValueError:
-        raise _Refused("malformed", "its body is not JSON in UTF-8") from None
-    try:
-        event_id, event_type = (
-            sender.verifier.event_id(request),
-            sender.verifier.event_type(request),
-        )
-    except (ValueError, LookupError, TypeError):
-        raise _Refused("malformed", "the verifier found no event id or type") from None
-    return str(event_id or f"sha256:{sha256(request.body).hexdigest()}"), str(
-        event_type or "unknown"
-    )
+    return f"sha256:{sha256(request.body or request.url.partition('?')[2].encode()).hexdigest()}"
