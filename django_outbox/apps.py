@@ -26,7 +26,7 @@ class OutboxConfig(AppConfig):
         from django_outbox.checks import register_checks
         from django_outbox.deliveries.destinations import store_after_migrate
         from django_outbox.mail import mailers
-        from django_outbox.operations import audit, bulk
+        from django_outbox.operations import audit, bulk, tenants
         from django_outbox.operations.dead_letters import status as dead_letter_status
 
         log_safety.install()
@@ -36,6 +36,7 @@ class OutboxConfig(AppConfig):
         post_migrate.connect(store_after_migrate, sender=self)
         audit.install()
         bulk.install()
+        tenants.watch_tenants()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
 

@@ -41,7 +41,7 @@ from django_outbox.message_keys import (
 )
 from django_outbox.models import MessageKey, OutboxMessage, Status
 from django_outbox.routing import Kind, Ordering
-from django_outbox.tenants import TENANT_HEADER, scoped_id, sharing_tenant
+from django_outbox.tenants import TENANT_HEADER, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]
 
@@ -129,9 +129,7 @@ def _cancel_own(database: Database, message_id: UUID) -> Cancellation:
     if tenant is None:
         return cancel_message(database, message_id)
     # The caller may know the stored id, or only the id that it passed to enqueue().
-    candidates = _messages(database).filter(
-        message_id__in=[message_id, scoped_id(message_id, tenant)]
-    )
+    candidates = _messages(database).filter(message_id__in=[message_id, own_id(message_id, tenant)])
     for stored_id, headers in candidates.values_list("message_id", "headers"):
         if headers.get(TENANT_HEADER) == tenant:
             return cancel_message(database, stored_id)
@@ -301,7 +299,7 @@ def _digests(name: str) -> list[str]:
     The first hash uses ``SECRET_KEY``, and the others use ``SECRET_KEY_FALLBACKS``.
     """
     __traceback_hide__ = True
-    value = json.dumps([sharing_tenant(OutboxMessage), name])
+    value = json.dumps([scope_of(sharing_tenant(OutboxMessage)), name])
     secrets = dict.fromkeys([settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS])
     return [
         salted_hmac(_SALT, value, secret, algorithm="sha256").hexdigest()[:32] for secret in secrets

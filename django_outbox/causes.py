@@ -72,3 +72,9 @@ class Cause(StrEnum):
     """The provider of a keyring is down."""
     OUTAGE = auto()
     """A database that the handler needs is down."""
+
+    # Publishing and handling.
+    TENANT_RETIRED = auto()
+    """The message's tenant was deleted."""
+    OTHER_TENANT = auto()
+    """The message is in one tenant's own outbox, but belongs to another tenant."""

@@ -1177,3 +1177,25 @@ class AuditEntry(models.Model):
 
     def __str__(self) -> str:
         return f"{self.action} #{self.pk}"
+
+
+class RetiredTenant(models.Model):
+    """The name of a tenant that was deleted. A later tenant may have the same name.
+
+    The row is never pruned, because the later tenant's identifiers are derived from it.
+    """
+
+    name = ExactCharField(_("name"), max_length=255, primary_key=True)
+    # Messages with this name that were enqueued up to this time belong to a deleted tenant.
+    retired_at = models.DateTimeField(_("retired at"))
+    # How often the name has been retired.
+    generation = models.PositiveIntegerField(_("generation"))
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("retired tenant")
+        verbose_name_plural = _("retired tenants")
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.name

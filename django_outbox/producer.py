@@ -58,7 +58,7 @@ from django_outbox.signals import message_enqueued
 from django_outbox.tenants import (
     TENANT_HEADER,
     current_tenant,
-    scoped_id,
+    own_id,
     scoped_name,
     sharing_tenant,
 )
@@ -637,7 +637,7 @@ def stored_message_id(given: UUID) -> UUID:
     That is the same id, unless the active tenant shares the outbox table with other tenants. The id
     is then derived from the tenant too, because two tenants may choose the same id.
     """
-    return scoped_id(given, sharing_tenant(OutboxMessage))
+    return own_id(given, sharing_tenant(OutboxMessage))
 
 
 def stored_aggregate_type(topic: str, given: str) -> str:

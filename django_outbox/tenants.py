@@ -6,15 +6,28 @@ handler. If tenants share a table, the tenant becomes part of each identifier th
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager, nullcontext
-from dataclasses import replace
+from collections.abc import Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext, suppress
+from contextvars import ContextVar
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from hashlib import sha256
-from typing import TYPE_CHECKING, Final
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 from uuid import UUID
 
+from django.apps import apps
 from django.conf import settings
+from django.db import Error as DatabaseError
+from django.db import connections, router
+from django.db.models import QuerySet
+from django.utils import timezone
 
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
+from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import (
     DjangoTenants,
     Tenants,
@@ -22,6 +35,7 @@ from django_outbox.encryption.tenancy import (
     configured,
     detected,
 )
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
 
 if TYPE_CHECKING:
@@ -36,6 +50,34 @@ _UNCHANGED: Final = nullcontext()
 #: The maximum length of a tenant's name when it is appended to a consumer name or an aggregate
 #: type, whose columns hold 100 characters. A longer name is shortened.
 _LONGEST_SUFFIX: Final = 40
+#: The version of the UUIDs that this package generates.
+_TIME_ORDERED: Final = 7
+#: The seconds between two checks that the tenant whose outbox is being served still exists.
+_VERIFY_INTERVAL: Final = 1.0
+#: The aliases of the databases that are known to have the table of retired tenants.
+_migrated: set[str] = set()
+
+
+class TenantRefused(UnknownTenant):
+    """The message must not run in the tenant that it names, now or later. Nothing was run."""
+
+    def __init__(self, name: str, cause: Cause = Cause.TENANT_RETIRED) -> None:
+        super().__init__(name)
+        self.cause = cause
+
+    def __str__(self) -> str:
+        if self.cause is Cause.TENANT_RETIRED:
+            return f"the message's tenant {self.name[:64]!r} was deleted"
+        return f"the message belongs to the tenant {self.name[:64]!r}, but is in another tenant's outbox"
+
+
+class _Retired(NamedTuple):
+    """A row of ``RetiredTenant``. The models cannot be imported here, because they use this module."""
+
+    name: str
+    retired_at: datetime
+    generation: int
+    alias: str
 
 
 def current_tenant() -> str | None:
@@ -61,17 +103,189 @@ def in_tenant_of(message: Message) -> AbstractContextManager[object]:
     If the message names no tenant, the caller's tenant stays active.
 
     :raises UnknownTenant: If the tenant does not exist.
+    :raises TenantRefused: If the message belongs to a deleted tenant, or is in another tenant's outbox.
     """
     hook = configured()
     if hook is None:
         return _UNCHANGED
     name = tenant_of(message)
     if name is None:
-        # Restores "no tenant" after a handler that activates a tenant and leaves it active.
-        return hook.activate(None) if hook.current() is None else _UNCHANGED
+        return hook.restoring()
     if not name or not name.isprintable():
         raise UnknownTenant(name)
-    return hook.activate(name)
+    return _activated(hook, name, message)
+
+
+@contextmanager
+def _activated(hook: Tenants, name: str, message: Message) -> Iterator[None]:
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(hook.activate(name))
+        except UnknownTenant:
+            refuse_misplaced(message)
+            raise
+        # Asked after the activation, so that the name cannot pass to a new tenant in between.
+        refuse_misplaced(message)
+        yield
+
+
+def keeping_tenant() -> AbstractContextManager[object]:
+    """Return a context manager for calling a handler or a task, which may leave another tenant active.
+
+    The outcome must be stored in the tables of the tenant that was active before.
+    """
+    hook = configured()
+    return _UNCHANGED if hook is None else hook.restoring()
+
+
+# Messages that must not run in the tenant that they name.
+
+
+def refusals(messages: Iterable[Message]) -> dict[UUID, TenantRefused]:
+    """Return, by message id, why some of these messages must be neither published nor handled.
+
+    Inside ``bound_to_outbox()``, a tenant's own outbox refuses the messages of other tenants.
+    Elsewhere, the messages of retired tenants are refused, which takes one query.
+    """
+    if configured() is None:
+        return {}
+    named = [(each, name) for each in messages if (name := tenant_of(each)) is not None]
+    if (owner := _owner.get()) is not None:
+        cause = Cause.OTHER_TENANT
+        return {each.id: TenantRefused(name, cause) for each, name in named if name != owner.name}
+    retired = _retirements({name for _, name in named if name.isprintable()})
+    return {
+        each.id: TenantRefused(name, Cause.TENANT_RETIRED)
+        for each, name in named
+        if name in retired and each.created_at and _is_until(each.created_at, retired[name])
+    }
+
+
+def refuse_misplaced(message: Message) -> None:
+    """Raise ``TenantRefused`` if ``refusals()`` has a reason for this message."""
+    for refusal in refusals([message]).values():
+        raise refusal
+
+
+def refuse_foreign(message: Message) -> None:
+    """Raise ``TenantRefused`` if the message is in another tenant's own outbox. This needs no query."""
+    if _owner.get() is not None:
+        refuse_misplaced(message)
+
+
+def retirement_of(name: str | None) -> _Retired | None:
+    """Return the record that an earlier tenant had this name, or None if there is none."""
+    return _retirements({name}).get(name) if name and configured() else None
+
+
+def is_of_predecessor(name: str | None, created_at: datetime) -> bool:
+    """Return whether a row with this tenant name and creation time belongs to a deleted tenant."""
+    retirement = retirement_of(name)
+    return retirement is not None and _is_until(created_at, retirement)
+
+
+def _is_until(time: datetime, retirement: _Retired) -> bool:
+    # Without USE_TZ, Django loads local time from PostgreSQL, and UTC from the other databases.
+    is_local = connections[retirement.alias].features.supports_timezones
+    zone = timezone.get_default_timezone() if is_local else UTC
+    first, second = (
+        each.replace(tzinfo=each.tzinfo or zone) for each in (time, retirement.retired_at)
+    )
+    return first <= second
+
+
+def _retirements(names: set[str]) -> dict[str, _Retired]:
+    hook = configured()
+    if hook is None or not names:
+        return {}
+    with _UNCHANGED if hook.current() is None else hook.activate(None):
+        rows = retirement_rows()
+        if rows is None:
+            return {}
+        found = rows.filter(name__in=names).values_list("name", "retired_at", "generation")
+        return {name: _Retired(name, at, number, rows.db) for name, at, number in found}
+
+
+def retirement_rows() -> QuerySet[Any] | None:
+    """Return the records of retired tenants, or None if the outbox's tables exist only in tenants.
+
+    No tenant may be active.
+    """
+    model = apps.get_model("django_outbox", "RetiredTenant")
+    alias = outbox_settings().database or router.db_for_write(model)
+    if not (is_configured(alias) and router.allow_migrate_model(alias, model)):
+        return None
+    if alias not in _migrated and not has_table(model, alias):
+        return None
+    _migrated.add(alias)
+    return QuerySet(model, using=alias)
+
+
+# Serving the outbox that one tenant has for itself.
+
+
+@dataclass(slots=True)
+class _Owner:
+    """The tenant whose own outbox is being served."""
+
+    hook: Tenants
+    name: str
+    verified_at: float = -inf
+
+    def verify(self) -> None:
+        """Raise ``ImproperlyConfiguredOutbox``, which ends the process, if the tenant is gone."""
+        try:
+            with self.hook.activate(self.name):
+                self.verified_at = monotonic()
+        except UnknownTenant:
+            raise ImproperlyConfiguredOutbox(
+                f"The tenant {self.name!r} no longer exists, and neither does its outbox. Remove"
+                " this process from your process manager."
+            ) from None
+
+
+_owner: ContextVar[_Owner | None] = ContextVar("django_outbox_owner", default=None)
+
+
+@contextmanager
+def bound_to_outbox() -> Iterator[None]:
+    """Refuse other tenants' messages inside the block, if the active tenant has its own outbox.
+
+    A clone of a tenant has copies of the original's messages, which still name the original.
+    """
+    hook, name = configured(), current_tenant()
+    owner = None
+    if hook and name is not None:
+        is_shared = hook.is_shared(apps.get_model("django_outbox", "OutboxMessage"))
+        owner = None if is_shared else _Owner(hook, name)
+    token = _owner.set(owner)
+    try:
+        yield
+    except Exception:
+        if owner is not None:  # The tenant's deletion explains any error.
+            with suppress(DatabaseError):
+                owner.verify()
+        raise
+    finally:
+        _owner.reset(token)
+
+
+def claiming() -> AbstractContextManager[object]:
+    """Return a context manager for a claim, which keeps it inside the outbox that is being served.
+
+    If a tenant's schema is dropped, PostgreSQL would otherwise use the public schema's tables.
+
+    :raises ImproperlyConfiguredOutbox: If the outbox's tenant no longer exists.
+    """
+    owner = _owner.get()
+    if owner is None:
+        return _UNCHANGED
+    if monotonic() > owner.verified_at + _VERIFY_INTERVAL:
+        owner.verify()
+    return owner.hook.without_fallback()
+
+
+# What tenants share.
 
 
 def sharing_tenant(model: type[Model]) -> str | None:
@@ -108,6 +322,36 @@ def confined_tenant(model: type[Model] | None = None) -> str | None:
 def scoped_name(name: str, tenant: str | None) -> str:
     """Return ``name@tenant``, or the name itself if there is no tenant."""
     return name if tenant is None else f"{name}@{fitted(tenant, _LONGEST_SUFFIX)}"
+
+
+def scope_of(tenant: str | None) -> str | None:
+    """Return the text from which the active tenant's hashed identifiers are derived.
+
+    It is the name, unless the tenant shares the outbox and a deleted tenant had the same name. That
+    takes one query to find out. The result is stored in hashes, so it must never change.
+    """
+    is_sharing = tenant and sharing_tenant(apps.get_model("django_outbox", "OutboxMessage"))
+    retirement = retirement_of(tenant) if is_sharing else None
+    return tenant if retirement is None else _scope(retirement)
+
+
+def scopes_of(tenants: Iterable[str]) -> set[str]:
+    """Return the texts that ``scope_of()`` may return for these tenants."""
+    names = set(tenants)
+    return names | set(map(_scope, _retirements(names).values()))
+
+
+def _scope(retirement: _Retired) -> str:
+    # No tenant's name has a line break, because in_tenant_of() refuses it.
+    return f"{retirement.name}\n{retirement.generation}"
+
+
+def own_id(given: UUID, tenant: str | None) -> UUID:
+    """Return ``scoped_id()`` for an id that a deleted tenant of the same name may have used too.
+
+    A UUID of version 7 contains the time, so it is not used again and needs no query.
+    """
+    return scoped_id(given, tenant if given.version == _TIME_ORDERED else scope_of(tenant))
 
 
 def scoped_id(given: UUID, tenant: str | None) -> UUID:

@@ -54,6 +54,7 @@ from django_outbox.operations.messages.states import (
 from django_outbox.operations.messages.story import Progress, Receiver, story_of
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.routing import Kind
+from django_outbox.tenants import bound_to_outbox
 from django_outbox.times import as_element, in_words
 
 if TYPE_CHECKING:
@@ -322,7 +323,8 @@ def _message_page(
     topic, payload = message.topic, message.payload
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
-    story = story_of(message, among.db)
+    with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.
+        story = story_of(message, among.db)
     told = story_context(admin, message, story, revealed=revealed)
     cause, caused = cause_of(message, among), caused_by(message, among)
     chain = Selection(correlation_id=message.correlation_id or str(message.message_id))

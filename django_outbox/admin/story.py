@@ -24,6 +24,7 @@ from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.messages.story import Progress, Receiver, Story
+from django_outbox.tenants import bound_to_outbox
 
 _KINDS = {
     "publisher": gettext_lazy("Publisher"),
@@ -83,7 +84,7 @@ def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> lis
     """
     rows: dict[int, StoredFailure] = {}
     for letter in letters:
-        with suppress(MalformedMessage, ValueError, RecursionError):
+        with suppress(MalformedMessage, ValueError, RecursionError), bound_to_outbox():
             rows |= {row.pk: row for row in failures_of(read(letter))}
     return [shown_failure(row, revealed=revealed) for row in rows.values() if row.exception]
 

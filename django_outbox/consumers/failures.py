@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import logging
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from itertools import count
 from typing import Any, Final
 from uuid import UUID
@@ -37,7 +37,7 @@ from django_outbox.error_details import full_traceback, shows_details
 from django_outbox.logs import class_name, raised_at
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, ProcessedMessage, StoredFailure
-from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant
+from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant, tenant_of
 from django_outbox.text import printable, shortened
 
 logger = logging.getLogger("django_outbox.consumers")
@@ -221,8 +221,13 @@ def failures_of(message: Message) -> list[StoredFailure]:
 
 def forget_tracebacks(message: Message) -> None:
     """Delete the stored tracebacks of this message, which may quote its personal data."""
-    with suppress(UnknownTenant), in_tenant_of(message):
-        rows = _rows_of(message)
+    with ExitStack() as stack:
+        try:
+            stack.enter_context(in_tenant_of(message))
+            rows = _rows_of(message)
+        except UnknownTenant:  # A shared table still has the failures of a deleted tenant.
+            rows = StoredFailure.objects.using(alias_for(ProcessedMessage))
+            rows = rows.filter(message_id=scoped_id(message.identified().id, tenant_of(message)))
         if has_table(StoredFailure, rows.db):
             rows.update(traceback=None)
 

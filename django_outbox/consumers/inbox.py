@@ -62,9 +62,12 @@ from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from django_outbox.observers import Consuming, consuming
 from django_outbox.tenants import (
+    TenantRefused,
     UnknownTenant,
     current_tenant,
     in_tenant_of,
+    keeping_tenant,
+    scope_of,
     scoped_id,
     scoped_name,
     sharing_tenant,
@@ -202,7 +205,8 @@ def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> N
     for one of ``messages``, ``RejectMessage`` is raised instead.
     """
     try:
-        declared.call(argument)
+        with keeping_tenant():
+            declared.call(argument)
     except Exception as error:
         refuse_lost_connections(declared.name, inbox_alias(declared), messages, error)
         raise
@@ -242,6 +246,11 @@ def inbox_name(declared: Consumer) -> str:
     messages with the same id.
     """
     tenant = current_tenant() if declared.database else sharing_tenant(ProcessedMessage)
+    return inbox_name_in(declared, tenant)
+
+
+def inbox_name_in(declared: Consumer, tenant: str | None) -> str:
+    """Return the consumer's name in an inbox that this tenant shares with others."""
     return declared.name if tenant is None else fitted(scoped_name(declared.name, tenant), MAX_NAME)
 
 
@@ -493,7 +502,7 @@ class InboxCache:
     @staticmethod
     def _key(consumer: str, message_id: object) -> str:
         # Hash the consumer name, because it may contain characters that memcached rejects in a key.
-        name = scoped_id(uuid5(NAMESPACE_URL, consumer), current_tenant())
+        name = scoped_id(uuid5(NAMESPACE_URL, consumer), scope_of(current_tenant()))
         return f"django_outbox:seen:{name.hex}:{message_id}"
 
 
@@ -597,6 +606,8 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.REJECTED, error.reason)
         case PostponeMessage():
             return Failed(Failure.POSTPONED, error.reason, error.delay)
+        case TenantRefused():
+            return Failed(Failure.REJECTED, str(error), specific_cause=error.cause)
         case UnknownTenant():
             # It is retried, because this process may not know of a new tenant yet.
             return Failed(Failure.RAISED, f"UnknownTenant: {error}")

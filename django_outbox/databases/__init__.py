@@ -15,6 +15,7 @@ from django.db.models import Model
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import Database
 from django_outbox.encryption.tenancy import Tenants, configured
+from django_outbox.tenants import bound_to_outbox
 
 #: Maps Django's vendor name to the module and the name of its ``Database`` subclass.
 _VENDORS = {
@@ -72,9 +73,9 @@ def serving(alias: str) -> AbstractContextManager[object]:
 
     Use it around work on one particular outbox, such as running its relay.
 
-    If the outbox belongs to one tenant, that tenant is active inside the block. If tenants share
-    the outbox, no tenant is active, so that a message without a tenant does not run in the caller's
-    tenant.
+    If the outbox belongs to one tenant, that tenant is active inside the block, and the messages
+    of other tenants are refused. If tenants share the outbox, no tenant is active, so that a
+    message without a tenant does not run in the caller's tenant.
 
     If ``OUTBOX_TENANTS`` is not set, the database routers may currently choose a different database
     for the outbox than ``alias``. Inside the block, ``alias`` then replaces their choice for this
@@ -87,8 +88,14 @@ def serving(alias: str) -> AbstractContextManager[object]:
         is_elsewhere = is_routed and alias != routed and not database_for(alias).is_same_as(routed)
         return _replacing(routed, alias) if is_elsewhere else nullcontext()
     if alias == routed:
-        return hook.activate(None) if hook.is_shared(_outbox_model()) else nullcontext()
-    return hook.activate(_owner(hook, alias))
+        return _bound(hook.activate(None) if hook.is_shared(_outbox_model()) else nullcontext())
+    return _bound(hook.activate(_owner(hook, alias)))
+
+
+@contextmanager
+def _bound(activation: AbstractContextManager[object]) -> Iterator[None]:
+    with activation, bound_to_outbox():
+        yield
 
 
 @cache

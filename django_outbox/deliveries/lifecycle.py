@@ -635,6 +635,10 @@ class Lifecycle(DeliveryTable):
         values = {"status": DeliveryStatus.DEAD, "last_error": reason, "last_cause": str(cause)}
         return self._update(deliveries, _OPEN, {**_ENDED, **values})
 
+    def stop_blocking(self, deliveries: QuerySet[Delivery]) -> int:
+        """Let later deliveries of the same aggregates proceed, although these stay dead."""
+        return self._update(deliveries, _BLOCKING, {**_TAKEN_AWAY, "blocks_when_dead": False})
+
     def unlocked(self, ids: Collection[int]) -> QuerySet[Delivery]:
         """Lock and return those of these unfinished deliveries that no other transaction has locked.
 

@@ -32,6 +32,7 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
+from django_outbox.tenants import claiming
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.turns import Turns
 
@@ -182,7 +183,8 @@ class DatabaseSource(Source):
                 self._has_worked = False
                 self._database.refresh_connection()
                 self._dispatcher.ring()
-            claim = self._dispatcher.claim(limit, timeout, skip)
+            with claiming():
+                claim = self._dispatcher.claim(limit, timeout, skip)
             if claim is None:
                 return []
             self._settles_with_effect = self._store.can_settle_with_effect

@@ -88,6 +88,8 @@ from django_outbox.tenants import (
     UnknownTenant,
     current_tenant,
     in_tenant_of,
+    is_of_predecessor,
+    keeping_tenant,
     scoped_id,
     sharing_tenant,
 )
@@ -159,6 +161,8 @@ def find_result(result_id: str) -> TaskResult[..., Any]:
     tenant = current_tenant()
     # A tenant must not read another tenant's arguments and results from a shared outbox.
     if message is None or (tenant and message.headers.get(TENANT_HEADER, tenant) != tenant):
+        raise TaskResultDoesNotExist(result_id)
+    if is_of_predecessor(sharing_tenant(OutboxMessage), message.created_at):
         raise TaskResultDoesNotExist(result_id)
     # The delivery is read first. If the task ends between the two queries, the TaskRun row then has
     # the result.
@@ -597,7 +601,8 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
 def _call(result: TaskResult[..., Any]) -> Any:
     __traceback_hide__ = True
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
-    return result.task.call(*context, *result.args, **result.kwargs)
+    with keeping_tenant():
+        return result.task.call(*context, *result.args, **result.kwargs)
 
 
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:

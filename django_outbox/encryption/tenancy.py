@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import cache
 from importlib import import_module
 from typing import Any
@@ -69,6 +69,21 @@ class Tenants(ABC):
         """
         return True
 
+    def restoring(self) -> AbstractContextManager[object]:
+        """Return a context manager that makes the active tenant active again when the block ends.
+
+        It surrounds each handler and task, which may switch to another tenant. Override it only if
+        ``activate()`` is slow.
+        """
+        return self.activate(self.current())
+
+    def without_fallback(self) -> AbstractContextManager[object]:
+        """Return a context manager in which a query fails if the active tenant's table is missing.
+
+        Override it if such a query would otherwise use a shared table of the same name.
+        """
+        return nullcontext()
+
 
 class DjangoTenants(Tenants):
     """The ``Tenants`` implementation for django-tenants. A tenant's name is its ``schema_name``."""
@@ -96,8 +111,7 @@ class DjangoTenants(Tenants):
         Raise ``UnknownTenant`` if the tenant or its schema does not exist.
         """
         connection = self._connection
-        previous = connection.tenant, connection.include_public_schema
-        try:
+        with self.restoring():
             connection.set_schema_to_public()
             if name is not None:
                 tenant = self._tenants().filter(schema_name=name).first()
@@ -106,8 +120,23 @@ class DjangoTenants(Tenants):
                     raise UnknownTenant(name)
                 connection.set_tenant(tenant)
             yield
+
+    @contextmanager
+    def restoring(self) -> Iterator[None]:
+        """Switch the connection back to its present schema after the block, without a query."""
+        connection = self._connection
+        previous = connection.tenant, connection.include_public_schema
+        try:
+            yield
         finally:
             connection.set_tenant(*previous)
+
+    @contextmanager
+    def without_fallback(self) -> Iterator[None]:
+        """Leave the public schema out of the search path for the block."""
+        with self.restoring():
+            self._connection.set_tenant(self._connection.tenant, False)
+            yield
 
     def names(self) -> list[str]:
         """Return the schema names of all tenants whose schema exists, except the public one."""

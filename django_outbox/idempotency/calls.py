@@ -36,7 +36,7 @@ from django_outbox.exceptions import (
 from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
 from django_outbox.messages import Message
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
-from django_outbox.tenants import current_tenant, scoped_id
+from django_outbox.tenants import current_tenant, keeping_tenant, scope_of, scoped_id
 from django_outbox.text import shortened
 from django_outbox.validation import MAX_DEPTH
 
@@ -200,7 +200,9 @@ def once_outside(
         )
     alias = using or alias_for(ExternalCall)
     # Two tenants may use the same message id, but their requests need different idempotency keys.
-    message_id = scoped_id(_stored_id(alias, message.identified(), name), current_tenant())
+    message_id = scoped_id(
+        _stored_id(alias, message.identified(), name), scope_of(current_tenant())
+    )
     return _CallReservation(alias, message_id, name, lease).make(call, look_up)
 
 
@@ -267,7 +269,8 @@ class _CallReservation:
 
     def _look_up(self, look_up: LookUp) -> Found | NotMade:
         try:
-            answer = look_up(self.key)
+            with keeping_tenant():
+                answer = look_up(self.key)
             if not isinstance(answer, Found | NotMade):
                 raise TypeError(
                     f"look_up returned {type(answer).__name__}. Return Found(outcome) if the call"
@@ -280,7 +283,8 @@ class _CallReservation:
 
     def _call(self, call: Call) -> Any:
         try:
-            return call(self.key)
+            with keeping_tenant():
+                return call(self.key)
         except CallRefused:
             self._finish(CallState.FAILED, "")
             raise

@@ -26,7 +26,7 @@ from django.http.multipartparser import MultiPartParser, MultiPartParserError
 from django.utils.datastructures import MultiValueDict
 
 from django_outbox.idempotency import compat
-from django_outbox.tenants import current_tenant
+from django_outbox.tenants import current_tenant, scope_of
 
 _CHUNK = 64 * 1024
 #: The maximum length of a key, which is the same as Stripe's.
@@ -82,7 +82,7 @@ def identify(
         if limit is not None and int(plain.META.get("CONTENT_LENGTH") or 0) > limit:
             raise compat.BodyTooLarge
     parts = [scope, plain.method or "", plain.path, key]
-    if (tenant := current_tenant()) is not None:
+    if (tenant := scope_of(current_tenant())) is not None:
         parts.append(tenant)  # User 7 of one tenant is not user 7 of another.
     fingerprint = hmac.new(key.encode(), digestmod=hashlib.sha256)
     fingerprint.update(_packed([plain.META.get("QUERY_STRING", ""), plain.content_type or ""]))

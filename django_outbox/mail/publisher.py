@@ -43,7 +43,7 @@ from django_outbox.messages import Message
 from django_outbox.packed_messages import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.signals import mail_sent, notify
-from django_outbox.tenants import UnknownTenant, current_tenant, in_tenant_of
+from django_outbox.tenants import TenantRefused, UnknownTenant, current_tenant, in_tenant_of
 
 logger = logging.getLogger("django_outbox.mail")
 
@@ -135,6 +135,8 @@ class MailPublisher(InProcessPublisher):
         except (KeyringError, DatabaseError) as error:
             reason = f"reading the mail raised {class_name(error)}"
             return Receipt(message.id, Outcome.POSTPONED, reason, Cause.OUTAGE)
+        except TenantRefused as error:
+            return Receipt(message.id, Outcome.REJECTED, str(error), error.cause, is_permanent=True)
         except (EncryptionError, UnknownTenant) as error:
             return Receipt(message.id, Outcome.FAILED, str(error))
         except ImproperlyConfiguredOutbox as error:

@@ -104,6 +104,14 @@ _ADVICE: dict[str, Promise] = {
         "A service that the handler needs is down. No attempts are counted, and the messages are handled"
         " when the service is back."
     ),
+    Cause.TENANT_RETIRED: _(
+        "The message's tenant was deleted. The message is not handled, even if you requeue it or a new"
+        " tenant has the same name. Discard it."
+    ),
+    Cause.OTHER_TENANT: _(
+        "The message was copied from another tenant's outbox, usually when that tenant was cloned. The"
+        " original is not affected. Discard this copy."
+    ),
 }
 
 

@@ -28,7 +28,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.prune import register_expired
-from django_outbox.tenants import confined_tenant, current_tenant, sharing_tenant
+from django_outbox.tenants import confined_tenant, current_tenant, retirement_of, sharing_tenant
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
@@ -64,6 +64,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "keys.reencrypt": _("Re-encrypt stored values"),
     "consumers.store": _("Store the consumers"),
     "topology.declare": _("Create exchanges, queues and topics"),
+    "tenants.retire": _("Retire a tenant"),
     "pause": _("Pause"),
     "resume": _("Resume"),
 }
@@ -124,6 +125,8 @@ def entries() -> QuerySet[AuditEntry]:
     """
     rows = AuditEntry.objects.using(outbox_alias())
     tenant = confined_tenant(AuditEntry)
+    if retirement := retirement_of(tenant):  # Leave out a deleted tenant of the same name.
+        rows = rows.filter(started_at__gt=retirement.retired_at)
     return rows if tenant is None else rows.filter(tenant=tenant[:255])
 
 

@@ -47,6 +47,7 @@ from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
 from django_outbox.relay.settle import Totals, report, write_patiently
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.tenants import claiming
 
 _MESSAGE_GONE = "the message is no longer in the outbox"
 
@@ -116,7 +117,8 @@ class Forwarder:
         self.pauses.current()
         if self._gate.catch_up():
             self.look_again()
-        lanes = self._lanes(aliases - set(unavailable))
+        with claiming():
+            lanes = self._lanes(aliases - set(unavailable))
         latest = INTERVAL if self._gate.is_behind else inf
         self._due_at = monotonic() + min([latest, *(lane.due_in for lane in lanes)])
         served = set[str]()

@@ -51,6 +51,7 @@ from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
+from django_outbox.tenants import claiming
 
 logger = logging.getLogger(__name__)
 
@@ -320,7 +321,8 @@ class Relay:
         if limits.reachable.is_nothing:
             return False
         in_flight = len(self._in_flight)
-        batch = self._gate.claim(limits, self._name)
+        with claiming():
+            batch = self._gate.claim(limits, self._name)
         if self._gate.watch.paused.topic_pauses:
             self._cursor = ClaimCursor()  # Restored rows have their old due times.
         if batch is None and self._gate.has_more:

@@ -37,6 +37,7 @@ from django_outbox.publishers.base import (
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
 from django_outbox.relay.process import Stop
 from django_outbox.routing import Ordering
+from django_outbox.tenants import refusals
 
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
 #: A function that renews a batch's lease and releases the given waiting rows. It returns the rest
@@ -122,14 +123,22 @@ class InFlightBatches:
 
         A part is kept for ``publish_inline()`` instead if it has no route or its publisher does not
         support concurrent publishing.
+
+        A message of a deleted tenant, or one in another tenant's outbox, is rejected here.
         """
         parts: dict[str | None, list[Claimed]] = {}
+        refused = refusals(each.message for each in batch.claimed)
         for each in batch.claimed:
             route = self._routes.route_for(each.message.topic)
             parts.setdefault(publisher or (route.target if route else None), []).append(each)
         for alias, claimed in parts.items():
             part = InFlightBatch(alias, replace(batch, claimed=tuple(claimed)))
             self._in_flight.append(part)
+            for each in claimed if refused else ():
+                if why := refused.get(each.message.id):
+                    part.receipts[each.row_id] = Receipt(
+                        each.message.id, Outcome.REJECTED, str(why), why.cause, is_permanent=True
+                    )
             if alias is None or not self._publishers[alias].supports_concurrent_publish:
                 # Releasing a suspect row could take back the only attempt that keeps it ahead of
                 # the later rows of its aggregate.
@@ -137,6 +146,7 @@ class InFlightBatches:
                     each.row_id
                     for each in claimed
                     if not (each.is_suspect or is_exhausted(each.charged, self._retry))
+                    and each.row_id not in part.receipts
                 )
                 self._inline.append(part)
                 continue
@@ -219,7 +229,9 @@ class InFlightBatches:
     def _publish(self, part: InFlightBatch) -> None:
         """Publish one part of a batch and store its receipts. Publisher exceptions become receipts."""
         claimed = [
-            each for each in part.batch.claimed if not is_exhausted(each.charged, self._retry)
+            each
+            for each in part.batch.claimed
+            if each.row_id not in part.receipts and not is_exhausted(each.charged, self._retry)
         ]
         try:
             if part.publisher is None:

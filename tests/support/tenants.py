@@ -2,7 +2,9 @@
 
 from contextlib import contextmanager
 from contextvars import ContextVar
+from unittest.mock import patch
 
+from django_outbox.operations.tenants import retire_tenant
 from django_outbox.tenants import Tenants, UnknownTenant
 
 HOOK = "tests.support.tenants.SharedTables"
@@ -28,3 +30,9 @@ class SharedTables(Tenants):
 
 
 tenant = SharedTables().activate
+
+
+def retire(name):
+    """Delete and retire the tenant, and give its name to a new one."""
+    with patch.object(SharedTables, "names", lambda self: []):
+        return retire_tenant(name)

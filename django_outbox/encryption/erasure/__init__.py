@@ -125,11 +125,9 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         if not (report.erased or any(row.wrapped_by for row in rows)):
             refuse_impossible_id(subject)
         if not dry_run:
-            # A callback that fails, such as a receiver's, cancels all callbacks after it.
-            compat.on_commit_first(partial(_record, rows, addresses.remember(using), report), using)
+            record_on_commit(rows, using, report)
             destroy(rows if is_new else living, using)
-    general = {name: str(text) for name, text in (_NOT_UNDER_THE_KEY | _unreached).items()}
-    report.not_reached |= _backups(rows) | general
+    report.not_reached |= never_reached(rows)
     return report
 
 
@@ -188,6 +186,18 @@ def destroy(rows: list[SubjectKey], using: str, *, announce: bool = True) -> Non
     if rows and announce:
         subject = Subject.of(rows[0].subject)
         subject_erased.send(SubjectKey, subject=subject, key_id=rows[0].id, using=using)
+
+
+def never_reached(rows: list[SubjectKey]) -> dict[str, str]:
+    """Return the stores that the erasure of these keys cannot clean, each with an explanation."""
+    general = {name: str(text) for name, text in (_NOT_UNDER_THE_KEY | _unreached).items()}
+    return _backups(rows) | general
+
+
+def record_on_commit(rows: list[SubjectKey], using: str, report: Erasure) -> None:
+    """Write these keys to the journal when the transaction commits, and note that in ``report``."""
+    # A callback that fails, such as a receiver's, cancels all callbacks after it.
+    compat.on_commit_first(partial(_record, rows, addresses.remember(using), report), using)
 
 
 def _record(rows: list[SubjectKey], database: DatabaseAddress, report: Erasure) -> None:

@@ -20,7 +20,7 @@ from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import all_brokers
-from django_outbox.tenants import current_tenant, scoped_id
+from django_outbox.tenants import current_tenant, scoped_id, scopes_of
 
 #: The maximum number of (dead letter, tenant) combinations that are tried in one queue to find the
 #: messages of external requests.
@@ -103,7 +103,7 @@ def _message_ids(of_calls: set[UUID], store: SearchableStore, queue: str) -> Ite
     if hook is None:
         return of_calls
     active = current_tenant()
-    tenants = [None, *([active] if active is not None else map(str, hook.names()))]
+    tenants = [None, *scopes_of([active] if active is not None else map(str, hook.names()))]
     candidates: Iterable[UUID]
     if isinstance(store, DeadDeliveries | DeadLetterTable):
         newest = store.matching(queue, Selection()).order_by("-id")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack
+from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
@@ -27,6 +27,7 @@ from django_outbox.consumers.dead_letters import (
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import (
@@ -35,6 +36,7 @@ from django_outbox.operations.dead_letters.actions import (
     FoundLetters,
     Group,
     log_change,
+    read,
 )
 from django_outbox.operations.dead_letters.content import raw_in
 from django_outbox.operations.dead_letters.queues import (
@@ -44,6 +46,7 @@ from django_outbox.operations.dead_letters.queues import (
     own_stores,
 )
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.tenants import TenantRefused, bound_to_outbox, refuse_misplaced
 
 #: The number of dead letters that are requeued or discarded in one step.
 STEP: Final = 200
@@ -157,7 +160,7 @@ class DeadLetterTable:
                 step = rows.filter(id__in=ids, status=DeadLetterStatus.DEAD)
                 if decision is Decision.REQUEUE:
                     send = send or stack.enter_context(self._returning(queue))
-                    self._requeue(step, send, visit)
+                    self._requeue(queue, step, send, visit)
                 elif decision is Decision.DISCARD:
                     visit.discarded += self._mark(step, DeadLetterStatus.DISCARDED)
                 visit.total, visit.seen = visit.total + len(ids), visit.seen + len(ids)
@@ -224,7 +227,9 @@ class DeadLetterTable:
             return replace(_letter(row), decode=partial(_unreadable, f"cannot be read: {error}"))
         return replace(_letter(row), headers=whole.headers, body=whole.body, decode=whole.decode)
 
-    def _requeue(self, step: QuerySet[StoredDeadLetter], send: SendBack, visit: Visit) -> None:
+    def _requeue(
+        self, queue: str, step: QuerySet[StoredDeadLetter], send: SendBack, visit: Visit
+    ) -> None:
         """Publish the dead letters in ``step`` to their original queue by calling ``send``.
 
         Those that the broker confirms are marked as requeued. The numbers of requeued and refused
@@ -236,7 +241,12 @@ class DeadLetterTable:
         raws: list[RawLetter] = []
         for row in step.order_by("id"):
             try:
+                if configured():  # A clone's copy would run in the original tenant.
+                    with bound_to_outbox(), suppress(MalformedMessage):
+                        refuse_misplaced(read(self._with_body(queue, row)))
                 raws.append(raw_in(row))
+            except TenantRefused as error:
+                visit.refused[str(error)] += 1
             except EncryptionError as error:
                 visit.refused[f"the content cannot be decrypted ({type(error).__name__})"] += 1
             else:

@@ -24,6 +24,7 @@ from django_outbox.consumers.failures import forget_tracebacks
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption import erasure
 from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.erasure.deleted_tenants import is_retired_name
 from django_outbox.encryption.erasure.journal import in_tenant_if_known
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.jwe import (
@@ -55,7 +56,7 @@ from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLett
 from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.personal_data import announcements
-from django_outbox.tenants import TENANT_HEADER
+from django_outbox.tenants import TENANT_HEADER, is_of_predecessor
 from django_outbox.validation import byte_length, write_json
 
 _LABEL = "django_outbox.OutboxMessage"
@@ -183,7 +184,7 @@ def _is_about(person: Person, message: OutboxMessage, *, is_shared: bool) -> boo
     return bool(person.key_ids & _key_ids(message)) or (
         person.is_current
         and _subject_of(message) == person.subject
-        and (not is_shared or _tenant_of(message) == person.tenant)
+        and (not is_shared or _has_tenant_of(person, message))
     )
 
 
@@ -197,6 +198,16 @@ def _scan(rows: QuerySet[_Row], condition: Q) -> Iterator[_Row]:
 def _key_ids(message: OutboxMessage) -> set[str]:
     tokens = (member.value[WRAPPER] for member in sealed_members(message.payload))
     return set(filter(None, map(member_subject_key, tokens)))
+
+
+def _has_tenant_of(person: Person, message: OutboxMessage) -> bool:
+    """Return whether the message is of the person's tenant, and not of another with that name."""
+    name = _tenant_of(message)
+    if is_retired_name(person.tenant, name):
+        return is_of_predecessor(name, message.created_at)
+    if name != person.tenant:
+        return False
+    return name != subject_keys.active_tenant() or not is_of_predecessor(name, message.created_at)
 
 
 def _tenant_of(message: OutboxMessage) -> str:
@@ -432,6 +443,7 @@ def _as_outbox_message(event: StoredEvent) -> OutboxMessage:
         schema_version=received.schema_version,
         headers=dict(received.headers),
         payload=read_json(received.body),
+        created_at=received.created_at or event.row.dead_at,
     )
 
 

@@ -26,7 +26,7 @@ from django_outbox.messages import Message
 from django_outbox.packed_messages import read_document, write_document
 from django_outbox.producer import uuid7
 from django_outbox.routing import INCOMING_WEBHOOKS, Kind, fitting_topic
-from django_outbox.tenants import current_tenant
+from django_outbox.tenants import current_tenant, scope_of
 from django_outbox.webhooks.incoming.models import ReceivedWebhook
 from django_outbox.webhooks.incoming.senders import Sender
 from django_outbox.webhooks.incoming.verifiers import parse_json
@@ -100,7 +100,7 @@ def store_webhook(
     # The sender chooses only the last words, so it cannot produce a topic of the project or of another sender.
     topic = fitting_topic(INCOMING_WEBHOOKS, sender.name, fitting_topic(event_type) or "unknown")
     # The digest is stored, so its derivation must never change.
-    identity = [current_tenant(), sender.name, account, event_id]
+    identity = [scope_of(current_tenant()), sender.name, account, event_id]
     digest = sha256(json.dumps(identity).encode()).hexdigest()
     content = {
         "account": account,

@@ -16,11 +16,12 @@ from django_outbox.models import Delivery
 from django_outbox.operations.audit import name_actions
 from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prune import register_expired
+from django_outbox.operations.tenants import on_retirement
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events
 from django_outbox.webhooks.outgoing.models import KIND, Attempt
 from django_outbox.webhooks.outgoing.publisher import store_declarations, webhook_publishers
-from django_outbox.webhooks.outgoing.retirement import watch_owners
+from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant, watch_owners
 from django_outbox.webhooks.outgoing.status import WebhookStatus
 
 _ACTIONS = {
@@ -47,6 +48,7 @@ def install(config: AppConfig) -> None:
     checks.register()
     post_migrate.connect(store_declarations, sender=config)
     watch_owners()
+    on_retirement["webhooks"] = lambda name, alias: retire_endpoints_of_tenant(name, using=alias)
     register_runner("webhooks", _sender)
     register_expired("webhook_attempts", _expired_attempts)
     register_expired("missed_webhooks", _expired_deliveries)

@@ -29,6 +29,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.signals import notify, webhooks_attempted
+from django_outbox.tenants import claiming
 from django_outbox.transports.base import Stop
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import health_events
@@ -274,7 +275,8 @@ class Sender:
             self._sweep_at = now + _SWEEP
         self._database.require_primary()
         self._alarm.listen()
-        due, has_more = self._choose()
+        with claiming():
+            due, has_more = self._choose()
         shortest, longest = (each.total_seconds() for each in self._outbox.poll_interval)
         self._poll = shortest if due else min(max(2 * self._poll, shortest), longest)
         if self._pauses.paused.topic_pauses or self._gate.is_behind:

@@ -19,6 +19,7 @@ from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionErro
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs import class_name
 from django_outbox.models import DeliveryStatus
+from django_outbox.tenants import TenantRefused, refuse_foreign
 from django_outbox.webhooks.outgoing.dispatch import Channel, Job
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from django_outbox.webhooks.outgoing.targets import Target
@@ -147,7 +148,10 @@ class Turn:
             store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason)
         else:
             try:
+                refuse_foreign(message)
                 return Job(delivery, str(message.id), self._build(message))
+            except TenantRefused as error:
+                store.end(delivery, DeliveryStatus.DEAD, delivery.failures, str(error), error.cause)
             except (EncryptionError, UnknownTenant, ValueError, RecursionError) as error:
                 self._unsendable(delivery, error)
         self.settled(delivery)

@@ -6,7 +6,6 @@ from uuid import uuid4
 import pika
 import pytest
 from django.contrib import admin
-from django.core import checks
 
 from django_outbox.models import Pause
 from django_outbox.operations.audit import audited
@@ -82,7 +81,6 @@ def test_a_setting_that_is_not_a_list_names_no_operator(owner, settings):
 
     with tenant("acme"):
         assert owner.get(LIST).status_code == 403
-    assert "django_outbox.W052" in [each.id for each in checks.run_checks()]
 
 
 def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings, rabbitmq):

@@ -32,3 +32,8 @@ def test_an_inbox_that_does_not_follow_the_tenant_is_a_warning(settings, stays, 
     settings.OUTBOX_TENANTS = HOOK
     settings.DATABASE_ROUTERS = [Router()]
     assert [each.id for each in check_routing(databases=["acme"])] == expected
+
+
+def test_operator_tenants_that_are_not_a_list_are_a_warning(settings):
+    settings.OUTBOX_OPERATOR_TENANTS = "acme"
+    assert [each.id for each in check_hook()] == ["django_outbox.W052"]

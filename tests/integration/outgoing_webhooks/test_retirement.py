@@ -11,7 +11,7 @@ from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
 from tests.conftest import EVERY_DATABASE
-from tests.support.tenants import HOOK, SharedTables, tenant
+from tests.support.tenants import HOOK, SharedTables, retire, tenant
 from tests.support.webhooks import place, send
 
 
@@ -129,3 +129,13 @@ def test_orphans_are_found(endpoint, model_owners, settings, monkeypatch):
     [warning] = check_endpoints(databases=["default"])
     assert warning.id.endswith("W008")
     assert ", ".join(str(each.pk) for each in orphans) in warning.msg
+
+
+def test_a_new_tenant_does_not_inherit_endpoints(endpoint, receiver, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        endpoint("/old"), place(n=1)
+    retire("acme")
+    with tenant("acme"):
+        endpoint("/new"), place(n=2)
+    assert received(receiver) == [("/new", 2)]

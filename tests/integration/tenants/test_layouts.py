@@ -153,3 +153,90 @@ def test_dead_letters_with_a_database_for_each_tenant(databases, rabbitmq):
     write_shop(databases, DATABASES + EXAMPLES["settings.py, with a database for each tenant"])
     databases.env["BROKER_URL"] = rabbitmq.url
     databases.run(*MIGRATE, "$ migrate --database acme", *scenarios("dead_letters"))
+
+
+LIFE = """
+OUTBOX = {
+    "PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}},
+    "ROUTES": [("#", {"on_dead": "block"})],
+    "MAIL": {"BACKEND": "shop.mail.NoteBackend"},
+}
+EMAIL_BACKEND = "django_outbox.mail.EmailBackend"
+STORAGES = {"erasures": {"BACKEND": "django.core.files.storage.FileSystemStorage"}}
+OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] = "erasures"
+OUTBOX_ENCRYPTION["KEYRINGS"]["subjects"] = "s:primary:ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
+"""
+LIFE_FILES = {
+    "shop/models.py": """
+class Customer(models.Model):
+    number = models.IntegerField()
+    email = EncryptedCharField(max_length=20, subject=("customer", "number"))
+""",
+    "shop/consumers.py": """
+from datetime import timedelta
+from django_outbox.exceptions import PostponeMessage
+
+@consumer("order.placed", "order.held", name="order", drop_stale=True)
+def hold(message):
+    if message.topic == "order.held":
+        raise PostponeMessage(timedelta(hours=1), "not yet")
+    if message.sequence:
+        Note.objects.create(text=message.payload["text"].replace("event", "ordered"))
+""",
+    "shop/jobs.py": """
+from django.db import connection
+from django_outbox.django_tasks import non_atomic
+
+@task
+@non_atomic
+def note_and_leave(text):
+    Note.objects.create(text=text)
+    if hasattr(connection, "set_schema_to_public"):
+        connection.set_schema_to_public()
+    else:
+        __import__("tenancy").active.set(None)
+""",
+    "shop/mail.py": """
+from django.core.mail.backends.base import BaseEmailBackend
+from shop.models import Note
+
+class NoteBackend(BaseEmailBackend):
+    def send_messages(self, mails):
+        return len([Note.objects.create(text=each.subject) for each in mails])
+""",
+}
+TENANTS_WITH_FILES = """
+import os
+
+class Existing(DatabaseTenants):
+    def names(self):
+        return [name for name in super().names() if os.path.exists(f"{name}.sqlite3")]
+"""
+
+
+def live(project, settings, *steps):
+    write_shop(project, settings + LIFE)
+    for path, text in LIFE_FILES.items():
+        file = project.directory / path
+        project.write(path, (file.read_text("utf-8") if file.exists() else "") + text)
+    project.run(*steps, "from tests.integration.tenants import life; life.live()")
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS", "both"])
+def test_the_life_of_tenants_with_a_schema_each(schemas, outbox_in):
+    settings = EXAMPLES["settings.py, with django-tenants"]
+    if outbox_in != "SHARED_APPS":
+        settings += "TENANT_APPS.append('django_outbox')\n"
+    if outbox_in == "TENANT_APPS":
+        settings += "SHARED_APPS.remove('django_outbox')\n"
+    live(schemas, settings, "$ makemigrations customers shop", "$ migrate_schemas")
+
+
+@pytest.mark.thorough
+def test_the_life_of_tenants_with_a_database_each(databases):
+    databases.write("tenancy.py", EXAMPLES["tenancy.py"] + TENANTS_WITH_FILES)
+    settings = DATABASES + EXAMPLES["settings.py, with a database for each tenant"]
+    settings += 'OUTBOX_TENANTS = "tenancy.Existing"\n'
+    template = "import shutil; shutil.copy('db.sqlite3', 'empty.sqlite3')"
+    live(databases, settings, *MIGRATE[:2], template)

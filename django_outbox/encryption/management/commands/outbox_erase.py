@@ -9,7 +9,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption.audit import Report, audited
-from django_outbox.encryption.erasure import erase, journal, restores
+from django_outbox.encryption.erasure import deleted_tenants, erase, journal, restores
 from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.erasure.restores import ID_IN_USE
 from django_outbox.encryption.exceptions import EncryptionError, one_line
@@ -19,8 +19,9 @@ from django_outbox.encryption.management import (
     confirm,
     database_errors_in_words,
 )
+from django_outbox.encryption.scanning.locations import in_tenant
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.encryption.tenancy import UnknownTenant, detected
 
 #: The maximum number of persons to list for another database.
 _NAMED = 20
@@ -75,17 +76,34 @@ class Command(BaseCommand):
             help="do not ask for confirmation",
         )
         add_tenant_arguments(parser)
+        parser.add_argument(
+            "--deleted-tenant",
+            metavar="NAME",
+            help="erase all persons of the deleted tenants that had this name, or only the given"
+            " person. A tenant that has the name now is not affected",
+        )
 
     @database_errors_in_words()
     def handle(self, *args: Any, subject: str | None, again: bool, **options: Any) -> None:
         """Erase the person, or with ``--again`` repeat the erasures that a restore has undone."""
-        if again == (subject is not None):
+        deleted = options["deleted_tenant"]
+        if again == (subject is not None or deleted is not None):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
         self.shows_traceback = options["traceback"]
+        if deleted is not None and (options["tenant"] is not None or options["no_tenant"]):
+            raise CommandError("--deleted-tenant cannot be combined with --tenant or --no-tenant.")
         apply, dismiss = set(options["apply_from"]), set(options["dismiss_from"])
         if (apply or dismiss) and not again:
             raise CommandError("--apply-from and --dismiss-from need --again.")
         try:
+            named = options["tenant"]
+            if subject and named and detected() and not deleted_tenants.tenant_exists(named):
+                deleted = named
+            if deleted is not None:
+                self.erase_deleted(
+                    deleted, None if subject is None else Subject.of(subject), options
+                )
+                return
             if subject is None:
                 which = "erasures that a restore has undone"
                 with audited("persons.erase", which, dry_run=options["dry_run"]) as action:
@@ -103,10 +121,39 @@ class Command(BaseCommand):
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
         self.show(report)
-        if not (report.dry_run or report.is_journalled):
-            raise CommandError(
-                "The person is erased, but the journal could not be written, so a restore would"
-                " undo the erasure. Fix the journal's storage, and run outbox_erase --again."
+        _require_journal(report)
+
+    def erase_deleted(self, name: str, subject: Subject | None, options: dict[str, Any]) -> None:
+        """Erase one person, or all persons, of the deleted tenants that had this name."""
+        if not name or detected() is None:
+            raise CommandError("--deleted-tenant needs a name, and a project with tenants.")
+        dry_run = options["dry_run"]
+        with in_tenant(None):
+            persons = deleted_tenants.persons_of(name, subject)
+            if not persons:
+                state = "exists" if deleted_tenants.tenant_exists(name) else "does not exist"
+                raise CommandError(
+                    f"The tenant {name!r} {state}, and no deleted tenant of that name has left a key"
+                    f" of {subject or 'any person'}. Nothing was erased. Check the spelling."
+                )
+            whom = f"{subject or f'all {len(persons):,} persons'} of the deleted tenant {name!r}"
+            if options["interactive"] and not dry_run:
+                confirm(f"This erases {whom} permanently.")
+            which = f"{f'one {subject.kind}' if subject else 'all persons'} of the deleted tenant {name}"
+            with audited("persons.erase", which, dry_run=dry_run) as action:
+                for tenant, person in persons:
+                    # Searching the tables for each person of a whole tenant would take too long.
+                    report = deleted_tenants.erase_person(
+                        tenant, person, dry_run=dry_run, scrub=subject is not None
+                    )
+                    action.count += 1
+                    if subject is not None:
+                        self.show(report)
+                    _require_journal(report)
+        if subject is None:
+            self.stdout.write(
+                f"The keys of {whom} {'would be' if dry_run else 'are'} destroyed. Run outbox_reencrypt to"
+                " remove their blind index tags from the shared tables."
             )
 
     def show(self, report: Erasure) -> None:
@@ -223,3 +270,11 @@ def _question(label: str, foreign: list[restores.Undone]) -> str:
         f"  If this database replaces that one, run: outbox_erase --again --apply-from {label}\n"
         f"  If that one is a staging or test database, run: outbox_erase --again --dismiss-from {label}"
     )
+
+
+def _require_journal(report: Erasure) -> None:
+    if not (report.dry_run or report.is_journalled):
+        raise CommandError(
+            "The person is erased, but the journal could not be written, so a restore would"
+            " undo the erasure. Fix the journal's storage, and run outbox_erase --again."
+        )

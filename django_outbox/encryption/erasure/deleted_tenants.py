@@ -1,0 +1,135 @@
+"""The persons' keys of a deleted tenant: separate them from its name, and destroy them on request.
+
+A person's key is found by a hash that includes the tenant's name. When a tenant is retired, its keys
+move to a name that no tenant has, such as ``acme (retired 20300131T120000.000000Z)``. A new tenant
+``acme`` then finds none of them. Stored values stay readable, because they refer to a key's id.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from datetime import UTC, datetime
+
+from django.db import transaction
+from django.utils.translation import gettext, gettext_noop
+
+from django_outbox.encryption import conf
+from django_outbox.encryption.erasure import (
+    clean,
+    destroy,
+    journal,
+    never_reached,
+    record_on_commit,
+)
+from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.exceptions import DecryptionFailed, KeyDestroyed
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
+from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.keys import in_chunks, key_rows, keys_alias
+from django_outbox.encryption.tenancy import UnknownTenant
+
+_RETIRED = " (retired "
+
+
+def is_retired_name(stored: str, name: str) -> bool:
+    """Return whether a key with the tenant ``stored`` is of a deleted tenant that had this name."""
+    return stored.startswith(name + _RETIRED)
+
+
+def retire_keys(name: str) -> int:
+    """Move the keys of this deleted tenant's persons to a new name, and return their number.
+
+    No tenant may be active. A living key is encrypted again, because it is bound to its hash.
+    """
+    __traceback_hide__ = True
+    using = keys_alias()
+    if not _has_keys(using):
+        return 0
+    retired, count = f"{name}{_RETIRED}{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ})", 0
+    with transaction.atomic(using=using):
+        ids = key_rows(using).filter(tenant=name).order_by("digest").values_list("pk", flat=True)
+        for part in in_chunks(ids):
+            locked = key_rows(using).filter(pk__in=part).order_by("digest", "generation")
+            # MySQL compares names without regard to case.
+            rows = [row for row in locked.select_for_update() if row.tenant == name]
+            for row in rows:
+                _move(row, retired, using)
+            key_rows(using).bulk_update(rows, ["tenant", "digest", "wrapped", "wrapped_by"], 100)
+            count += len(rows)
+    return count
+
+
+def _has_keys(using: str) -> bool:
+    is_usable = is_configured(using) and subject_keys.database_problem(using) is None
+    return is_usable and has_table(SubjectKey, using)
+
+
+def _move(row: SubjectKey, tenant: str, using: str) -> None:
+    __traceback_hide__ = True
+    secret = None
+    with suppress(DecryptionFailed, KeyDestroyed):  # Nothing can read such a key, wherever it is.
+        secret = subject_keys.secret_of(row).secret if row.wrapped else None
+    row.tenant = tenant
+    if row.digest != row.id:  # Otherwise no person is looked up by it.
+        row.digest = Subject.of(row.subject).digest(tenant)
+    if secret is not None:
+        key = verify_for_writing(conf.keyring(conf.SUBJECTS), using)
+        row.wrapped = subject_keys.wrap(secret, row, key)
+        row.wrapped_by = " ".join(dict.fromkeys([*row.wrapped_by.split(), key.kid]))
+
+
+def tenant_exists(name: str) -> bool:
+    """Return whether the project has a tenant with this name."""
+    try:
+        with in_tenant(name):
+            return True
+    except UnknownTenant:
+        return False
+
+
+def persons_of(name: str, subject: Subject | None = None) -> list[tuple[str, Subject]]:
+    """Return the stored tenant and the subject of each person of the deleted tenants with this name.
+
+    If ``subject`` is given, return only that person. No tenant may be active.
+    """
+    if not _has_keys(keys_alias()):
+        return []
+    # The keys still have the name itself if the tenant was not retired, or if its schema was kept.
+    plain = None if tenant_exists(name) else name
+    rows = key_rows().filter(tenant__startswith=name)
+    rows = rows if subject is None else rows.filter(subject=str(subject))
+    return [
+        (tenant, Subject.of(stored))
+        for tenant, stored in sorted(set(rows.values_list("tenant", "subject")))
+        if (tenant == plain or is_retired_name(tenant, name))
+        and (subject is None or stored == str(subject))
+    ]
+
+
+def erase_person(tenant: str, subject: Subject, *, dry_run: bool, scrub: bool) -> Erasure:
+    """Destroy the keys of one result of ``persons_of()``. No tenant may be active.
+
+    With ``scrub``, also search the shared tables for what does not depend on the keys. The signal
+    ``subject_erased`` is not sent, because its receivers would take the subject for somebody else.
+    """
+    using, report = keys_alias(), Erasure(subject, dry_run)
+    journal.storage()
+    with transaction.atomic(using=using):
+        rows = subject_keys.rows_of(subject.digest(tenant), using, lock=not dry_run)
+        living = [row for row in rows if row.wrapped]
+        report.had_key = bool(living)
+        if scrub:
+            key_ids = frozenset(row.id for row in rows)
+            clean(Person(subject, tenant, using, key_ids, is_erased=not living), report)
+        if not dry_run:
+            record_on_commit(rows, using, report)
+            destroy(living, using, announce=False)
+    report.not_reached[gettext_noop("the tenant's own tables")] = gettext(
+        "If the tenant's schema or database still exists, drop it. It keeps blind index tags and"
+        " unencrypted columns."
+    )
+    report.not_reached |= never_reached(rows)
+    return report

@@ -1,0 +1,238 @@
+"""Retire a deleted tenant, so that a later tenant with the same name inherits nothing from it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from functools import partial
+from importlib import import_module
+from typing import Any, Final
+
+from django.apps import apps
+from django.db import connections, transaction
+from django.db.models import Model, Q, QuerySet
+from django.db.models.signals import post_delete, pre_save
+
+from django_outbox.causes import Cause
+from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import alias_for, database_for, outbox_alias
+from django_outbox.databases.base import ROWS_PER_STATEMENT
+from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.encryption.tenancy import DjangoTenants, detected
+from django_outbox.exceptions import OutboxError
+from django_outbox.models import (
+    AggregateCursor,
+    Delivery,
+    DeliveryStatus,
+    OutboxMessage,
+    ProcessedMessage,
+    RetiredTenant,
+    Status,
+)
+from django_outbox.operations.audit import audited
+from django_outbox.tenants import (
+    TENANT_HEADER,
+    TenantRefused,
+    retirement_of,
+    retirement_rows,
+    scoped_name,
+)
+
+__all__ = ["Retirement", "retire_tenant"]
+
+#: The longest name. The name under which persons' keys are kept afterwards must fit its column.
+_LONGEST_NAME: Final = 200
+#: What other apps do when a tenant is retired. Each function gets the tenant's name and the alias
+#: of the outbox's database, and is called in the retirement's transaction.
+on_retirement: dict[str, Callable[[str, str], object]] = {}
+
+
+@dataclass(slots=True)
+class Retirement:
+    """What ``retire_tenant()`` has changed."""
+
+    messages: int = 0
+    """The number of pending messages that were marked as dead."""
+    deliveries: int = 0
+    """The number of unfinished deliveries that were marked as dead."""
+    keys: int = 0
+    """The number of persons' keys that were separated from the name. None was destroyed."""
+
+
+def retire_tenant(name: str) -> Retirement:
+    """End the work of a deleted tenant, and free its name for a new tenant. This cannot be undone.
+
+    The tenant's waiting messages and deliveries become dead, and none of its messages is handled
+    afterwards. Its webhook endpoints are retired. Its persons' keys are kept until you destroy them
+    with ``outbox_erase``. The changes join the open transaction, or else commit by themselves.
+
+    :param name: The name of the tenant, which must no longer exist.
+    :returns: The numbers of changed rows.
+    :raises OutboxError: If the project has no tenants, the name is invalid or the tenant exists.
+    """
+    hook = detected()
+    if hook is None:
+        raise OutboxError("This project has no tenants. Set OUTBOX_TENANTS.")
+    if not (isinstance(name, str) and 0 < len(name) <= _LONGEST_NAME and name.isprintable()):
+        raise OutboxError(f"A tenant's name must be a text of 1 to {_LONGEST_NAME} characters.")
+    if name in map(str, hook.names()):
+        raise OutboxError(f"The tenant {name!r} still exists. Delete it first, and then retire it.")
+    return _retire(name, with_keys=True)
+
+
+def _retire(name: str, *, with_keys: bool) -> Retirement:
+    hook, done = detected(), Retirement()
+    if hook is None:
+        return done
+    with hook.activate(None):
+        records = retirement_rows()
+        if records is None:  # The outbox's tables exist only in the tenants.
+            done.keys = _retire_keys(name) if with_keys else 0
+            return done
+        with audited("tenants.retire", name) as entry, database_for(records.db).atomic():
+            done.keys = _retire_keys(name) if with_keys else 0
+            _record(records, name)
+            done.messages = _end_messages(records.db, name)
+            done.deliveries = _end_deliveries(records.db, name)
+            _forget_inbox(name)
+            for retire in on_retirement.values():
+                retire(name, records.db)
+            entry.count = done.messages + done.deliveries
+    return done
+
+
+def _retire_keys(name: str) -> int:
+    if not apps.is_installed("django_outbox.encryption"):
+        return 0
+    from django_outbox.encryption.erasure.deleted_tenants import retire_keys  # It imports models.
+
+    return retire_keys(name)
+
+
+def _record(records: QuerySet[RetiredTenant], name: str) -> None:
+    now, record = read_clock(records.db), records.filter(name=name)
+    generation = sum(record.values_list("generation", flat=True)) + 1
+    values = {"retired_at": as_parameter(now, connections[records.db]), "generation": generation}
+    if not record.update(**values):
+        records.create(name=name, **values)
+    # Some clocks count milliseconds, and a successor's message must not get the same timestamp.
+    while read_clock(records.db) == now:
+        pass
+
+
+def _end_messages(alias: str, name: str) -> int:
+    """Mark the tenant's pending messages as dead, and return their number."""
+    messages, count = OutboxMessage.objects.using(alias), 0
+    suffix = scoped_name("", name)
+    for status in (Status.PENDING, Status.DEAD):
+        for rows in _in_chunks(messages.filter(status=status), "headers", "aggregate_type"):
+            own = [(pk, kind) for pk, headers, kind in rows if _names(headers, name)]
+            # Without its lease token, a relay that has claimed the message cannot settle it.
+            count += messages.filter(id__in=[pk for pk, _ in own], status=Status.PENDING).update(
+                status=Status.DEAD,
+                available_at=DatabaseNow(),
+                last_error=str(TenantRefused(name)),
+                last_cause=Cause.TENANT_RETIRED.value,
+                lease_token=None,
+                lease_expires_at=None,
+                unroutable_since=None,
+            )
+            # A dead message must not block the aggregate with the same id in a new tenant.
+            for kind in {kind for _, kind in own if kind.endswith(suffix)}:
+                same = messages.filter(id__in=[pk for pk, each in own if each == kind])
+                same.update(aggregate_type=f"{kind.removesuffix(suffix)}@")
+    return count
+
+
+def _end_deliveries(alias: str, name: str) -> int:
+    """Mark the unfinished deliveries of the tenant's messages as dead, and return their number."""
+    if not has_deliveries(alias):
+        return 0
+    deliveries, store, count = Delivery.objects.using(alias), store_for(alias), 0
+    is_open = Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
+    is_blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+    for rows in _in_chunks(deliveries.filter(is_open | is_blocking), "message_id"):
+        messages = OutboxMessage.objects.using(alias).filter(message_id__in={m for _, m in rows})
+        own = {
+            m
+            for m, headers in messages.values_list("message_id", "headers")
+            if _names(headers, name)
+        }
+        if ids := [pk for pk, message_id in rows if message_id in own]:
+            chosen = deliveries.filter(id__in=ids)
+            count += store.mark_dead(chosen, str(TenantRefused(name)), Cause.TENANT_RETIRED)
+            store.stop_blocking(chosen)
+    return count
+
+
+def _in_chunks(rows: QuerySet[Any], *columns: str) -> Iterator[list[Any]]:
+    # The ids are read at once, because "id > last" would make the database scan finished rows too.
+    ids = sorted(rows.values_list("id", flat=True))
+    for start in range(0, len(ids), ROWS_PER_STATEMENT):
+        chunk = rows.filter(id__in=ids[start : start + ROWS_PER_STATEMENT])
+        yield list(chunk.values_list("id", *columns))
+
+
+def _names(headers: object, name: str) -> bool:
+    # Compared here, because databases differ in how they compare a JSON value with a text.
+    return isinstance(headers, dict) and str(headers.get(TENANT_HEADER, "")) == name
+
+
+def _forget_inbox(name: str) -> None:
+    """Delete the tenant's rows in shared inboxes, which would make a successor skip its messages."""
+    consumers, suffix = all_consumers(), scoped_name("", name)
+    declared = {inbox_name_in(each, name) for each in consumers}
+    for alias in {alias_for(ProcessedMessage), *map(inbox_alias, consumers)}:
+        for model in (ProcessedMessage, AggregateCursor):
+            if has_table(model, alias):
+                rows = QuerySet[Any](model, using=alias)
+                similar = rows.filter(consumer__endswith=suffix).values_list("consumer", flat=True)
+                stored = {
+                    each for each in similar.distinct() if f"@{each.partition('@')[2]}" == suffix
+                }
+                rows.filter(consumer__in=declared | stored).delete()
+
+
+# django-tenants.
+
+
+def watch_tenants() -> None:
+    """Retire each tenant that django-tenants deletes. Do nothing if it is not installed."""
+    if not apps.is_installed("django_tenants"):
+        return
+    tenant_model = import_module("django_tenants.utils").get_tenant_model()
+    for model in apps.get_models():
+        if issubclass(model, tenant_model):  # A proxy model sends its own signals.
+            post_delete.connect(_deleted, sender=model)
+            pre_save.connect(_saving, sender=model)
+
+
+def _deleted(instance: Any, using: str, **kwargs: Any) -> None:
+    utils, name = import_module("django_tenants.utils"), instance.schema_name
+    if not _is_followed() or name == utils.get_public_schema_name():
+        return
+    # A schema that is kept comes back with its name, and its data needs the persons' keys.
+    is_dropped = instance.auto_drop_schema or not utils.schema_exists(name)
+    retire = partial(_retire, name, with_keys=is_dropped)
+    if using == outbox_alias():
+        retire()
+    else:  # The deletion may still be rolled back, and the outbox's database would not be.
+        transaction.on_commit(retire, using=using)
+
+
+def _saving(sender: type[Model], instance: Any, raw: bool, using: str, **kwargs: Any) -> None:
+    """Retire a name again before it is reused, for what was written since its tenant's deletion."""
+    is_new = instance.pk is None or instance._state.adding
+    if raw or not is_new or not _is_followed() or not retirement_of(name := instance.schema_name):
+        return
+    if not QuerySet[Any](sender, using=using).filter(schema_name=name).exists():
+        _retire(name, with_keys=not import_module("django_tenants.utils").schema_exists(name))
+
+
+def _is_followed() -> bool:
+    """Return whether the package identifies tenants by their schema names."""
+    return isinstance(detected(), DjangoTenants)

@@ -1,0 +1,166 @@
+"""A new tenant with a deleted tenant's name inherits nothing from it. See also life.py."""
+
+import io
+import os
+import signal
+from itertools import product
+from uuid import uuid4
+
+import pytest
+from django.core.management import CommandError, call_command
+from django.http import HttpResponse
+
+from django_outbox import KeyOutcome, Unique, enqueue
+from django_outbox.consumers import consumer, process_once
+from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.policy import GiveUp, Processed
+from django_outbox.consumers.registry import consumer_named, isolated_registry
+from django_outbox.databases import database_for
+from django_outbox.databases.clock import read_clock
+from django_outbox.idempotency.calls import once_outside
+from django_outbox.idempotency.http import idempotent_request
+from django_outbox.models import OutboxMessage
+from django_outbox.operations.audit import audited, entries
+from django_outbox.operations.messages.changes import requeue
+from django_outbox.publishers import locmem
+from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import stop_on_signals
+from django_outbox.tenants import TENANT_HEADER, current_tenant
+from tests.conftest import EVERY_DATABASE, WITH_MONGODB
+from tests.support.messages import received
+from tests.support.tenants import HOOK, SharedTables, active, retire, tenant
+
+
+@pytest.fixture(autouse=True)
+def with_tenants(database, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    with isolated_registry():
+        yield
+
+
+def enqueued(name, **options):
+    with tenant(name), database_for("default").atomic():
+        return enqueue("invoice.issued", {}, **options)
+
+
+def now_in(name, **changes):
+    return received(headers={TENANT_HEADER: name}, created_at=read_clock("default"), **changes)
+
+
+@pytest.mark.parametrize(
+    ("database", "use_tz"),
+    [*product(WITH_MONGODB, [True]), *product(EVERY_DATABASE, [False])],
+    indirect=["database"],
+)
+def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz):
+    settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Tokyo"
+    backend = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
+    settings.OUTBOX = {"PUBLISHERS": {"default": backend}, "ROUTES": [("#", {"on_dead": "block"})]}
+    same = {"message_id": uuid4(), "aggregate": ("invoice", 7)}
+    old, other = enqueued("acme", **same), enqueued("beta", **same)
+
+    assert retire("acme").messages == 1
+    new = enqueued("acme", **same)
+    Relay().drain()
+    assert requeue(OutboxMessage.objects.all()).changed == 1
+    Relay().drain()
+
+    assert [each.id for each in locmem.outbox] == [other.message_id, new.message_id]
+    assert OutboxMessage.objects.dead().get(last_cause="tenant_retired").pk == old.pk
+
+
+def test_a_message_on_a_broker_is_dead_lettered_without_an_attempt():
+    calls = []
+    consumer("#", name="notes")(calls.append)
+    old = now_in("acme")
+    retire("acme")
+
+    refusal = deliver(consumer_named("notes"), old)
+
+    assert isinstance(refusal, GiveUp)
+    assert (refusal.cause, calls) == ("tenant_retired", [])
+    assert process_once("notes", now_in("acme")) is Processed.HANDLED
+
+
+def test_the_identifiers_of_the_old_tenant_are_free_again(rf):
+    same, effects = uuid4(), []
+    consumer("#", name="notes")(lambda message: None)
+    view = idempotent_request(lambda request: effects.append("view") or HttpResponse())
+
+    def act():
+        message = now_in("acme", id=same)
+        effects.append(process_once("notes", message))
+        effects.append(enqueued("acme", key=Unique("reminder")).key_outcome)
+        with tenant("acme"):
+            once_outside(message, lambda key: effects.append("call"))
+            view(rf.post("/", headers={"Idempotency-Key": "one"}))
+
+    act()
+    retire("acme")
+    act()
+    act()
+
+    fresh = [Processed.HANDLED, KeyOutcome.NEW, "call", "view"]
+    assert effects == [*fresh, *fresh, Processed.DUPLICATE, KeyOutcome.DROPPED]
+
+
+def test_the_audit_log_of_the_old_tenant_is_hidden():
+    with tenant("acme"), audited("pause", "old"):
+        pass
+    retire("acme")
+
+    with tenant("acme"):
+        assert not entries().exists()
+    assert entries().get(action="tenants.retire").selection == "acme"
+
+
+@pytest.mark.parametrize("words", [["acme"], [""], ["a\0"], ["gone", "outbox_stats"]])
+def test_the_command_refuses_a_living_tenant_and_bad_input(words):
+    enqueued("acme")
+
+    with pytest.raises(CommandError):
+        call_command("outbox_tenant", "--retire", *words)
+    assert OutboxMessage.objects.pending().exists()
+
+
+def test_the_command_retires_a_tenant(monkeypatch):
+    enqueued("acme")
+    monkeypatch.setattr(SharedTables, "names", lambda self: ["beta"])
+
+    call_command("outbox_tenant", "--retire", "acme", stdout=io.StringIO())
+
+    assert OutboxMessage.objects.dead().exists()
+
+
+def test_a_handler_that_leaves_its_tenant_is_recorded_in_it():
+    consumer("#", name="notes", mode="seen")(lambda message: active.set(None))
+    message = now_in("acme")
+
+    assert [process_once("notes", message) for _ in "12"] == [
+        Processed.HANDLED,
+        Processed.DUPLICATE,
+    ]
+
+
+@pytest.mark.parametrize(
+    "command", ["outbox_relay", "outbox_consume --relay", "outbox_stats --watch 1"]
+)
+def test_all_refuses_a_command_that_keeps_running(command):
+    with pytest.raises(CommandError, match="--name"):
+        call_command("outbox_tenant", "--all", *command.split())
+
+
+def test_all_starts_no_further_tenant_after_a_signal(monkeypatch):
+    served = []
+
+    def handle(self, *args, **options):
+        served.append(current_tenant())
+        with stop_on_signals() as stop:
+            os.kill(os.getpid(), signal.SIGTERM)
+            assert stop.wait(30)
+
+    monkeypatch.setattr("django.core.management.commands.check.Command.handle", handle)
+
+    with pytest.raises(CommandError, match="beta"):
+        call_command("outbox_tenant", "--all", "check", stderr=io.StringIO())
+    assert served == ["acme"]
