@@ -60,6 +60,8 @@ class Cause(StrEnum):
     """The handler raised ``PostponeMessage``, or had to wait for another transaction."""
     CRASHED = auto()
     """The process ended while it handled the message."""
+    TIMED_OUT = auto()
+    """The handler was interrupted because it ran for too long."""
     MALFORMED = auto()
     """The message cannot be parsed."""
     INVALID = auto()

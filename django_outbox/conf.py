@@ -612,6 +612,7 @@ def _consumers(reader: SettingsReader) -> ConsumerSettings:
             "DEAD_LETTERS_IN", _one_of(_DEAD_LETTERS_IN), default.dead_letters_in
         ),
         consumer_timeout=reader.read("CONSUMER_TIMEOUT", _duration, default.consumer_timeout),
+        timeout=reader.read("TIMEOUT", _kept_for, default.timeout),
     )
     reader.find_unknown()
     return consumers

@@ -245,6 +245,20 @@ class MessageInProgress(PostponeMessage):
         )
 
 
+class TimeLimitExceeded(OutboxError):
+    """A handler was interrupted because it ran for too long. The attempt counts as a failure.
+
+    The message and the traceback show where the handler was.
+    """
+
+
+class TransactionMisused(OutboxError):
+    """A handler left a transaction open, closed the connection inside one, or let one time out.
+
+    The transaction was rolled back, and the attempt counts as a failure.
+    """
+
+
 class EffectUndone(OutboxError):
     """A handler, view or signal receiver returned, but its transaction cannot be committed.
 

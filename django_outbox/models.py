@@ -826,6 +826,8 @@ class StoredFailure(models.Model):
     location = UnicodeTextField(_("file and line"), blank=True)
     # {"$encrypted": <JWE>}, or {"text": …} in a project that has no keyring and shows error details.
     traceback = models.JSONField(_("traceback"), null=True, blank=True)
+    # How often the handler has lost its database connection since the message was last dead-lettered.
+    lost_connections = models.IntegerField(_("lost connections"), null=True, blank=True)
 
     class Meta:
         required_db_features = DATABASE_FEATURES

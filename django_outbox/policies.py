@@ -79,6 +79,8 @@ class ConsumerSettings:
     consumer_timeout: timedelta = timedelta(minutes=30)
     """How long RabbitMQ waits for an acknowledgement. It mirrors RabbitMQ's setting of this name.
     """
+    timeout: timedelta | None = None
+    """The time limit for each call of a handler that has no ``timeout`` of its own."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -9,9 +9,12 @@ import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
+from functools import partial, update_wrapper
 from typing import TypeAlias
 
-from django_outbox.databases import Database
+from django_outbox.consumers.guard import guarded
+from django_outbox.consumers.registry import Consumer
+from django_outbox.databases import Database, compat
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.messages import Message
@@ -45,7 +48,7 @@ class BeforeCommit:
 
 @contextmanager
 def effect_transaction(
-    database: Database, consumer: str, messages: Sequence[Message]
+    database: Database, declared: Consumer, messages: Sequence[Message]
 ) -> Iterator[None]:
     """Open the transaction in which a consumer's handler runs.
 
@@ -56,12 +59,17 @@ def effect_transaction(
     them as duplicates. If the caller has a transaction open, the callbacks run when that
     transaction commits, and their errors are not caught here.
     """
+    consumer = declared.name
     is_outermost = not database.is_in_transaction
     is_committed = False
 
     def note_commit() -> None:
         nonlocal is_committed
         is_committed = True
+
+    def guard(callback: Callable[[], object]) -> Callable[[], object]:
+        wrapped = partial(guarded, declared, messages, callback, is_committed=True)
+        return update_wrapper(wrapped, callback)  # Django logs the name of a callback that fails.
 
     hook = _hook.get()
     # A handler may process other messages itself, and the hook is not meant for those.
@@ -72,6 +80,8 @@ def effect_transaction(
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)
             yield
+            if is_outermost and compat.commit_callbacks(database.connection) > 1:
+                compat.wrap_commit_callbacks(database.connection, 1, guard)
             if hook and hook[0] == consumer:
                 hook[1](messages, database.alias)
     except BaseException as error:

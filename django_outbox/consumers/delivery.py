@@ -17,6 +17,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
+from time import monotonic
 from types import MappingProxyType
 from typing import Any, Final, TypeAlias
 from uuid import UUID
@@ -31,7 +32,6 @@ from django_outbox.consumers.inbox import (
     InboxTable,
     advance_all,
     call,
-    count_lost_connection,
     failure_of,
     handling,
     inbox_alias,
@@ -41,6 +41,7 @@ from django_outbox.consumers.inbox import (
     process_once,
     processed_unbound,
 )
+from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
     Ack,
@@ -327,6 +328,12 @@ class AttemptRecord:
         ):
             yield
 
+    def leave(self, attempt: int | None) -> None:
+        """Leave a record of this unfinished attempt for the next worker, or with None, leave none."""
+        with self._in_tenant() as is_active:
+            if is_active:
+                self._delete() if attempt is None else self._add(attempt)
+
     @contextmanager
     def _in_tenant(self) -> Iterator[bool]:
         """Activate the message's tenant inside the block, and yield whether that succeeded.
@@ -341,8 +348,7 @@ class AttemptRecord:
                 is_active = True
             yield is_active
 
-    @contextmanager
-    def _recorded(self, attempt: int) -> Iterator[None]:
+    def _add(self, attempt: int) -> None:
         row = {
             "message_id": self._record_id,
             "topic": self.message.topic[:255],
@@ -353,6 +359,10 @@ class AttemptRecord:
             if self.is_kept:
                 earlier = self._rows.filter(sequence__lt=attempt)
                 earlier.update(sequence=attempt, processed_at=DatabaseNow())
+
+    @contextmanager
+    def _recorded(self, attempt: int) -> Iterator[None]:
+        self._add(attempt)
         try:
             yield
         except Exception:
@@ -613,9 +623,10 @@ class _Batch:
         self, received: Sequence[_BatchItem], *, is_erased: bool = False
     ) -> dict[int, Processed]:
         handled: list[Message] = []
+        began = monotonic()
         messages = [each.message for each in received]
         try:
-            with effect_transaction(self.database, self.declared.name, messages):
+            with effect_transaction(self.database, self.declared, messages):
                 new = self._insert(received)
                 fresh = self._advance(new)
                 if fresh and not is_erased:
@@ -627,7 +638,8 @@ class _Batch:
             # call() has not counted this lost connection, because it was only detected at the
             # commit or the handler caught the error.
             if handled and lost_connection(error):
-                count_lost_connection(self.declared.name, handled, error)
+                seconds = monotonic() - began
+                count_lost_connection(self.declared.name, self.alias, handled, error, seconds)
             raise
         return {
             **{each.position: Processed.DUPLICATE for each in received},

@@ -9,6 +9,7 @@ from __future__ import annotations
 import json
 import logging
 from contextlib import ExitStack, suppress
+from datetime import timedelta
 from itertools import count
 from typing import Any, Final
 from uuid import UUID
@@ -16,6 +17,7 @@ from uuid import UUID
 from django.apps import apps
 from django.db import IntegrityError
 from django.db.models import QuerySet
+from django.db.models.functions import Coalesce
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import (
@@ -102,6 +104,8 @@ def _store(consumer: str, message: Message, failed: Failed, then: Disposition | 
         "outcome": _outcome(then),
         "delay": None if isinstance(then, Ack | GiveUp | None) else then.delay.total_seconds(),
     }
+    if isinstance(then, GiveUp):
+        values["lost_connections"] = None  # A requeued message starts again.
     # A postponement is not an error, so the exception of an earlier attempt stays.
     if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
         report = failed.report
@@ -119,6 +123,20 @@ def _store(consumer: str, message: Message, failed: Failed, then: Disposition | 
     if next(_inserts) % TRIM_EVERY == 0:
         with database.atomic():
             _trim(rows.db)
+
+
+def add_lost_connections(consumer: str, message: Message, count: int) -> int:
+    """Add to the number of database connections that the consumer has lost for the message.
+
+    Return the new number. The message's tenant must be active.
+    """
+    name = printable(consumer)[:100]
+    rows = _rows_of(message).filter(consumer=name)
+    if not rows.exists():
+        failed = Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
+        _store(consumer, message, failed, Postpone(timedelta(0), failed.reason))
+    rows.update(lost_connections=Coalesce("lost_connections", 0) + count)
+    return rows.values_list("lost_connections", flat=True).first() or count
 
 
 def _outcome(disposition: Disposition | None) -> str:

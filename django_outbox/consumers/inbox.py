@@ -7,13 +7,15 @@ message is recorded after the handler has returned.
 
 from __future__ import annotations
 
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial, reduce
 from operator import or_
+from time import monotonic
+from typing import Any, TypeVar
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 from django.core.cache import BaseCache, caches
@@ -25,6 +27,13 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.failures import report_of
+from django_outbox.consumers.guard import guarded
+from django_outbox.consumers.lost_connections import (
+    IDLED_OUT,
+    count_lost_connection,
+    refuse_lost_connections,
+    store_earlier_losses,
+)
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import (
     MAX_NAME,
@@ -37,7 +46,12 @@ from django_outbox.consumers.registry import (
 from django_outbox.consumers.stale import log_stale
 from django_outbox.context import HandlingContext, InContext, fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
-from django_outbox.databases.errors import is_locked_file, is_write_conflict, lost_connection
+from django_outbox.databases.errors import (
+    idled_out,
+    is_locked_file,
+    is_write_conflict,
+    lost_connection,
+)
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
     KeyDisabled,
@@ -54,6 +68,8 @@ from django_outbox.exceptions import (
     MalformedMessage,
     PostponeMessage,
     RejectMessage,
+    TimeLimitExceeded,
+    TransactionMisused,
     UnknownSchemaVersion,
     UnknownTask,
 )
@@ -74,6 +90,8 @@ from django_outbox.tenants import (
     tenant_of,
     unscoped,
 )
+
+T = TypeVar("T")
 
 #: The lengths of the inbox's text columns. A message with a longer value is refused, because the
 #: value could not be stored in full.
@@ -162,9 +180,9 @@ def _process_in_transaction(
     effect: Callable[[], object] | None,
 ) -> Processed:
     """Record the message and call ``effect``, which is None if the message is about an erased person."""
-    has_returned = False
+    has_returned, began = False, monotonic()
     try:
-        with effect_transaction(database, declared.name, [message]):
+        with effect_transaction(database, declared, [message]):
             if not database.insert_new(inbox_name(declared), (row,)):
                 return Processed.DUPLICATE
             if declared.drop_stale:
@@ -182,7 +200,8 @@ def _process_in_transaction(
         # call() has not counted this lost connection, because it was only detected at the commit or
         # the handler caught the error.
         if has_returned and lost_connection(error):
-            count_lost_connection(declared.name, [message], error)
+            seconds = monotonic() - began
+            count_lost_connection(declared.name, database.alias, [message], error, seconds)
         raise
     return Processed.HANDLED
 
@@ -199,16 +218,26 @@ def handle(declared: Consumer, message: Message) -> None:
 
 
 def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> None:
-    """Call the consumer's handler with ``argument``, which is one message or a list of them.
+    """Call the consumer's handler with ``argument``, which is one message or a list of them."""
+    call_for(declared, messages, declared.call, argument)
 
-    The handler's exception is re-raised. If the handler has lost its database connection too often
-    for one of ``messages``, ``RejectMessage`` is raised instead.
+
+def call_for(
+    declared: Consumer, messages: Sequence[Message], function: Callable[[Any], T], argument: object
+) -> T:
+    """Return ``function(argument)``, which is the project's code that handles the messages.
+
+    Its exception is re-raised, unless ``guarded()`` or ``refuse_lost_connections()`` replaces it.
     """
+    __traceback_hide__ = True
+    store_earlier_losses(declared.name, messages)
+    began = monotonic()
     try:
         with keeping_tenant():
-            declared.call(argument)
+            return guarded(declared, messages, function, argument)
     except Exception as error:
-        refuse_lost_connections(declared.name, inbox_alias(declared), messages, error)
+        seconds = monotonic() - began
+        refuse_lost_connections(declared.name, inbox_alias(declared), messages, error, seconds)
         raise
 
 
@@ -562,15 +591,8 @@ def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) ->
 
 # Classifying the exceptions that occur while a message is processed.
 
-#: How many times the database connection may be lost for one message before that message is
-#: rejected. Restarts and failovers are very unlikely to reach this number.
-MAX_LOST_CONNECTIONS = 20
 #: How long a message waits after write conflicts on MongoDB, where other databases would wait for a lock.
 _CONFLICT_DELAY = timedelta(seconds=2)
-#: The maximum number of messages for which one process counts lost connections.
-_MAX_COUNTED = 10_000
-_lost_connections: Counter[tuple[str, UUID]] = Counter()
-
 
 #: The errors, besides ``UnknownKey``, that mean that this process has no usable key.
 _KEY_ERRORS = (EncryptionSettingsError, KeyDisabled, KeyringError, WrongKey)
@@ -608,6 +630,13 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.POSTPONED, error.reason, error.delay)
         case TenantRefused():
             return Failed(Failure.REJECTED, str(error), specific_cause=error.cause)
+        case TimeLimitExceeded():
+            reason = f"TimeLimitExceeded: {error}"
+            return Failed(Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT)
+        case _ if isinstance(error, TransactionMisused) or idled_out(error):
+            _close_broken()
+            reason = str(error) if isinstance(error, TransactionMisused) else IDLED_OUT
+            return Failed(Failure.RAISED, f"TransactionMisused: {reason}")
         case UnknownTenant():
             # It is retried, because this process may not know of a new tenant yet.
             return Failed(Failure.RAISED, f"UnknownTenant: {error}")
@@ -629,45 +658,6 @@ def _classified(error: BaseException, alias: str) -> Failed:
             cause = Cause.MISSING_KEY if isinstance(error, _KEY_ERRORS) else None
             details = error_message(error)
             return Failed(Failure.RAISED, class_name(error), details=details, specific_cause=cause)
-
-
-def refuse_lost_connections(
-    consumer: str, alias: str, messages: Sequence[Message], error: Exception
-) -> None:
-    """Raise ``RejectMessage`` if a handler has lost its database connection too often for a
-    message.
-
-    Call this when the handler has raised ``error``. If the connection to the database ``alias`` is
-    lost, one loss is counted for each message. More than ``MAX_LOST_CONNECTIONS`` losses are too
-    many. Without this limit, a statement that crashes the server or is too large for it would be
-    retried forever.
-
-    If ``error`` is not the connection error itself, ``error.__cause__`` is set to the connection
-    error. Nothing is done if ``error`` is a ``RejectMessage`` or a ``PostponeMessage``.
-    """
-    if isinstance(error, RejectMessage | PostponeMessage):
-        return
-    loss = database_for(alias).loss
-    if loss is None:
-        return
-    if not lost_connection(error):
-        error.__cause__ = loss
-    count_lost_connection(consumer, messages, error)
-
-
-def count_lost_connection(consumer: str, messages: Sequence[Message], error: Exception) -> None:
-    """Count, in this process's memory, a lost database connection for each of the messages.
-
-    Raise ``RejectMessage`` from ``error`` if a message's count exceeds ``MAX_LOST_CONNECTIONS``.
-    """
-    if len(_lost_connections) > _MAX_COUNTED:
-        _lost_connections.clear()
-    lost = [(consumer, message.id) for message in messages]
-    _lost_connections.update(lost)
-    if any(_lost_connections[each] > MAX_LOST_CONNECTIONS for each in lost):
-        raise RejectMessage(
-            "the handler repeatedly lost its database connection while processing it"
-        ) from error
 
 
 def _close_broken() -> None:

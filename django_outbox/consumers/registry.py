@@ -84,6 +84,8 @@ class Consumer:
     """The database alias for the inbox row and the transaction. If None, the routers choose it."""
     open: bool = True
     """Whether the payload's encrypted fields are decrypted before the handler is called."""
+    timeout: timedelta | None = None
+    """The time limit for one call. If None, it is ``OUTBOX["CONSUMERS"]["TIMEOUT"]``."""
     on_dead_letter: Callable[[Message, str], object] | None = field(default=None, repr=False)
     """A function that is called with the message and the reason before the message is dead-lettered
     by a worker. It may be called more than once for the same message. If it raises a database error
@@ -113,6 +115,7 @@ class Consumer:
     def __post_init__(self) -> None:
         if self.retry != ():
             object.__setattr__(self, "retry", _schedule(self.name, self.retry))
+        object.__setattr__(self, "timeout", _timeout(self.name, self.timeout))
         for problem in _problems(self):
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
@@ -150,6 +153,7 @@ def consumer(
     batch: int | None = ...,
     database: str | None = ...,
     open: bool = ...,
+    timeout: float | timedelta | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -166,6 +170,7 @@ def consumer(
     batch: None = ...,
     database: str | None = ...,
     open: bool = ...,
+    timeout: float | timedelta | None = ...,
 ) -> Callable[[Callable[[TypedMessage[E]], R]], Callable[[TypedMessage[E]], R]]: ...
 
 
@@ -182,6 +187,7 @@ def consumer(
     batch: int,
     database: str | None = ...,
     open: bool = ...,
+    timeout: float | timedelta | None = ...,
 ) -> Callable[[Callable[[list[TypedMessage[E]]], R]], Callable[[list[TypedMessage[E]]], R]]: ...
 
 
@@ -199,6 +205,7 @@ def consumer(
     batch: int | None = ...,
     database: str | None = ...,
     open: bool = ...,
+    timeout: float | timedelta | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -212,6 +219,7 @@ def consumer(
     batch: int | None = None,
     database: str | None = None,
     open: bool = True,  # noqa: A002 - what it does to the sealed members
+    timeout: float | timedelta | None = None,
 ) -> Callable[[Any], Any]:
     """Register the decorated function as a consumer of the given topics.
 
@@ -242,6 +250,9 @@ def consumer(
         database that the function writes to. By default, the database routers choose it.
     :param open: If true (the default), the payload's encrypted fields are decrypted before the
         function is called. If false, the function receives them still encrypted.
+    :param timeout: The time limit for one call of the function, in seconds or as a ``timedelta``.
+        A call that exceeds it is interrupted and rolled back, and counts as a failed attempt. The
+        default is ``OUTBOX["CONSUMERS"]["TIMEOUT"]``.
     :returns: A decorator that registers the function.
     :raises ImproperlyConfiguredOutbox: An option is invalid, or the function is async, is a
         generator, or cannot be called with one argument.
@@ -275,6 +286,7 @@ def consumer(
                 batch=batch,
                 database=database,
                 open=open,
+                timeout=_timeout(name, timeout),
             )
         )
         return handler
@@ -390,6 +402,18 @@ def _schedule(name: str, retry: Schedule | None) -> tuple[timedelta, ...]:
         return () if retry is None else read_schedule(retry, "retry")
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@consumer(name={name!r}): {error}") from None
+
+
+def _timeout(name: str, timeout: object) -> timedelta | None:
+    if timeout is None:
+        return None
+    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds < 10**9:
+        raise ImproperlyConfiguredOutbox(
+            f"@consumer(name={name!r}): timeout must be a number of seconds above 0 or a timedelta,"
+            f" but it is {timeout!r}."
+        )
+    return timedelta(seconds=seconds)
 
 
 def _problems(declared: Consumer) -> Iterator[str]:

@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from django.core.exceptions import FullResultSet
+from django.db import Error as DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.ddl_references import Statement
 from django.db.backends.utils import CursorWrapper
@@ -64,6 +66,52 @@ def functions_on_commit(connection: BaseDatabaseWrapper) -> list[Callable[[], ob
     return [entry[1] for entry in connection.run_on_commit]
 
 
+def wrap_commit_callbacks(
+    connection: BaseDatabaseWrapper, first: int, wrap: Callable[[Any], Any]
+) -> None:
+    """Replace the ``on_commit`` callbacks from position ``first`` on with ``wrap(callback)``."""
+    callbacks: list[Any] = connection.run_on_commit
+    callbacks[first:] = [(ids, wrap(each), robust) for ids, each, robust in callbacks[first:]]
+
+
+def transaction_depth(connection: BaseDatabaseWrapper) -> int | None:
+    """Return the number of open ``atomic()`` blocks, or None if autocommit is off without one."""
+    return (
+        len(connection.atomic_blocks)
+        if connection.in_atomic_block
+        else (0 if autocommits(connection) else None)
+    )
+
+
+def leave_atomic_blocks(connection: BaseDatabaseWrapper, depth: int) -> bool:
+    """Roll back the open ``atomic()`` blocks beyond the first ``depth``. Return whether there were any."""
+    blocks = connection.atomic_blocks[depth:] if connection.in_atomic_block else []
+    for block in reversed(blocks):
+        with suppress(DatabaseError):
+            block.__exit__(RuntimeError, RuntimeError(), None)
+    return bool(blocks)
+
+
+def take_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the connection was closed inside ``atomic()``, and forget it if that block has ended."""
+    was_closed = connection.closed_in_transaction
+    connection.closed_in_transaction &= connection.in_atomic_block
+    return was_closed
+
+
+def disown(connection: BaseDatabaseWrapper) -> object:
+    """Make Django forget the driver's connection and its transaction, and return that connection."""
+    driver, connection.connection = connection.connection, None
+    connection.in_atomic_block = connection.needs_rollback = False
+    return driver
+
+
+def socket_of(driver: Any) -> int:
+    """Return the file descriptor of a connection of psycopg, mysqlclient or PyMySQL, or else -1."""
+    owner = getattr(driver, "_sock", driver)  # PyMySQL has no fileno().
+    return int(owner.fileno()) if hasattr(owner, "fileno") else -1
+
+
 def had_errors(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection has raised an error that may mean that it is broken."""
     return connection.errors_occurred
@@ -92,12 +140,6 @@ def wrap_round_trips(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any
     connection.execute_wrappers.insert(0, wrapper)
     for name in ("_commit", "_rollback", "_set_autocommit", "is_usable"):
         wrap_method(connection, name, wrapper)
-
-
-def socket_of(driver: Any) -> int:
-    """Return the file descriptor of a connection of psycopg, mysqlclient or PyMySQL, or else -1."""
-    owner = getattr(driver, "_sock", driver)  # PyMySQL has no fileno().
-    return int(owner.fileno()) if hasattr(owner, "fileno") else -1
 
 
 def connect_in_time(

@@ -109,6 +109,20 @@ def lost_connection(error: BaseException) -> bool:
     return any(is_disconnect(each) and str(each) not in _CLOSED_CURSOR for each in _chain(error))
 
 
+def idled_out(error: BaseException) -> bool:
+    """Return whether PostgreSQL has ended the session because a transaction was idle or open for too long."""
+    return any(state in {"25P03", "25P04"} for state in _states(error))
+
+
+def names_its_cause(error: BaseException) -> bool:
+    """Return whether the error or one of its causes has an SQLSTATE of PostgreSQL."""
+    return any(_states(error))
+
+
+def _states(error: BaseException) -> Iterator[str]:
+    return (_identity(each)[0] for each in _chain(error) if isinstance(each, DatabaseError))
+
+
 def is_write_conflict(error: BaseException) -> bool:
     """Return whether the error, or one of its causes, is a MongoDB write conflict.
 

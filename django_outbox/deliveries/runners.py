@@ -10,7 +10,10 @@ from collections.abc import Callable, Sequence
 from contextlib import nullcontext
 from contextvars import copy_context
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from math import inf
+from time import monotonic
+from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
+from weakref import WeakSet
 
 from django.db import connections
 
@@ -43,6 +46,8 @@ class Runner(Protocol):
 #: there is nothing to run.
 RunnerFactory: TypeAlias = Callable[[str], Runner | None]
 _factories: dict[str, RunnerFactory] = {}
+_WORKER: Final = "outbox worker"
+_given_up: WeakSet[threading.Thread] = WeakSet()
 
 
 def register_runner(name: str, factory: RunnerFactory) -> None:
@@ -100,12 +105,28 @@ def in_parallel(calls: Sequence[Callable[[], object]], stop: Stop) -> None:
             errors.append(error)
             stop.fail("an error in this process")
 
-    threads = [start_thread(partial(guarded, each), "outbox worker") for each in calls[1:]]
+    threads = [start_thread(partial(guarded, each), _WORKER) for each in calls[1:]]
     guarded(calls[0])
-    for thread in threads:
-        thread.join()
+    _join(threads, inf)
     if errors:
         raise errors[0]
+
+
+def give_up_on(thread: threading.Thread) -> None:
+    """Make ``in_parallel()`` stop waiting for a thread that will never end."""
+    _given_up.add(thread)
+
+
+def join_workers(seconds: float) -> None:
+    """Wait up to ``seconds`` for the end of all threads that ``in_parallel()`` has started."""
+    _join([each for each in threading.enumerate() if each.name == _WORKER], seconds)
+
+
+def _join(threads: Sequence[threading.Thread], seconds: float) -> None:
+    until = monotonic() + seconds
+    for thread in threads:
+        while thread.is_alive() and thread not in _given_up and monotonic() < until:
+            thread.join(0.2)
 
 
 def start_thread(work: Callable[[], object], name: str) -> threading.Thread:

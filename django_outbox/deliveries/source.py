@@ -5,6 +5,7 @@ Each received message is a delivery that a ``Dispatcher`` has claimed.
 
 from __future__ import annotations
 
+import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -22,6 +23,7 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import retry_policy, waiting_for_new_code
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
+from django_outbox.consumers.time_limits import Call, running_in
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
@@ -34,9 +36,12 @@ from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
 from django_outbox.tenants import claiming
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
+from django_outbox.transports.handling import TAKEN_OVER
 from django_outbox.transports.turns import Turns
 
 __all__ = ["DatabaseSource", "running_delivery", "write_with_settle"]
+
+logger = logging.getLogger("django_outbox.consumers")
 
 #: If a claimed delivery has not started after this many seconds, because earlier handlers are slow,
 #: it is released to other workers.
@@ -146,6 +151,9 @@ class DatabaseSource(Source):
         self._extended = 0.0
         self._called = 0.0
         """The monotonic time at which the latest handler was called."""
+        self._thread = 0
+        """The identifier of the thread that calls the handlers."""
+        self._overdue: Call | None = None
         self._has_worked = False
         self._has_suspect_turn = False
         self._settles_with_effect = False
@@ -248,6 +256,7 @@ class DatabaseSource(Source):
         ``is_lost()`` returns True for it afterwards.
         """
         held: list[_Held] = [each.handle for each in items]
+        self._thread = threading.get_ident()
         if self._turns:
             self._turns.end()
         if items[0].crashed and not self._has_suspect_turn:
@@ -405,6 +414,11 @@ class DatabaseSource(Source):
         with self._errors_as_outages():
             self._release_lost()
 
+    def forsake(self, item: Incoming) -> None:
+        """Let the lease of a started delivery run out, as it would after a crash."""
+        with self._lock:
+            self._held.pop(item.handle, None)
+
     def close(self) -> None:
         """Release all unfinished deliveries, and stop the thread that extends their leases.
 
@@ -426,7 +440,7 @@ class DatabaseSource(Source):
     def _end_turns(self) -> None:
         self._end_suspect_turn()
         if self._turns:
-            self._turns.end()
+            self._turns.end(self._thread)
 
     def _end_suspect_turn(self) -> None:
         if self._has_suspect_turn:
@@ -489,8 +503,8 @@ class DatabaseSource(Source):
     def _keep_lease(self) -> None:
         """Extend this worker's leases once a third of the lease time has passed.
 
-        They are not extended after a handler has run for longer than ``CONSUMER_TIMEOUT``. If
-        handling the current claim takes longer than ``LONGEST_HOLD``, first release its deliveries
+        They are not extended after a handler has run for longer than both ``CONSUMER_TIMEOUT`` and
+        its time limit. If handling the current claim takes longer than ``LONGEST_HOLD``, first release its deliveries
         that have not started.
         """
         now = monotonic()
@@ -501,12 +515,39 @@ class DatabaseSource(Source):
             held = [each.delivery for each in self._held]
             is_due = now > self._extended + self._lease / 3
         self._release_lost()
-        if claim and held and is_due and now < max(claim.began, self._called) + self._longest_call:
+        call = running_in(self._thread)
+        is_in_time = claim and now < max(claim.began, self._called) + self._longest_call
+        if held and is_due and (is_in_time or (call and not call.is_overdue(self._longest_call))):
             self._store.extend(held, self._lease)
             with self._lock:
                 self._extended = max(self._extended, now)
+        elif is_due and call:
+            self._watch_overdue(call)
         if not held:
             connections.close_all()
+
+    def _watch_overdue(self, call: Call) -> None:
+        """Interrupt a handler whose lease is no longer extended, once another worker has its delivery."""
+        with self._lock:
+            running = [each for each in self._held if each.state is _State.RUNNING]
+        deliveries = [each.delivery for each in running]
+        if not running or call.is_committed:
+            return
+        if call is not self._overdue:
+            if len(running) == 1:  # start() may not have counted a last attempt.
+                self._store.start(deliveries)
+            self._overdue = call
+            logger.error(
+                "%s has been running for longer than CONSUMER_TIMEOUT (%g s). It will be interrupted"
+                " if another worker takes its delivery over.",
+                call.consumer,
+                self._longest_call,
+                extra={"event": "handler_overdue", "consumer": call.consumer},
+            )
+        if not self._store.held(deliveries) and running_in(self._thread) is call:
+            with self._lock:
+                self._lose(running)
+            call.time_out(TAKEN_OVER)
 
     @contextmanager
     def _errors_as_outages(self) -> Iterator[None]:

@@ -15,6 +15,7 @@ from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.deliveries.recycling import Overtime, Quota, Until
 from django_outbox.deliveries.runners import in_parallel
 from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.deliveries.stuck import Warden
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.transports import Worker
 from django_outbox.transports.turns import Turns
@@ -39,6 +40,8 @@ class Workers:
         """The total number of messages handled in all finished calls of ``run()`` and
         ``run_due()``.
         """
+        self.owns_process = False
+        """Whether the process may be ended if a handler cannot be interrupted. Commands set this."""
         self._quota = quota or Quota()
 
     @property
@@ -59,6 +62,7 @@ class Workers:
         most = None if quota.messages is None else quota.messages - before
         ended = dict.fromkeys(workers, 0)
         overtime = Overtime(stop, set(workers))
+        warden = Warden(stop, self._around_thread, is_replaced_at_once=quota.is_replaced_at_once)
 
         def is_spent() -> bool:
             is_used = quota.is_used(before + sum(each.count for each in workers))
@@ -68,12 +72,13 @@ class Workers:
 
         def work(worker: Worker) -> None:
             first = Until(stop, is_spent) if quota.has_limits else stop
-            with self._around_thread():
+            with self._around_thread(), warden.running(worker):
                 ended[worker] = worker.run(first, max_messages=most, until_empty=until_empty)
                 while not until_empty and (shift := overtime.next_shift(worker)):
                     ended[worker] += worker.run(shift)
 
-        in_parallel([partial(work, each) for each in workers], stop)
+        with warden.watching() if self.owns_process else nullcontext():
+            in_parallel([partial(work, each) for each in workers], stop)
         self.count += sum(ended.values())
         if self.is_spent:
             stop.set(quota.reached)

@@ -33,12 +33,12 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import (
     InboxCache,
     apply_once,
+    call_for,
     caused_by,
     failure_of,
     inbox_for,
     inbox_name,
     inbox_row,
-    refuse_lost_connections,
 )
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import (
@@ -74,6 +74,7 @@ from django_outbox.exceptions import (
     InvalidKey,
     MessageInProgress,
     OutboxError,
+    TimeLimitExceeded,
     UnknownTask,
     is_interrupt,
 )
@@ -89,7 +90,6 @@ from django_outbox.tenants import (
     current_tenant,
     in_tenant_of,
     is_of_predecessor,
-    keeping_tenant,
     scoped_id,
     sharing_tenant,
 )
@@ -569,11 +569,7 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
     def effect() -> None:
         __traceback_hide__ = True
         nonlocal returned
-        try:
-            returned = _succeed(message, run, _call(result))
-        except Exception as error:
-            refuse_lost_connections(CONSUMER, _alias(), [message], error)
-            raise
+        returned = _succeed(message, run, call_for(_IN_TRANSACTION, [message], _call, result))
 
     processed = apply_once(_IN_TRANSACTION, message, effect)
     if processed is Processed.ERASED:
@@ -587,7 +583,7 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
 
 def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[..., Any]) -> None:
     __traceback_hide__ = True
-    returned = _call(result)
+    returned = call_for(_IN_TRANSACTION, [message], _call, result)
     try:
         _succeed(message, run, returned)
     except DatabaseError:
@@ -601,8 +597,7 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
 def _call(result: TaskResult[..., Any]) -> Any:
     __traceback_hide__ = True
     context = [TaskContext(task_result=result)] if result.task.takes_context else []
-    with keeping_tenant():
-        return result.task.call(*context, *result.args, **result.kwargs)
+    return result.task.call(*context, *result.args, **result.kwargs)
 
 
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
@@ -661,6 +656,8 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(_alias()).filter(pk=run.pk)
+    if isinstance(error, TimeLimitExceeded):  # The worker that took it over may have given up.
+        runs = runs.exclude(status=TaskResultStatus.FAILED)
     runs.exclude(status=TaskResultStatus.SUCCESSFUL).update(
         status=run.status, finished_at=now if is_final else None, errors=run.errors
     )

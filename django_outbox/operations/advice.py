@@ -80,6 +80,10 @@ _ADVICE: dict[str, Promise] = {
         "The consumer's process ended while it handled the message. Check its log for crashes and"
         " out-of-memory kills before you requeue the message."
     ),
+    Cause.TIMED_OUT: _(
+        "The handler ran for too long, and the error shows where it was interrupted. Make it faster or"
+        " raise its time limit, then requeue any dead messages."
+    ),
     Cause.MALFORMED: _(
         "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
         " discard the message."

@@ -30,12 +30,15 @@ from django_outbox.consumers.delivery import (
     deliver_batch,
     dispose,
     dispose_unknown,
+    report_failure,
     retry_policy,
 )
-from django_outbox.consumers.inbox import database_answers, inbox_alias
+from django_outbox.consumers.inbox import database_answers, failure_of, inbox_alias
 from django_outbox.consumers.policy import (
     Ack,
     Disposition,
+    Failed,
+    Failure,
     GiveUp,
     Postpone,
     Processed,
@@ -44,6 +47,7 @@ from django_outbox.consumers.policy import (
     combined,
 )
 from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.consumers.time_limits import Call, running_calls
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.messages import Message
 from django_outbox.routing import overlap
@@ -67,6 +71,12 @@ _NO_HOOK: Final = nullcontext()
 #: How long a message is postponed if ``ack_in_transaction()`` made its handler's transaction roll
 #: back.
 _AFTER_VETO: Final = timedelta(seconds=1)
+TAKEN_OVER: Final = "because another worker took the message over after CONSUMER_TIMEOUT"
+_TAKEN_OVER: Final = Failed(
+    Failure.RAISED,
+    "the handler ran for longer than CONSUMER_TIMEOUT",
+    specific_cause=Cause.TIMED_OUT,
+)
 #: The maximum number of unhandled topics about which one worker logs a warning.
 MAX_WARNED_TOPICS = 1_000
 
@@ -165,6 +175,7 @@ class Handlers:
         self._timed = source if isinstance(source, Timed) else None
         self._transactional = source if isinstance(source, Transactional) else None
         self._timeout = outbox_settings().consumers.consumer_timeout.total_seconds()
+        self._delivering: tuple[Consumer, Sequence[Received]] | None = None
         self._warned_topics: set[str] = set()
         self._slow_consumers: set[str] = set()
         self._queue_names = {name: queue.name for name, queue in source.queues.items()}
@@ -240,8 +251,9 @@ class Handlers:
             return [_without_running(received, item.failures, PROCESS_ENDED)]
         if not item.redelivered:
             return self.run([received])
-        name = f"at work from {item.queue}"  # It is stored in the inbox, so it must not change.
-        record = AttemptRecord(received.message, received.consumers, name)
+        if self._take_over(received):
+            return [_without_running(received, received.message.attempt, _TAKEN_OVER)]
+        record = _record_of(received)
         if unfinished := record.unfinished(received.max_attempts):
             return [_without_running(received, *unfinished)]
         self._source.flush()
@@ -250,6 +262,51 @@ class Handlers:
         is_last = any(attempt >= retry_policy(each).max_attempts for each in received.consumers)
         with self._turn(received, alone=is_last), record.recorded(attempt):
             return self._run([received])
+
+    def _take_over(self, received: Received) -> bool:
+        """Interrupt another thread that has handled the message for longer than ``CONSUMER_TIMEOUT``.
+
+        Return whether there was one.
+        """
+        names = {each.name for each in received.consumers}
+        overdue = [
+            call
+            for call in running_calls()
+            if call.error is None and call.consumer in names and not call.is_committed
+            if call.is_overdue(self._timeout) and _is_in(call, received)
+        ]
+        for call in overdue:
+            call.time_out(TAKEN_OVER)
+        return bool(overdue)
+
+    def abandoned(self, call: Call) -> list[tuple[Received, Disposition | None]]:
+        """Report the failure of a handler that will never return, and return its messages.
+
+        Their disposition is None if they must be redelivered as they would be after a crash. That
+        applies to a batch, in which it is unknown which message is to blame.
+        """
+        self.activity.end()
+        if self.turns:
+            self.turns.end(call.thread)
+        if self._delivering is None or call.error is None:
+            return []
+        consumer, part = self._delivering
+        own = [each for each in part if len(part) == 1 or _is_in(call, each)]
+        failed = failure_of(call.error, inbox_alias(consumer))
+        if call.is_committed or not own or failed.failure is Failure.POSTPONED:
+            for each in own:
+                _record_of(each).leave(None)
+            return []
+        if len(own) > 1:
+            return [(each, None) for each in own]
+        [received] = own
+        report_failure(consumer, received.message, call.error, failed)
+        disposition = dispose(consumer, received.message, failed)
+        self.count(received.item, consumer.name, disposition)
+        # A retry in memory would end with the process, and its attempt would not count.
+        is_in_memory = received.retries_in_place and isinstance(disposition, RetryLater)
+        _record_of(received).leave(received.message.attempt if is_in_memory else None)
+        return [(received, None if is_in_memory else disposition)]
 
     def _turn(self, received: Received, *, alone: bool) -> AbstractContextManager[None]:
         if self.turns is None:
@@ -325,6 +382,7 @@ class Handlers:
             began, first, known = monotonic(), part[0], len(dispositions)
             queue = self._queue_names.get(first.item.queue, self._only_queue)
             self.activity.begin(queue, consumer.name, _age(first.message))
+            self._delivering = consumer, part
             with self._acking_in_transaction(consumer, part):
                 if consumer.batch:
                     messages = [each.message for each in part]
@@ -334,6 +392,7 @@ class Handlers:
                     )
                 else:
                     dispositions.append(deliver(consumer, part[0].message))
+            self._delivering = None
             self.activity.end()
             for each, disposition in zip(part, dispositions[known:], strict=False):
                 self.count(each.item, consumer.name, disposition)
@@ -474,6 +533,18 @@ def _without_running(
     received = received.at_attempt(attempt)
     dispositions = [dispose(each, received.message, result) for each in received.consumers]
     return received, combined(dispositions)
+
+
+def _record_of(received: Received) -> AttemptRecord:
+    name = (
+        f"at work from {received.item.queue}"  # It is stored in the inbox, so it must not change.
+    )
+    return AttemptRecord(received.message, received.consumers, name)
+
+
+def _is_in(call: Call, received: Received) -> bool:
+    key = _inbox_key(received.message)
+    return any(key == (tenant_of(each), each.id) for each in call.messages)
 
 
 def _inbox_key(message: Message) -> tuple[str | None, UUID] | None:

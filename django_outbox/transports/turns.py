@@ -62,14 +62,15 @@ class Turns:
                 self._slow.clear()
             self._running[threading.get_ident()] = _Turn(name, monotonic(), alone)
 
-    def end(self) -> None:
+    def end(self, thread: int | None = None) -> None:
         """Record that this thread is no longer running a handler, and wake the threads that wait
         for that.
 
-        Do nothing if the thread has not called ``begin()``.
+        Do nothing if the thread has not called ``begin()``. ``thread`` identifies another thread,
+        which cannot call this itself.
         """
         with self._changed:
-            if self._running.pop(threading.get_ident(), None):
+            if self._running.pop(thread or threading.get_ident(), None):
                 self._changed.notify_all()
 
     @contextmanager

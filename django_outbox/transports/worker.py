@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
-from contextlib import nullcontext, suppress
+from contextlib import ExitStack, closing, nullcontext, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
@@ -17,6 +17,7 @@ from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
 from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.consumers.time_limits import Call
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.logs.repeats import counting_repeats
@@ -94,6 +95,8 @@ class Worker:
 
         They are tracked only for a ``Leased`` source, which gets them back when the worker stops.
         """
+        self._background = ExitStack()
+        """The heartbeat and the extension of deadlines, which other threads do for this worker."""
         self._count = 0
         self._max_messages: float = inf
         self._until_empty = False
@@ -139,9 +142,11 @@ class Worker:
         # With until_empty this may be a web process or a test, whose logging and connections are not ours.
         with (
             nullcontext() if until_empty else counting_repeats(),
-            nullcontext() if until_empty else heartbeat(self._handlers.activity),
-            self._extender.running(),
+            self._background,
         ):
+            if not until_empty:
+                self._background.enter_context(heartbeat(self._handlers.activity))
+            self._background.enter_context(self._extender.running())
             try:
                 for consumer in () if until_empty else self.consumers:
                     database_for(inbox_alias(consumer)).notice_lost_server()
@@ -157,6 +162,19 @@ class Worker:
                 finally:
                     self.source.close()
         return self._count
+
+    def finish_for(self, call: Call) -> None:
+        """Do what ``run()`` has left to do, in place of its thread, which is stuck in ``call``."""
+        with self._background, closing(self.source):
+            for received, disposition in self._handlers.abandoned(call):
+                if disposition is not None:
+                    self._carry_out(received, disposition)
+                else:
+                    self._unsettled.pop(received.item, None)
+                    if forsake := getattr(self.source, "forsake", None):
+                        forsake(received.item)
+            self._waiting.settle_held(now=True)
+            self._release(list(self._unsettled))
 
     def _loop(self) -> None:
         outages, timeout = 0, 0.0

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import ctypes
 import json
 import os
 import signal
 import sys
 import time
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -61,6 +63,11 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
             time.sleep(order["seconds"])
         case "hang":
             hang(order["seconds"])
+        case "never return":
+            never_return()
+        case "freeze":  # Compiled code that keeps the interpreter's lock.
+            while True:
+                ctypes.PyDLL(None).sleep(600)
         case "leak":
             _leaked.append(b"x" * order["megabytes"] * 2**20)
         case "wait":
@@ -86,6 +93,12 @@ def hang(seconds: float) -> None:
             time.sleep(left)
         except Exception:
             continue
+
+
+def never_return() -> None:
+    while True:
+        with suppress(BaseException):
+            time.sleep(PATIENCE)
 
 
 def wait_for_file(path: Path) -> None:

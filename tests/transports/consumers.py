@@ -8,13 +8,16 @@ from collections import Counter
 from django.db import connection
 
 from django_outbox import Message
-from django_outbox.consumers import consumer, heartbeat
+from django_outbox.consumers import consumer, heartbeat, time_limits
 from django_outbox.relay import health
 from tests.testapp.models import LedgerEntry
-from tests.transports.behaviour import act, note
+from tests.transports.behaviour import act, never_return, note
 
 if seconds := os.environ.get("CHILD_HEARTBEAT"):
     heartbeat.INTERVAL = health.HEARTBEAT_INTERVAL = health.PROBE_INTERVAL = float(seconds)
+if seconds := os.environ.get("CHILD_GRACE"):
+    time_limits.GRACE = float(seconds)
+    consumer("patient.*", name="patient", timeout=600)(act)
 
 
 @consumer("invoice.*", name="ledger", max_attempts=3)
@@ -27,6 +30,8 @@ def book_in_bulk(messages: list[Message]) -> None:
     for message in messages:
         note("handling", message)
         order = message.payload
+        if order.get("do") == "never return":
+            never_return()
         if order.get("do") == "raise" and message.attempt < order.get("until", 1_000_000):
             raise ValueError("secret of the payload")
     LedgerEntry.objects.bulk_create(

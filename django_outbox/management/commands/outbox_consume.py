@@ -205,6 +205,7 @@ class Command(ProcessCommand):
                 supervisor.run(stop)
 
     def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
+        workers.owns_process = True
         with _relay(alias, wanted=options["relay"]) as relay:
             others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
             if relay and isinstance(workers, DeliveryWorkers):

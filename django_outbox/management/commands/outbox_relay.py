@@ -21,6 +21,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import drain_together, run_together
+from django_outbox.deliveries.stuck import HandlerStuck
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.management.arguments import database_errors_in_words
@@ -142,6 +143,7 @@ class Command(ProcessCommand):
                     probes=probes,
                 )
                 if workers:
+                    workers.owns_process = True
                     workers.store_consumers()
                 if options["once"]:
                     drain_together(pruners(options), stop)
@@ -149,7 +151,7 @@ class Command(ProcessCommand):
                 else:
                     first = [workers] if workers else []
                     run_together([*first, RelayRunner(relay), *pruners(options)], stop)
-        except ImproperlyConfiguredOutbox as error:
+        except (ImproperlyConfiguredOutbox, HandlerStuck) as error:
             raise CommandError(str(error)) from error
         finally:
             close_publishers()

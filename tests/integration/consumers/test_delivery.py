@@ -10,7 +10,8 @@ from django.db import DatabaseError, IntegrityError, OperationalError, connectio
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.delivery import deliver, deliver_batch
-from django_outbox.consumers.inbox import MAX_LOST_CONNECTIONS, database_answers, failure_of
+from django_outbox.consumers.inbox import database_answers, failure_of
+from django_outbox.consumers.lost_connections import MAX_LOST_CONNECTIONS
 from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, RetryLater
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import ProcessedMessage

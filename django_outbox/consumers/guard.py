@@ -1,0 +1,154 @@
+"""Call a handler so that nothing it does can spoil the next one.
+
+The handler gets its time limit. Afterwards, the transactions that it has left open are rolled back,
+and autocommit, the language and the time zone are restored.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import traceback
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from datetime import tzinfo
+from typing import Any, Final, NoReturn, TypeVar
+
+from django.db import Error as DatabaseError
+from django.db import connections
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils import timezone, translation
+
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.time_limits import Call, running_in
+from django_outbox.databases import compat
+from django_outbox.databases.errors import lost_connection
+from django_outbox.databases.interrupting import has_open_transaction, is_autocommit_off
+from django_outbox.exceptions import PostponeMessage, RejectMessage, TransactionMisused
+from django_outbox.messages import Message
+
+T = TypeVar("T")
+
+_LEFT_OPEN: Final = (
+    "the handler left a transaction open on the database {!r}, so it was rolled back."
+    " Commit it, or use transaction.atomic()"
+)
+_CLOSED: Final = (
+    "the handler closed its connection to the database {!r} inside a transaction."
+    " Remove calls such as close_old_connections()"
+)
+
+
+def time_limit(consumer: Consumer) -> float | None:
+    """Return the seconds for which one call of the consumer's handler may run, or None for no limit."""
+    limit = consumer.timeout or outbox_settings().consumers.timeout
+    return limit.total_seconds() if limit else None
+
+
+def guarded(
+    consumer: Consumer,
+    messages: Sequence[Message],
+    handler: Callable[..., T],
+    *arguments: Any,
+    is_committed: bool = False,
+) -> T:
+    """Return ``handler(*arguments)``, which handles the messages for the consumer, and clean up.
+
+    ``is_committed`` says that the function is an ``on_commit`` callback of the real handler.
+
+    :raises TimeLimitExceeded: The handler was interrupted.
+    :raises TransactionMisused: It left a transaction open, or closed the connection inside one.
+    """
+    __traceback_hide__ = True
+    pid, language, zone = os.getpid(), translation.get_language(), timezone.get_current_timezone()
+    known = [each for each in connections.all(initialized_only=True) if each.vendor != "mongodb"]
+    depths = {each: compat.transaction_depth(each) for each in known}
+    call = Call(consumer.name, messages, time_limit(consumer), known)
+    call.is_committed = is_committed
+    try:
+        returned = call.run(handler, *arguments)
+    except BaseException as error:
+        if os.getpid() != pid:
+            _exit_child(error)
+        closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
+        _clean_up(call, depths, language, zone)
+        is_symptom = isinstance(error, DatabaseError) or lost_connection(error)
+        if closed and is_symptom and not isinstance(error, RejectMessage | PostponeMessage):
+            raise TransactionMisused(_CLOSED.format(closed[0].alias)) from error
+        raise
+    if os.getpid() != pid:
+        _exit_child(SystemExit(0))
+    if left_open := _clean_up(call, depths, language, zone):
+        raise TransactionMisused(_LEFT_OPEN.format(left_open))
+    return returned
+
+
+def _clean_up(
+    call: Call, depths: dict[BaseDatabaseWrapper, int | None], language: str | None, zone: tzinfo
+) -> str:
+    """Restore the thread's state. Return the alias on which a transaction was left open, if any."""
+    if translation.get_language() != language:
+        translation.deactivate()
+        if translation.get_language() != language:
+            translation.activate(language) if language else translation.deactivate_all()
+    if timezone.get_current_timezone() is not zone:
+        timezone.deactivate()
+        if timezone.get_current_timezone() is not zone:
+            timezone.activate(zone)
+    left_open = ""
+    for connection in call.connections:
+        depth = depths.get(connection, 0 if connection.settings_dict["AUTOCOMMIT"] else None)
+        is_ours = connection in depths or connections[connection.alias] is connection
+        if depth is not None and is_ours and _roll_back(connection, depth, call):
+            left_open = connection.alias
+    return left_open
+
+
+def _roll_back(connection: BaseDatabaseWrapper, depth: int, call: Call) -> bool:
+    """Roll back what the handler has opened beyond ``depth`` blocks, and return whether it had any."""
+    had_blocks = compat.leave_atomic_blocks(connection, depth)
+    if depth or connection.connection is None:
+        return had_blocks
+    is_open = has_open_transaction(connection)
+    # An interruption may have left the driver in the middle of a statement.
+    if is_open or call.error or is_autocommit_off(connection):
+        with suppress(DatabaseError):
+            connection.rollback()
+            connection.set_autocommit(True)
+        with suppress(DatabaseError):
+            connection.close()
+    return had_blocks or is_open
+
+
+def _exit_child(error: BaseException) -> NoReturn:
+    """End a process that the handler has forked, because it would otherwise go on as a second worker."""
+    code = error.code if isinstance(error, SystemExit) else 1
+    if not isinstance(error, SystemExit):
+        traceback.print_tb(error.__traceback__)
+    with suppress(Exception):
+        sys.stdout.flush()
+    os._exit(code if isinstance(code, int) else int(code is not None))
+
+
+#: In a forked process, the parent's connections. They are kept so that the driver never closes them.
+_inherited: list[object] = []
+_forking = threading.local()
+
+
+def _before_fork() -> None:
+    _forking.call = running_in(threading.get_ident())
+
+
+def _in_child() -> None:
+    """Make a process that a handler has forked open its own connections, if it needs any."""
+    _inherited.extend(
+        compat.disown(each)
+        for each in (_forking.call.connections if _forking.call else ())
+        if each.vendor != "sqlite" or not compat.is_in_memory(each)
+    )
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(before=_before_fork, after_in_child=_in_child)

@@ -1,0 +1,141 @@
+"""Decide whether a database connection that was lost during a handler counts against its message.
+
+Normally it is an outage, and no attempt is counted. But a handler that lets its transaction idle
+until the server ends the session has failed, and so has one that loses the connection every time.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import closing, nullcontext, suppress
+from contextvars import copy_context
+from typing import Final
+from uuid import UUID
+
+from django.db import connections
+
+from django_outbox.consumers.failures import add_lost_connections
+from django_outbox.databases import alias_for, database_for
+from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.errors import idled_out, lost_connection, names_its_cause
+from django_outbox.databases.interrupting import idle_transaction_timeout
+from django_outbox.encryption.tenancy import configured
+from django_outbox.exceptions import (
+    PostponeMessage,
+    RejectMessage,
+    TimeLimitExceeded,
+    TransactionMisused,
+)
+from django_outbox.messages import Message
+from django_outbox.models import ProcessedMessage
+from django_outbox.tenants import current_tenant
+
+#: How many times the database connection may be lost for one message before that message is
+#: rejected. Restarts and failovers are very unlikely to reach this number.
+MAX_LOST_CONNECTIONS = 20
+IDLED_OUT: Final = (
+    "the database ended the handler's session, because its transaction took too long. Do slow work"
+    " outside the transaction, or raise the server's timeout"
+)
+#: The maximum number of messages for which one process keeps counts in memory.
+_MAX_COUNTED: Final = 10_000
+#: The seconds for which a worker waits for the database in this module.
+_PATIENCE: Final = 5.0
+#: Only a handler that has run for this many seconds is suspected of having idled out.
+_SLOW: Final = 1.0
+
+#: The losses that could not be stored yet, because the database was down.
+_unstored: Counter[tuple[str, UUID]] = Counter()
+
+
+def refuse_lost_connections(
+    consumer: str, alias: str, messages: Sequence[Message], error: Exception, seconds: float
+) -> None:
+    """Call ``count_lost_connection()`` if the connection to the database ``alias`` has been lost.
+
+    Call this when the handler has raised ``error``. If that is not the connection error itself,
+    ``error.__cause__`` is set to the connection error. Nothing is done if ``error`` already says
+    what happens to the message.
+    """
+    if isinstance(error, RejectMessage | PostponeMessage | TimeLimitExceeded | TransactionMisused):
+        return
+    loss = database_for(alias).loss
+    if loss is None:
+        return
+    if not lost_connection(error):
+        error.__cause__ = loss
+    count_lost_connection(consumer, alias, messages, error, seconds)
+
+
+def count_lost_connection(
+    consumer: str, alias: str, messages: Sequence[Message], error: Exception, seconds: float
+) -> None:
+    """Count a lost connection for each of the messages, whose handler has run for ``seconds``.
+
+    :raises TransactionMisused: The server has ended the session because it was idle.
+    :raises RejectMessage: A message's count exceeds ``MAX_LOST_CONNECTIONS``. Without this limit, a
+        statement that crashes the server or is too large for it would be retried forever.
+    """
+    if idled_out(error) or _has_outlasted_timeout(alias, error, seconds):
+        raise TransactionMisused(IDLED_OUT) from error
+    if len(_unstored) > _MAX_COUNTED:
+        _unstored.clear()
+    _unstored.update((consumer, message.id) for message in messages)
+    if _store(consumer, messages) > MAX_LOST_CONNECTIONS:
+        raise RejectMessage(
+            "the handler repeatedly lost its database connection while processing it"
+        ) from error
+
+
+def store_earlier_losses(consumer: str, messages: Sequence[Message]) -> None:
+    """Before a handler is called again, store the losses that an outage has kept in memory."""
+    if _unstored and (own := [each for each in messages if (consumer, each.id) in _unstored]):
+        _store(consumer, own)
+
+
+def _store(consumer: str, messages: Sequence[Message]) -> int:
+    """Add the unstored losses to the stored ones, and return the highest total of any message."""
+    totals = [_unstored[consumer, each.id] for each in messages]
+
+    def store() -> None:
+        for message in messages:
+            key = consumer, message.id
+            totals.append(add_lost_connections(consumer, message, _unstored[key]))
+            del _unstored[key]
+
+    _on_new_connection(alias_for(ProcessedMessage), store)
+    return max(totals)
+
+
+def _has_outlasted_timeout(alias: str, error: Exception, seconds: float) -> bool:
+    """Return whether the server is up, and the handler took longer than a transaction may be idle.
+
+    MariaDB never says why it has closed a connection, and PostgreSQL's reason does not always arrive.
+    """
+    timeouts: list[float | None] = []
+    if seconds >= _SLOW and not names_its_cause(error):
+        _on_new_connection(
+            alias, lambda: timeouts.append(idle_transaction_timeout(connections[alias]))
+        )
+    return any(each is not None and seconds > each for each in timeouts)
+
+
+def _on_new_connection(alias: str, work: Callable[[], object]) -> None:
+    """Call ``work`` in another thread, because this one is still inside its broken transaction.
+
+    Errors are ignored, because the database may be down.
+    """
+    tenants, tenant = configured(), current_tenant()
+
+    def run() -> None:
+        with suppress(Exception):
+            connection = connections[alias] = own_connection(alias)
+            with closing(connection), tenants.activate(tenant) if tenants else nullcontext():
+                work()
+        connections.close_all()
+
+    thread = threading.Thread(target=copy_context().run, args=[run], daemon=True)
+    thread.start()
+    thread.join(_PATIENCE)

@@ -1,0 +1,274 @@
+"""Interrupt a handler from another thread, for example at its time limit.
+
+The main thread is interrupted with a signal, which also ends a sleep or a wait for a socket. Other
+threads get an asynchronous exception, which Python raises only when they run Python code again. In
+both cases, the handler's running query is cancelled. For a handler that still does not return, see
+deliveries/stuck.py.
+"""
+
+from __future__ import annotations
+
+import ctypes
+import faulthandler
+import os
+import signal
+import sys
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from math import inf
+from time import monotonic, sleep
+from types import FrameType, TracebackType
+from typing import Any, Final, TypeVar
+
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.backends.signals import connection_created
+
+from django_outbox.databases.interrupting import cancel_statement, sever
+from django_outbox.exceptions import TimeLimitExceeded, is_interrupt
+from django_outbox.logs import raised_at
+from django_outbox.messages import Message
+
+#: The seconds in which an interrupted handler must return.
+GRACE = 3.0
+#: The seconds between two looks at the running handlers.
+_TICK: Final = 0.05
+#: By default, a process ignores this signal, and hardly any program uses it. Windows lacks it.
+_SIGNAL: Final = getattr(signal, "SIGURG", None)
+
+T = TypeVar("T")
+
+
+class Interrupted(BaseException):
+    """Raised inside a handler. It is not an ``Exception``, so that a retry loop does not catch it."""
+
+
+class Call:
+    """One call of a handler, which other threads can interrupt."""
+
+    def __init__(
+        self,
+        consumer: str,
+        messages: Sequence[Message],
+        limit: float | None,
+        connections: list[BaseDatabaseWrapper],
+    ) -> None:
+        self.consumer, self.messages, self.limit = consumer, messages, limit
+        self.connections = connections
+        """The connections that the handler may be using."""
+        self.began = monotonic()
+        self.deadline = inf if limit is None else self.began + limit
+        self.error: Exception | None = None
+        """Once the call has been interrupted, the exception that replaces its outcome."""
+        self.is_committed = False
+        """Whether the call runs the ``on_commit`` callbacks of a handler that has succeeded."""
+        self.thread = threading.get_ident()
+        self._lock = threading.Lock()
+        self._is_inside = self._is_abandoned = self._awaits_signal = False
+        self._interrupted_at = inf
+        self._cancelling: threading.Thread | None = None
+
+    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+        """Return ``function(*arguments)``, or raise ``error`` if the call was interrupted.
+
+        If this thread is already in a call, only the outer one can be interrupted.
+        """
+        __traceback_hide__ = True
+        if self.thread in _watch.calls:
+            return function(*arguments)
+        try:
+            try:
+                self._is_inside = True
+                _watch.add(self)
+                returned = function(*arguments)
+            finally:
+                self._leave()
+        except BaseException as raised:
+            self._leave()  # The interruption may have arrived during the first call.
+            if self.error is None or is_interrupt(raised):
+                raise
+        if self.error is not None:
+            raise self.error
+        return returned
+
+    def _leave(self) -> None:
+        with self._lock:
+            self._is_inside = self._awaits_signal = False
+        _watch.calls.pop(self.thread, None)
+        if self._is_abandoned:
+            # Another thread has taken this one's work over, and the process is about to exit.
+            threading.Event().wait()
+        if self._cancelling:
+            sleep(0)  # An asynchronous exception that is still pending is raised here.
+            self._cancelling.join(GRACE)  # It must not cancel a later statement.
+
+    def is_overdue(self, seconds: float) -> bool:
+        """Return whether the call has run for longer than ``seconds``, and is not within a limit of its own."""
+        now = monotonic()
+        return now > self.began + seconds and not now < self.deadline + GRACE < inf
+
+    def time_out(self, why: str) -> None:
+        """Interrupt the handler with a ``TimeLimitExceeded`` that says why, and where it was."""
+        error = TimeLimitExceeded().with_traceback(self._stack())
+        error.args = (f"interrupted at {raised_at(error, 2) or 'its end'}, {why}",)
+        self.interrupt(error)
+
+    def interrupt(self, error: Exception) -> None:
+        """Interrupt the handler and make ``run()`` raise ``error``. Only the first call has an effect."""
+        with self._lock:
+            if not self._is_inside or self.error is not None:
+                return
+            self.error, self._interrupted_at = error, monotonic()
+            if _watch.takes_signal(self.thread):
+                self._awaits_signal = True
+                self._signal()
+            else:
+                thread, exception = ctypes.c_ulong(self.thread), ctypes.py_object(Interrupted)
+                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, exception)
+            self._cancelling = _in_background(self._cancel_statements)
+
+    def abandon_if_stuck(self) -> bool:
+        """Give up on the handler if it has ignored its interruption, and return whether it has.
+
+        Its transactions are then rolled back, and its thread never returns from ``run()``.
+        """
+        with self._lock:
+            is_late = monotonic() > self._interrupted_at + GRACE
+            if not is_late or not self._is_inside or self._is_abandoned:
+                return False
+            self._is_abandoned, self.deadline = True, inf
+        return True
+
+    def sever_connections(self) -> None:
+        """Roll back the transactions of an abandoned handler."""
+        for connection in self.connections:
+            sever(connection)
+
+    def _cancel_statements(self) -> None:
+        for connection in self.connections:
+            cancel_statement(connection)
+
+    def _signal(self) -> None:
+        if self._awaits_signal and _SIGNAL:
+            signal.pthread_kill(self.thread, _SIGNAL)
+
+    def _stack(self) -> TracebackType | None:
+        """Return the handler's current frames as a traceback, without those of this package."""
+        frame: FrameType | None = sys._current_frames().get(self.thread)
+        stack = None
+        while frame is not None and frame.f_code is not Call.run.__code__:
+            if not frame.f_globals.get("__name__", "").startswith("django_outbox."):
+                stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)
+            frame = frame.f_back
+        return stack
+
+
+def running_in(thread: int) -> Call | None:
+    """Return the call that the thread with this identifier is in, if any."""
+    return _watch.calls.get(thread)
+
+
+def running_calls() -> list[Call]:
+    """Return the calls of all threads."""
+    return list(_watch.calls.values())
+
+
+@contextmanager
+def exiting_when_frozen() -> Iterator[None]:
+    """In the block, end the process if a handler is past its limit and lets no other thread run.
+
+    That happens in compiled code that keeps the interpreter's lock, such as a regular expression.
+    The stack of each thread is then written to the standard error stream.
+    """
+    _watch.may_exit = True
+    try:
+        yield
+    finally:
+        _watch.may_exit = False
+        _watch.set_fuse()
+
+
+class _Watch:
+    """The running calls of this process, and the thread that interrupts them at their limits."""
+
+    def __init__(self) -> None:
+        self._has_handler: bool | None = None
+        self.forget()
+
+    def forget(self) -> None:
+        """Start from scratch, as a forked process must."""
+        self.calls: dict[int, Call] = {}
+        self.may_exit = False
+        self._lock = threading.Lock()
+        self._is_running = False
+        self._fuse = inf
+
+    def add(self, call: Call) -> None:
+        self.calls[call.thread] = call
+        if self._has_handler is None and call.thread == threading.main_thread().ident:
+            self._has_handler = False
+            if _SIGNAL and signal.getsignal(_SIGNAL) == signal.SIG_DFL:
+                with suppress(ValueError):  # This is not the main interpreter.
+                    signal.signal(_SIGNAL, self._on_signal)
+                    self._has_handler = True
+        if call.limit is not None or self._fuse < inf:
+            self.set_fuse()
+            with self._lock:
+                if not self._is_running:
+                    _in_background(self._run)
+                    self._is_running = True
+
+    def takes_signal(self, thread: int) -> bool:
+        is_ours = _SIGNAL is not None and signal.getsignal(_SIGNAL) == self._on_signal
+        return is_ours and thread == threading.main_thread().ident
+
+    def _on_signal(self, number: int, frame: object) -> None:
+        call = self.calls.get(threading.get_ident())
+        if call and call._awaits_signal:
+            call._awaits_signal = False
+            raise Interrupted
+
+    def _run(self) -> None:
+        while True:
+            sleep(_TICK)
+            for call in running_calls():
+                if call.error is None and monotonic() > call.deadline:
+                    call.time_out(f"after its time limit of {call.limit:g} s")
+                else:
+                    call._signal()  # A signal that arrives just before a sleep does not end it.
+            self.set_fuse()
+            with self._lock:
+                if all(each.deadline == inf for each in running_calls()) and self._fuse == inf:
+                    self._is_running = False
+                    return
+
+    def set_fuse(self) -> None:
+        """Schedule the exit of a frozen process. ``faulthandler``'s timer needs no interpreter lock."""
+        with self._lock:
+            now, first = monotonic(), min((each.deadline for each in running_calls()), default=inf)
+            due = max(first, now) + 2 * GRACE if self.may_exit else inf
+            if due == self._fuse or abs(due - self._fuse) < GRACE / 3:
+                return
+            self._fuse = due
+            if due == inf:
+                faulthandler.cancel_dump_traceback_later()
+            else:
+                faulthandler.dump_traceback_later(due - now, file=2, exit=True)
+
+
+def _in_background(work: Callable[[], object]) -> threading.Thread:
+    thread = threading.Thread(target=work, name="outbox time limit", daemon=True)
+    thread.start()
+    return thread
+
+
+def _note_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
+    call = running_in(threading.get_ident())
+    if call and connection not in call.connections and connection.vendor != "mongodb":
+        call.connections.append(connection)
+
+
+_watch: Final = _Watch()
+connection_created.connect(_note_connection)
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_watch.forget)

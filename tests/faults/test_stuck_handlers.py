@@ -1,0 +1,102 @@
+"""Handlers that cannot be interrupted, in real processes."""
+
+import pytest
+from django.db import transaction
+
+from django_outbox import enqueue
+from django_outbox.models import Delivery
+from tests.support.deliveries import SETTINGS, states
+from tests.support.threads import wait_until
+from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
+
+__all__ = ["workers"]
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+OUTBOX = {**SETTINGS, "LEASE": 2, "CONFIRM_TIMEOUT": 0.5, "SHUTDOWN_TIMEOUT": 1}
+
+
+@pytest.fixture(autouse=True)
+def _transport(database, outbox_settings):
+    outbox_settings(**OUTBOX)
+
+
+def order(topic="invoice.issued", count=1, **payload):
+    with transaction.atomic():
+        return [enqueue(topic, payload).message_id for _ in range(count)]
+
+
+def start(workers, *arguments, **consumers):
+    outbox = {**OUTBOX, "CONSUMERS": {"BACKOFF_BASE": 0.1, **consumers}}
+    return workers.outbox_consume(outbox, "--relay", *arguments, CHILD_GRACE="0.7")
+
+
+@pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+def test_the_failure_is_recorded_and_the_process_exits(workers):
+    order(do="never return")
+    worker = start(workers, TIMEOUT=0.5)
+    assert worker.wait() == 1
+    delivery = Delivery.objects.get()
+    assert (delivery.attempts, delivery.last_cause, delivery.is_running) == (1, "timed_out", False)
+    assert "behaviour.py:" in delivery.last_error
+    assert not LedgerEntry.objects.exists()
+
+
+@on_postgresql
+def test_another_handler_loses_no_attempt(workers, tmp_path):
+    order("patient.work", do="wait", file=str(tmp_path / "never"))
+    worker = start(workers, "--concurrency=2", TIMEOUT=0.5)
+    workers.diary.wait_for("handling")
+    order(do="never return")
+    assert worker.wait() == 1
+    assert (states(), states("patient")) == ([("pending", 1)], [("pending", 0)])
+    assert not Delivery.objects.filter(is_running=True).exists()
+
+
+@on_postgresql
+def test_under_a_supervisor_other_handlers_finish_and_the_stuck_one_ends_dead(workers, tmp_path):
+    order("patient.work", do="wait", file=str(tmp_path / "go on"))
+    supervisor = start(workers, "--processes=1", "--concurrency=2", TIMEOUT=0.5)
+    workers.diary.wait_for("handling")
+    order(do="never return")
+    wait_until(lambda: states() == [("dead", 3)], "its attempts are used up")
+    (tmp_path / "go on").touch()
+    wait_until(lambda: states("patient") == [("done", 1)], "the other handler has finished")
+    assert len(workers.diary.entries("handling")) == 4
+    assert supervisor.stop() == 0
+
+
+@on_postgresql
+def test_a_batch_that_is_stuck_is_tried_one_by_one(workers):
+    order("bulk.work", do="never return")
+    order("bulk.work", count=2)
+    start(workers, "--processes=1", TIMEOUT=0.5)
+    wait_until(lambda: states("bulk") == [("dead", 3), ("done", 1), ("done", 1)], "all have ended")
+
+
+@on_postgresql
+def test_a_process_that_a_handler_has_frozen_ends(workers):
+    order(do="freeze")
+    worker = start(workers, TIMEOUT=0.5)
+    assert worker.wait() == 1
+    assert "behaviour.py" in worker.text
+    assert states() == [("pending", 1)]
+
+
+@on_postgresql
+def test_without_a_limit_a_handler_that_is_taken_over_uses_up_its_attempts(workers):
+    order(do="sleep", seconds=600)
+    start(workers, "--processes=1", "--concurrency=3", CONSUMER_TIMEOUT=0.5)
+    wait_until(lambda: states() == [("dead", 3)], "its attempts are used up")
+    order()
+    workers.diary.wait_for("handled")
+    assert LedgerEntry.objects.count() == 1
+
+
+@on_postgresql
+def test_a_lone_thread_runs_on_and_is_reported(workers, tmp_path):
+    order(do="wait", file=str(tmp_path / "go on"))
+    worker = start(workers, CONSUMER_TIMEOUT=0.5)
+    worker.wait_for_line("longer than CONSUMER_TIMEOUT")
+    wait_until(Delivery.objects.not_leased().exists, "its lease has run out")
+    (tmp_path / "go on").touch()
+    wait_until(lambda: states() == [("done", 1)], "it has finished")

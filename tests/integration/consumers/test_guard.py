@@ -1,0 +1,251 @@
+"""Time limits, and what a handler can leave behind for the next one."""
+
+import multiprocessing
+import os
+import socket
+import sys
+import time
+from contextlib import suppress
+from datetime import timedelta
+
+import pytest
+from django.db import close_old_connections, connection, transaction
+from django.utils import timezone, translation
+
+from django_outbox.consumers import Consumer, Processed, consumer, lost_connections
+from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
+from django_outbox.consumers.registry import Mode
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.relay.process import stop_on_signals
+from tests.support.messages import received
+from tests.support.threads import PATIENCE, elsewhere
+from tests.testapp.models import LedgerEntry
+
+pytestmark = pytest.mark.usefixtures("database")
+on_all = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+on_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+forks = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+
+
+def book(message=None):
+    LedgerEntry.objects.create(account="sales", amount=1)
+
+
+def run(*steps, message=None, mode="transactional", **options):
+    options["mode"] = Mode(mode)
+    declared = Consumer(name="ledger", handler=lambda _: [each() for each in steps], **options)
+    return deliver(declared, message or received())
+
+
+def sql(statement):
+    with connection.cursor() as cursor:
+        cursor.execute(statement)
+
+
+def assert_only_the_next_one_succeeds():
+    assert run(book) == Ack(Processed.HANDLED)
+    assert elsewhere(LedgerEntry.objects.count).result() == 1
+
+
+def sleeps():
+    with suppress(Exception):
+        time.sleep(2 * PATIENCE)
+
+
+def computes():
+    while True:
+        pass
+
+
+def reads():
+    ours, theirs = socket.socketpair()
+    with ours, theirs:
+        ours.recv(1)
+
+
+def queries():
+    endless = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n"
+    slow = {"postgresql": "SELECT pg_sleep(600)", "mysql": "SELECT SLEEP(600)"}
+    sql(slow.get(connection.vendor, endless))
+
+
+def assert_timed_out(disposition):
+    assert isinstance(disposition, RetryLater)
+    assert disposition.cause == "timed_out"
+    assert "test_guard.py:" in disposition.reason
+
+
+@on_postgresql
+@pytest.mark.parametrize("hang", [sleeps, computes, reads])
+def test_a_handler_is_interrupted_at_its_time_limit(hang):
+    assert_timed_out(run(book, hang, timeout=0.2))
+    assert_only_the_next_one_succeeds()
+
+
+@on_all
+@pytest.mark.parametrize("mode", ["transactional", "seen"])
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_a_query_is_cancelled_at_the_time_limit(mode, in_thread):
+    def attempt():
+        assert_timed_out(run(queries, timeout=0.2, mode=mode))
+        assert_only_the_next_one_succeeds()
+
+    elsewhere(attempt).result() if in_thread else attempt()
+
+
+@on_postgresql
+def test_the_setting_limits_a_handler_that_computes_in_another_thread(outbox_settings):
+    outbox_settings(CONSUMERS={"TIMEOUT": 0.2})
+    assert_timed_out(elsewhere(lambda: run(book, computes)).result())
+    assert run(lambda: time.sleep(0.3), book, timeout=PATIENCE) == Ack(Processed.HANDLED)
+    assert LedgerEntry.objects.count() == 1
+
+
+@on_postgresql
+def test_a_handler_that_swallows_its_interruption_still_fails():
+    def swallows():
+        with suppress(BaseException):
+            sleeps()
+
+    assert_timed_out(run(swallows, book, timeout=0.2))
+    assert_only_the_next_one_succeeds()
+
+
+@on_postgresql
+def test_an_on_commit_callback_has_the_time_limit_too():
+    assert run(book, lambda: transaction.on_commit(sleeps), timeout=0.5) == Ack(Processed.HANDLED)
+
+
+@on_postgresql
+def test_only_the_message_that_hangs_fails_in_a_batch():
+    messages = [received(), received()]
+
+    def handle(batch):
+        if messages[0].id in [each.id for each in batch]:
+            sleeps()
+
+    failed, handled = deliver_batch(
+        Consumer(name="ledger", handler=handle, batch=2, timeout=0.2), messages
+    )
+    assert_timed_out(failed)
+    assert handled == Ack(Processed.HANDLED)
+
+
+@on_postgresql
+@pytest.mark.parametrize("timeout", [0, -1, "5", True, float("nan"), timedelta(0)])
+def test_an_invalid_time_limit_is_refused(timeout):
+    with pytest.raises(ImproperlyConfiguredOutbox, match="timeout"):
+        consumer("a.b", name="refused", timeout=timeout)(book)
+
+
+@on_all
+@pytest.mark.parametrize(
+    ("begin", "mode"),
+    [
+        (lambda: sql("BEGIN"), "seen"),
+        (lambda: transaction.set_autocommit(False), "seen"),
+        (lambda: transaction.atomic().__enter__(), "seen"),
+        (lambda: transaction.atomic().__enter__(), "transactional"),
+    ],
+)
+def test_a_transaction_that_is_left_open_fails_only_its_own_message(begin, mode):
+    disposition = run(begin, book, mode=mode)
+    assert isinstance(disposition, RetryLater)
+    assert disposition.reason.startswith("TransactionMisused")
+    assert_only_the_next_one_succeeds()
+
+
+@on_all
+def test_an_aborted_transaction_is_rolled_back():
+    disposition = run(lambda: sql("BEGIN"), book, lambda: sql("SELECT nonsense"), mode="seen")
+    assert isinstance(disposition, RetryLater)
+    assert_only_the_next_one_succeeds()
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_autocommit_that_a_statement_has_turned_off_is_restored():
+    assert run(lambda: sql("SET autocommit = 0"), mode="seen") == Ack(Processed.HANDLED)
+    assert connection.connection.get_autocommit()
+
+
+@on_all
+def test_autocommit_is_turned_on_again():
+    steps = (lambda: transaction.set_autocommit(False), book, transaction.commit)
+    assert run(*steps, mode="seen") == Ack(Processed.HANDLED)
+    assert transaction.get_autocommit()
+
+
+@on_postgresql
+def test_the_language_and_the_time_zone_are_restored():
+    def state():
+        return translation.get_language(), timezone.get_current_timezone_name()
+
+    steps = (lambda: translation.activate("de"), lambda: timezone.activate("Asia/Tokyo"))
+    before = state()
+    run(*steps)
+    assert state() == before
+    with translation.override("fr"), timezone.override("Europe/Paris"):
+        run(*steps, lambda: 1 / 0)
+        assert state() == ("fr", "Europe/Paris")
+
+
+@on_all
+def test_closing_the_connection_counts_as_an_attempt():
+    disposition = run(book, close_old_connections, book)
+    assert isinstance(disposition, RetryLater)
+    assert "close_old_connections" in disposition.reason
+    assert_only_the_next_one_succeeds()
+
+
+@on_postgresql
+@pytest.mark.parametrize("then", [book, lambda: None])
+def test_idling_out_counts_as_an_attempt(then):
+    impatient = "SET LOCAL idle_in_transaction_session_timeout = 50"
+    disposition = run(book, lambda: sql(impatient), lambda: time.sleep(0.3), then)
+    assert isinstance(disposition, RetryLater)
+    assert_only_the_next_one_succeeds()
+
+
+@on_servers
+def test_lost_connections_are_still_counted_after_a_restart(monkeypatch):
+    def cut():
+        is_mysql = connection.vendor == "mysql"
+        sql("KILL CONNECTION_ID()" if is_mysql else "SELECT pg_terminate_backend(pg_backend_pid())")
+
+    monkeypatch.setattr(lost_connections, "MAX_LOST_CONNECTIONS", 2)
+    message, outcomes = received(), []
+    for _ in range(4):
+        outcomes.append(type(run(cut, message=message)))
+        lost_connections._unstored.clear()
+    assert outcomes == [Postpone, Postpone, GiveUp, Postpone]  # The last one follows a requeue.
+
+
+def count_entries(_):
+    return LedgerEntry.objects.count()
+
+
+@forks
+@on_postgresql
+def test_a_pool_of_processes_ends_and_leaves_the_transaction_alone():
+    def in_pool():
+        with multiprocessing.get_context("fork").Pool(2) as pool:
+            assert pool.map(count_entries, range(2)) == [0, 0]
+
+    with stop_on_signals() as stop:
+        assert run(book, in_pool, timeout=PATIENCE) == Ack(Processed.HANDLED)
+        assert not stop.wait(0)
+    assert LedgerEntry.objects.count() == 1
+
+
+@forks
+@on_postgresql
+def test_a_forked_child_does_not_become_a_worker():
+    def fork():
+        if not (pid := os.fork()):
+            sys.exit(7)
+        assert os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1]) == 7
+
+    assert run(book, fork) == Ack(Processed.HANDLED)
+    assert LedgerEntry.objects.count() == 1
