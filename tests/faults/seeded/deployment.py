@@ -59,7 +59,11 @@ class Deployment:
             consume += ["--queue=ledger", "--queue=notes", "--prefetch=20"]
         if options.max_messages:
             consume.append(f"--max-messages={options.max_messages}")
-        recycling = [0] if options.max_messages else []
+        # A process whose handler cannot be interrupted exits with code 1.
+        recycling = [0] * bool(options.max_messages) + [1] * options.unruly
+        if options.processes:
+            consume.append(f"--processes={options.processes}")
+            recycling = []
         for _ in range(2):
             if options.combined:
                 self._add(["consumer", "relay", "sender"], [*consume, "--relay"], recycling)

@@ -38,6 +38,9 @@ class Options:
     """The seconds for which published messages are kept."""
     large_payloads: bool
     handler_seconds: float
+    unruly: bool
+    """Whether some handlers hang, fork or close their connection. Handlers then have a time limit."""
+    processes: int | None
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -73,5 +76,7 @@ def choose(seed, transport, overrides):
         retention=dice.choice([0, 8, 600]),
         large_payloads=dice.random() < 0.3,
         handler_seconds=dice.choice([0.001, 0.02, 0.04]),
+        unruly=dice.random() < 0.5,
+        processes=dice.choice([None, None, 1, 2]),
     )
     return replace(chosen, **overrides)

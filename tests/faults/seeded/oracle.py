@@ -14,6 +14,7 @@ from tests.faults.seeded.options import MARKER, MAX_ATTEMPTS
 
 #: The topic that nobody handles. Its messages must end as dead messages in the outbox.
 _UNROUTABLE = "void.changed"
+_UNRULY = ("sleeping", "computing", "querying", "forking", "closing")
 # One statement, because work moves between the two tables.
 _OPEN_ROWS = """
 SELECT (SELECT count(*) FROM django_outbox_outboxmessage WHERE status = 'pending')
@@ -57,6 +58,7 @@ class Oracle:
         self._check_task_results()
         self._check_attempts(fault_count)
         self._check_plaintext()
+        self._check_supervised()
         if self._queues:
             self._check_broker()
         if self._options.webhooks:
@@ -71,6 +73,7 @@ class Oracle:
         return {
             "events": len(self._events),
             "effects": len(self._effects),
+            "unruly_events": sum(each.fate in _UNRULY for each in self._events.values()),
             "handler_calls": len(self._calls()),
             "dead_letters": len(self._dead_letters()),
             "webhooks": sum(len(set(ids)) for ids in accepted),
@@ -218,6 +221,13 @@ class Oracle:
         most = MAX_ATTEMPTS * (1 + fault_count) * (6 if self._options.batch else 1)
         counts = Counter(each[:2] for each in calls)
         self._blame("too_many_calls", [each for each in counts.items() if each[1] > most])
+
+    def _check_supervised(self):
+        """Check that no child of a supervisor has died, unless it was frozen beyond a time limit."""
+        for log in self._deployment.folder.glob("consumer-*.log"):
+            text = log.read_text(errors="replace")
+            if text.count("A worker process with the id") > text.count("Timeout (0:"):
+                self._blame("unexpected_exit", [f"a child in {log.name}"])
 
     def _check_plaintext(self):
         """Check that the personal value is in no table, log or queue."""

@@ -1,5 +1,6 @@
 """What all handlers do: fail as the event's ``fate`` says, or write an effect and enqueue a follow-up."""
 
+import multiprocessing
 import os
 import random
 import time
@@ -7,6 +8,7 @@ from datetime import timedelta
 from pathlib import Path
 
 from django.conf import settings
+from django.db import close_old_connections, connection
 
 from django_outbox import enqueue
 from django_outbox.exceptions import PostponeMessage, RejectMessage
@@ -18,6 +20,25 @@ def handle(consumer, message):
     work(
         consumer, message.id, message.attempt, message.payload["fate"], message.payload["customer"]
     )
+
+
+def misbehave(fate):
+    """Do what ordinary code does to a worker. Except after a fork, the attempt must then fail."""
+    if fate == "sleeping":
+        time.sleep(3600)
+    while fate == "computing":
+        pass
+    if fate == "querying":
+        with connection.cursor() as cursor:
+            cursor.execute(f"SELECT {'pg_' * (connection.vendor == 'postgresql')}sleep(3600)")
+    if fate == "forking":
+        child = multiprocessing.get_context("fork").Process(target=time.sleep, args=[3600])
+        child.start()
+        child.terminate()
+        child.join()
+    if fate == "closing":
+        close_old_connections()
+        Effect.objects.exists()
 
 
 def work(consumer, message_id, attempt, fate, customer):
@@ -35,6 +56,8 @@ def work(consumer, message_id, attempt, fate, customer):
         raise ValueError(f"{customer} cannot be served.")
     if fate == "postponed" and random.random() < 0.5:
         raise PostponeMessage(timedelta(seconds=0.2), "The event asks for it.")
+    if attempt == 1 and consumer != "celery":
+        misbehave(fate)
     # This gives a fault the chance to hit an open transaction.
     time.sleep(0.7 if random.random() < 0.01 else settings.SHOP.handler_seconds)
     if consumer not in ("notes", "audit") and random.random() < 0.3:

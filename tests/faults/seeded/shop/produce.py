@@ -23,6 +23,8 @@ SHOP = settings.SHOP
 MOST_BACKLOG = 80
 #: The relative frequency of each behaviour that an event asks of its handler.
 FATES = {"good": 86, "flaky": 6, "postponed": 4, "failing": 2, "rejected": 2}
+if SHOP.unruly:
+    FATES |= {"sleeping": 1, "computing": 0.5, "querying": 0.5, "forking": 3, "closing": 3}
 TOPICS = {
     "order.changed": 75,
     "order.flagged": 25,

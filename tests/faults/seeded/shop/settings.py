@@ -69,6 +69,8 @@ OUTBOX = {
     "CONSUMERS": {"MAX_ATTEMPTS": MAX_ATTEMPTS, "BACKOFF_BASE": 0.1, "BACKOFF_CAP": 0.3},
     "RETENTION": {"published": SHOP.retention},
 }
+if SHOP.unruly:
+    OUTBOX["CONSUMERS"]["TIMEOUT"] = 4
 if not SHOP.on_database:
     _queue = {"RETRY_DELAYS": [1]}
     OUTBOX["TOPOLOGY"] = {
