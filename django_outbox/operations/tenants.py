@@ -28,6 +28,7 @@ from django_outbox.models import (
     AggregateCursor,
     Delivery,
     DeliveryStatus,
+    DestinationKind,
     OutboxMessage,
     ProcessedMessage,
     RetiredTenant,
@@ -47,7 +48,8 @@ __all__ = ["Retirement", "retire_tenant"]
 #: The longest name. The name under which persons' keys are kept afterwards must fit its column.
 _LONGEST_NAME: Final = 200
 #: What other apps do when a tenant is retired. Each function gets the tenant's name and the alias
-#: of the outbox's database, and is called in the retirement's transaction.
+#: of the outbox's database, and is called in the retirement's transaction, before the
+#: tenant's pending messages are marked as dead.
 on_retirement: dict[str, Callable[[str, str], object]] = {}
 
 
@@ -67,8 +69,9 @@ def retire_tenant(name: str) -> Retirement:
     """End the work of a deleted tenant, and free its name for a new tenant. This cannot be undone.
 
     The tenant's waiting messages and deliveries become dead, and none of its messages is handled
-    afterwards. Its webhook endpoints are retired. Its persons' keys are kept until you destroy them
-    with ``outbox_erase``. The changes join the open transaction, or else commit by themselves.
+    afterwards. Its webhook endpoints are retired, but still get its earlier events. Its
+    persons' keys are kept until you destroy them with ``outbox_erase``. The changes join the open
+    transaction, or else commit by themselves.
 
     :param name: The name of the tenant, which must no longer exist.
     :returns: The numbers of changed rows.
@@ -96,11 +99,11 @@ def _retire(name: str, *, with_keys: bool) -> Retirement:
         with audited("tenants.retire", name) as entry, database_for(records.db).atomic():
             done.keys = _retire_keys(name) if with_keys else 0
             _record(records, name)
+            for retire in on_retirement.values():
+                retire(name, records.db)
             done.messages = _end_messages(records.db, name)
             done.deliveries = _end_deliveries(records.db, name)
             _forget_inbox(name)
-            for retire in on_retirement.values():
-                retire(name, records.db)
             entry.count = done.messages + done.deliveries
     return done
 
@@ -153,6 +156,8 @@ def _end_deliveries(alias: str, name: str) -> int:
     if not has_deliveries(alias):
         return 0
     deliveries, store, count = Delivery.objects.using(alias), store_for(alias), 0
+    # Webhooks are still sent, because they go to the endpoints of the deleted tenant itself.
+    deliveries = deliveries.filter(destination__kind__in=DestinationKind.values)
     is_open = Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
     is_blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
     for rows in _in_chunks(deliveries.filter(is_open | is_blocking), "message_id"):

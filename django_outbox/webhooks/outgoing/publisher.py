@@ -107,7 +107,7 @@ def webhook_publishers() -> list[str]:
     ]
 
 
-def create_deliveries(messages: Sequence[Message]) -> None:
+def create_deliveries(messages: Sequence[Message], *, using: str | None = None) -> None:
     """Create a delivery for each message and each webhook endpoint that should receive it.
 
     Existing deliveries are left unchanged. The sending processes are then notified.
@@ -115,12 +115,12 @@ def create_deliveries(messages: Sequence[Message]) -> None:
     A message that ``outbox_replay`` has made pending again gets none. It would reach endpoints that
     are newer than the event, and those whose delivery has been pruned.
     """
-    addressed = []
+    alias, addressed = using or fan_out_alias(), []
     for message in messages:
         tenant = tenant_of(message) or ""
         if (owner := owner_of(message, tenant)) is not None:
             addressed.append((message, (owner, tenant)))
-    endpoints = _endpoints_of({audience for _, audience in addressed})
+    endpoints = _endpoints_of({audience for _, audience in addressed}, alias)
     rows = [
         new_delivery(endpoint_id, message, is_ordered=is_ordered)
         for message, audience in addressed
@@ -130,15 +130,15 @@ def create_deliveries(messages: Sequence[Message]) -> None:
             retired_at is None or (message.created_at and message.created_at <= as_utc(retired_at))
         )
     ]
-    replayed = _replayed({row.message_id for row in rows})
+    replayed = _replayed({row.message_id for row in rows}, alias)
     if rows := [row for row in rows if row.message_id not in replayed]:
-        store_for(fan_out_alias()).insert(rows)
+        store_for(alias).insert(rows)
         # If the process dies here, the messages are not confirmed and all of this is repeated.
-        Schedule(fan_out_alias()).mark_due({row.destination_id for row in rows})
+        Schedule(alias).mark_due({row.destination_id for row in rows})
 
 
-def _replayed(message_ids: set[UUID]) -> set[UUID]:
-    rows = OutboxMessage.objects.using(fan_out_alias()).filter(replayed_at__isnull=False)
+def _replayed(message_ids: set[UUID], alias: str) -> set[UUID]:
+    rows = OutboxMessage.objects.using(alias).filter(replayed_at__isnull=False)
     ids = rows.values_list("message_id", flat=True)
     return {
         each for chunk in chunks(list(message_ids)) for each in ids.filter(message_id__in=chunk)
@@ -177,7 +177,7 @@ def store_declarations(*, using: str, **kwargs: Any) -> None:
 
 
 def _endpoints_of(
-    audiences: set[tuple[OwnerKey, str]],
+    audiences: set[tuple[OwnerKey, str]], alias: str
 ) -> dict[tuple[OwnerKey, str], list[tuple[int, list[str], bool, datetime | None]]]:
     """Return the webhook endpoints of each (owner, tenant) pair.
 
@@ -186,7 +186,7 @@ def _endpoints_of(
     found = defaultdict(list)
     for chunk in chunks(sorted(audiences)):
         owners, tenants = {key.owner for key, _ in chunk}, {tenant for _, tenant in chunk}
-        rows = Endpoint.objects.using(fan_out_alias()).filter(owner__in=owners, tenant__in=tenants)
+        rows = Endpoint.objects.using(alias).filter(owner__in=owners, tenant__in=tenants)
         wanted = set(chunk)
         for model, owner, tenant, pk, topics, ordered, retired_at in rows.values_list(
             "owner_model", "owner", "tenant", "pk", "topics", "ordered", "retired_at"

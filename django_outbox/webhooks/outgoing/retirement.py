@@ -7,6 +7,7 @@ moves ``retired_at`` forward in that transaction, so nothing is left to do after
 
 from __future__ import annotations
 
+import json
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
@@ -18,14 +19,17 @@ from uuid import UUID
 from django.apps import apps
 from django.core.exceptions import ValidationError
 from django.db import connections, router, transaction
-from django.db.models import Model, QuerySet
+from django.db.models import Model, Q, QuerySet
 from django.db.models.signals import class_prepared, post_delete, post_save
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat, outbox_alias
 from django_outbox.databases.base import chunks
-from django_outbox.databases.clock import as_parameter, read_clock
+from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.databases.parking import is_parked
 from django_outbox.encryption.tenancy import UnknownTenant, configured
-from django_outbox.models import OutboxMessage
+from django_outbox.messages import Message
+from django_outbox.models import OutboxMessage, Status
 from django_outbox.signals import message_enqueued
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import (
@@ -35,8 +39,10 @@ from django_outbox.webhooks.outgoing.declarations import (
     on_owner_model,
     owner_models,
     owner_of,
+    webhook_topics,
 )
 from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.publisher import create_deliveries, webhook_publishers
 from django_outbox.webhooks.outgoing.validation import owner_key
 
 
@@ -60,12 +66,20 @@ def retire_endpoints_of_tenant(tenant: str, *, using: str | None = None) -> int:
     """Retire all endpoints of a tenant, whoever owns them, and return their number.
 
     The tenant does not have to exist. The change is part of the caller's transaction, if there is one.
+    Call this before the tenant's pending messages are marked as dead: no relay will publish them, so
+    their webhook deliveries are created here.
 
     :param tenant: The tenant's name.
     :param using: The alias of the outbox's database, by default the one that the routers choose.
     """
     alias = using or outbox_alias()
-    return _retire(_in_service(alias).filter(tenant=tenant)) if tenant and _is_in(alias) else 0
+    if not (tenant and _is_in(alias)):
+        return 0
+    with transaction.atomic(using=alias):
+        if count := _retire(_in_service(alias).filter(tenant=tenant)):
+            for messages in _unpublished_events(alias, tenant):
+                create_deliveries(messages, using=alias)
+    return count
 
 
 def orphaned_endpoints(using: str | None = None) -> list[Endpoint]:
@@ -169,6 +183,34 @@ def _include_enqueued(*, messages: Sequence[OutboxMessage], **kwargs: Any) -> No
             ids.update(pk for each in retirements for pk in each.endpoints.get((owner, tenant), ()))
     if ids:
         _set_retired_at(alias, list(ids), read_clock(alias))
+
+
+def _unpublished_events(alias: str, tenant: str) -> Iterator[list[Message]]:
+    """Yield the tenant's pending events for webhooks in chunks, except those that are delayed or paused."""
+    routes, publishers = outbox_settings().routes, set(webhook_publishers())
+    topics = [
+        topic
+        for topic in webhook_topics()
+        if (route := routes.route_for(topic)) and not publishers.isdisjoint(route.publishers)
+    ]
+    is_due = Q(available_at__lte=DatabaseNow()) | (Q(attempts__gt=0) & ~is_parked())
+    rows = OutboxMessage.objects.using(alias).order_by("id")
+    pending = rows.filter(is_due, status=Status.PENDING, topic__in=topics)
+    for chunk in chunks(list(pending.values_list("id", flat=True))):
+        yield [
+            Message(
+                id=row.message_id,
+                topic=row.topic,
+                body=json.dumps(row.payload),
+                headers=row.headers,
+                schema_version=row.schema_version,
+                aggregate_type=row.aggregate_type,
+                aggregate_id=row.aggregate_id,
+                created_at=as_utc(row.created_at),
+            )
+            for row in rows.filter(id__in=chunk)
+            if isinstance(row.headers, dict) and row.headers.get(TENANT_HEADER) == tenant
+        ]
 
 
 def _watch_all() -> None:

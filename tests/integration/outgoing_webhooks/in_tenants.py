@@ -57,3 +57,22 @@ def run():
             with tenant(name):
                 Attempt.objects.update(started_at="2020-01-01T00:00Z")
         assert prune().others["webhook_attempts"] == 8
+
+
+def delete_and_create_again(model):
+    tenant = configured().activate
+    with event_types(with_tenant=True), closing(Receiver()) as receiver:
+        with tenant("acme"):
+            webhooks.create_endpoint(owner=webhooks.TENANT, url=receiver.url(), topics=["#"])
+        with transaction.atomic():
+            with tenant("acme"):
+                enqueue("plan.changed", {"n": "closed"})
+            model.objects.get(schema_name="acme").delete(force_drop=True)
+        model(schema_name="acme").save(verbosity=0)
+        with tenant("acme"), transaction.atomic():
+            assert not webhooks.endpoints_of(webhooks.TENANT).exists()
+            enqueue("plan.changed", {"n": "opened"})
+        everywhere("outbox_relay", "--once")
+        everywhere("outbox_webhooks", "--once")
+        assert [each.data["n"] for each in receiver.requests] == ["closed"]
+        assert webhooks.orphaned_endpoints() == []

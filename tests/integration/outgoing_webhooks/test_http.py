@@ -1,13 +1,17 @@
 """URLs, an endpoint's own headers, and the sloppy answers of real receivers."""
 
+import ssl
 from base64 import b64encode
+from contextlib import closing
 
 import pytest
+import trustme
 from django.core.exceptions import ValidationError
 from django.db import connection
 
 from django_outbox import webhooks
 from django_outbox.webhooks.models import Attempt, Endpoint
+from tests.support.webhook_receiver import Receiver
 from tests.support.webhooks import place, send
 
 OK = b"HTTP/1.1 200 OK\r\n"
@@ -110,3 +114,16 @@ def test_invalid_headers_are_refused_without_being_quoted(headers):
         webhooks.create_endpoint(owner="a", url="http://127.0.0.1/", topics=["#"], headers=headers)
     assert list(raised.value.message_dict) == ["headers"]
     assert "private" not in str(raised.value)
+
+
+def test_the_status_line_decides_over_tls_too(database, configure, tmp_path):
+    authority, context = trustme.CA(), ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
+    authority.issue_cert("hooks.test").configure_cert(context)
+    authority.cert_pem.write_to_path(tmp_path / "ca.pem")
+    configure(CA_FILE=tmp_path / "ca.pem")
+    with closing(Receiver(context)) as server:
+        server.answers["/"] = lambda request, out: (200, {"X": "x" * request.data["n"]}, b"")
+        url = server.url(host="hooks.test")
+        webhooks.create_endpoint(owner="a", url=url, topics=["#"], max_concurrency=1)
+        place(n=1), place(n=20_000), send()
+    assert (server.connections, [each.error for each in Attempt.objects.all()]) == (1, ["", ""])

@@ -1,5 +1,7 @@
 """The endpoints of a deleted owner or tenant get its earlier events, and none of a successor's."""
 
+from datetime import timedelta
+
 import pytest
 from django.contrib.auth.models import Group, User
 from django.db import connection, transaction
@@ -7,6 +9,8 @@ from django.db.models.deletion import Collector
 
 from django_outbox import enqueue, webhooks
 from django_outbox.models import AuditEntry, OutboxMessage
+from django_outbox.operations.tenants import retire_tenant
+from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
@@ -106,6 +110,30 @@ def test_a_successor_is_not_told_about_a_retired_endpoint(endpoint, receiver):
     assert OutboxMessage.objects.get().topic == "order.placed"
 
 
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_a_deleted_tenant_gets_its_last_events_only(endpoint, receiver, settings, monkeypatch):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        endpoint("/acme")
+    with tenant("beta"):
+        endpoint("/old", personal_fields=["/email"], ordered=True), place(n="published")
+    Relay().drain()
+    with transaction.atomic(), monkeypatch.context() as patched:
+        with tenant("acme"):
+            place(n="other")
+        with tenant("beta"):
+            place(n="delayed", delay=timedelta(days=1))
+            closed = {"account": "a", "n": "closed", "email": "ada@example.com"}
+            enqueue("person.added", closed, aggregate=("account", "a"))
+        patched.setattr(SharedTables, "names", lambda self: ["acme"])
+        retire_tenant("beta")
+    with tenant("beta"):
+        assert not webhooks.endpoints_of("a").exists()
+        place(n="successor")
+    assert received(receiver) == [("/acme", "other"), ("/old", "closed"), ("/old", "published")]
+    assert closed in [each.data for each in receiver.requests]
+
+
 def test_a_shared_owner_is_retired_in_every_tenant(endpoint, model_owners, settings):
     settings.OUTBOX_TENANTS, owner = HOOK, user()
     for name in ("acme", "beta"):
@@ -138,4 +166,4 @@ def test_a_new_tenant_does_not_inherit_endpoints(endpoint, receiver, settings):
     retire("acme")
     with tenant("acme"):
         endpoint("/new"), place(n=2)
-    assert received(receiver) == [("/new", 2)]
+    assert received(receiver) == [("/new", 2), ("/old", 1)]

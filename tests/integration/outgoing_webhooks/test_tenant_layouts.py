@@ -30,7 +30,9 @@ INSTALLED_APPS = SHARED_APPS + TENANT_APPS
     settings = EXAMPLES["settings.py, with django-tenants"] + placed + WEBHOOKS
     schemas.write("settings.py", SETTINGS + settings)
     schemas.write("shop/models.py", "")
-    schemas.run("$ makemigrations customers", "$ migrate_schemas", CREATE, RUN)
+    # A tenant's own outbox and endpoints are dropped with its schema.
+    again = ["in_tenants.delete_and_create_again(Client)"] * (apps == "SHARED_APPS")
+    schemas.run("$ makemigrations customers", "$ migrate_schemas", "\n".join([CREATE, RUN, *again]))
 
 
 def test_a_database_for_each_tenant(databases):
