@@ -114,7 +114,10 @@ def _to_internal_value(original: Any, serializer: Any, data: Any) -> Any:
         identifier = values[given] if given else getattr(instance, column.attname, None)
         if isinstance(identifier, Model):
             identifier = getattr(identifier, column.target_field.attname)
-        kept = source.get_default() if instance is None else vars(instance).get(source.attname)
+        if instance is not None:
+            kept = vars(instance).get(source.attname)
+        else:
+            kept = None if serializer.root.partial else source.get_default()
         if subject_fields.is_for_erased(source, values.get(source.name, kept), identifier):
             errors[name] = [ERASED_REFUSED]
     if errors:

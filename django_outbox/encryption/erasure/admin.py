@@ -21,7 +21,9 @@ from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects.columns import subject_fields
 from django_outbox.encryption.subjects.fields import subject_fields_of
+from django_outbox.encryption.subjects.ids import conflict
 from django_outbox.encryption.subjects.keys import keys_alias
 
 PERMISSION = "django_outbox_encryption.erase_subject"
@@ -89,6 +91,16 @@ class EraseMixin:
         if len(ids) > MOST:
             text = gettext("Select at most %(most)d rows, or use the command outbox_erase.")
             self.message_user(request, text % {"most": MOST}, messages.ERROR)
+            return None
+        column = self.model._meta.get_field(name)
+        fields = [each for each in subject_fields() if each.subject[0] == kind]
+        if (
+            self.erasure_subject
+            and (column.is_relation or column.unique)
+            and (text := conflict(column, fields))
+        ):
+            text = f"{type(self).__name__}.erasure_subject {text} Nobody was erased."
+            self.message_user(request, text, messages.ERROR)
             return None
         is_confirmed = request.POST.get("erase") == "yes"
         try:

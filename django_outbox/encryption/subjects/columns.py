@@ -19,6 +19,7 @@ from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.exceptions import (
+    EncryptionError,
     ErasureRefused,
     InvalidSubject,
     KeyDestroyed,
@@ -70,6 +71,8 @@ class _Value(NamedTuple):
             return self.is_set and (self.key is None or bool(secret_of(self.key)))
         except (SubjectErased, KeyDestroyed, UnknownKey):
             return False
+        except EncryptionError:
+            return True  # The keyring may be repaired.
 
 
 #: The values that concern a person, by encrypted field.

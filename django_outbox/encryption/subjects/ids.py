@@ -52,12 +52,20 @@ def conflicts(fields: Sequence[Any]) -> Iterator[tuple[Any, str]]:
     """
     for field in fields:
         column = subject_column(field)
-        if (other := _conflicting(column, fields)) is not None:
-            text = (
-                f"identifies a {field.subject[0]} by {label_of(origin_of(column))}, but"
-                f" {label_of(other)} does so by {label_of(origin_of(subject_column(other)))}."
-            )
+        if column.is_relation and (text := conflict(column, fields)):
             yield field, text
+
+
+def conflict(column: Any, fields: Sequence[Any]) -> str | None:
+    """Explain why the column holds another id of a person than these fields use, or return None.
+
+    The column is a foreign key, or the unique id of its own row.
+    """
+    other = _conflicting(column, fields)
+    return other and (
+        f"identifies a {other.subject[0]} by {label_of(origin_of(column))}, but"
+        f" {label_of(other)} does so by {label_of(origin_of(subject_column(other)))}."
+    )
 
 
 #: How to resolve what ``conflicts()`` reports.
@@ -70,13 +78,13 @@ USE_ONE_ID = (
 def _conflicting(column: Any, fields: Sequence[Any]) -> Any:
     origin = origin_of(column)
     origins = {each: origin_of(subject_column(each)) for each in fields}
-    for relation in _relations(column):
-        model = relation.related_model._meta.concrete_model
+    referred = [each.related_model._meta.concrete_model for each in _relations(column)]
+    for model in referred or [column.model]:
         # The model may also name other persons, such as a guardian, so one match is enough.
         own = [f for f in fields if issubclass(f.model, model) or issubclass(model, f.model)]
         if own and origin not in (origins[each] for each in own):
             return own[0]
-    for field, other in origins.items() if column.is_relation else ():
+    for field, other in origins.items():
         # Two sequences give the same number to different persons.
         are_sequences = isinstance(origin, AutoField) and isinstance(other, AutoField)
         is_same_table = other.model is origin.model and subject_column(field).is_relation

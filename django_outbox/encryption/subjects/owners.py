@@ -50,7 +50,7 @@ def stored_ids(instances: Sequence[Model], columns: Sequence[Any], using: str) -
     """
     changed = []
     wanted = [(each, Q(pk=each.pk)) for each in instances if columns and each.pk is not None]
-    for instance, ids in _matches(wanted, columns, using):
+    for instance, ids in _matches(type(instances[0]), wanted, columns, using) if wanted else ():
         for name, stored in ids.items():
             if instance._state.adding or name not in vars(instance):
                 setattr(instance, name, stored)
@@ -79,7 +79,7 @@ def adopt_conflicting_ids(
     groups = [[each.name for each in meta.pk_fields], *groups]
     wanted = [(each, condition) for each in instances if (condition := _conflict(each, groups))]
     found, changed = set(), []
-    for instance, ids in _matches(wanted, columns, using):
+    for instance, ids in _matches(type(instances[0]), wanted, columns, using):
         found.add(id(instance))
         if any(getattr(instance, name) != stored for name, stored in ids.items()):
             changed.append(instance)
@@ -132,25 +132,24 @@ def adopt_spellings(fields: Iterable[Any], instances: Sequence[Model], using: st
         ):
             given = {vars(each).get(name) for each in instances}
             wanted = [(each, Q(**{origin.name: each})) for each in given if isinstance(each, str)]
-            spelt = {each: ids[origin.attname] for each, ids in _matches(wanted, [origin], using)}
+            found = _matches(origin.model, wanted, [origin], using)
+            spelt = {each: ids[origin.attname] for each, ids in found}
             for instance in instances:
                 if vars(instance).get(name) in spelt:
                     vars(instance)[name] = spelt[vars(instance)[name]]
 
 
 def _matches(
-    wanted: Sequence[tuple[Any, Q]], columns: Sequence[Any], using: str
+    model: type[Model], wanted: Sequence[tuple[Any, Q]], columns: Sequence[Any], using: str
 ) -> Iterator[tuple[Any, dict[str, Any]]]:
     """Yield each item whose condition matches a row, with that row's values of ``columns``.
 
     The database decides which row belongs to which item, because only it knows the collations.
     """
     __traceback_hide__ = True
-    names = [each.attname for each in columns]
+    rows, names = all_rows(model, using), [each.attname for each in columns]
     for start in range(0, len(wanted), _CHUNK):
         left = dict(enumerate(wanted[start : start + _CHUNK]))
-        first = left[0][0]
-        rows = all_rows(type(first) if isinstance(first, Model) else columns[0].model, using)
         # A row names only the first item that it matches, so ask again for the others.
         while left:
             number = Case(*(When(condition, then=n) for n, (_, condition) in left.items()))

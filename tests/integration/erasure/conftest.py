@@ -87,9 +87,9 @@ def define(clinic, clinic_app):
     """Return a function that adds a model and its table to the app, for one test."""
     defined = []
 
-    def add(name, /, **fields):
+    def add(name, base=Model, /, **fields):
         meta = type("Meta", (), {"app_label": "clinic"})
-        model = type(name, (Model,), {"__module__": __name__, "Meta": meta, **fields})
+        model = type(name, (base,), {"__module__": __name__, "Meta": meta, **fields})
         with connection.schema_editor() as editor:
             editor.create_model(model)
         defined.append(model)

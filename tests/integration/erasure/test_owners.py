@@ -74,6 +74,25 @@ def test_an_upsert_of_a_row_that_was_inserted_meanwhile(define, primary_key):
     assert (row.name, owner(row, "name")) == ("new", f"member:{row.uid}")
 
 
+@on_every_database
+@pytest.mark.parametrize("layout", ["inherited", "composite key"])
+def test_partial_updates_and_erasure_with_other_primary_keys(define, layout):
+    uid = models.UUIDField(default=uuid4, unique=True)
+    name = EncryptedTextField(subject=("member", "uid"))
+    if layout == "inherited":
+        member = define("Member", define("Base", uid=uid), name=name)
+        row = member.objects.create(name="old")
+    else:
+        key = {"pk": models.CompositePrimaryKey("a", "b")}
+        key |= {each: models.IntegerField() for each in "ab"}
+        member = define("Member", uid=uid, name=name, **key)
+        row = member.objects.create(a=1, b=2, name="old")
+    member(pk=row.pk, name="new").save(update_fields=["name"])
+    member.objects.bulk_update([member(pk=row.pk, name="new")], ["name"])
+    assert owner(row, "name") == SubjectKey.objects.get().subject == f"member:{row.uid}"
+    assert erase(("member", row.uid)).erased == {"clinic.Member.name": 1}
+
+
 def test_an_id_that_is_not_saved_does_not_choose_the_key():
     ada, bob = patient("Ada"), patient("Bob")
     visit = Visit.objects.create(patient=ada, notes="old")

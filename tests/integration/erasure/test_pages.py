@@ -150,6 +150,16 @@ def test_the_action_needs_its_own_permission_and_a_confirmation(browse):
     assert LogEntry.objects.get().object_id == str(chosen.pk)
 
 
+def test_the_action_refuses_another_id_than_the_fields_use(browse, monkeypatch):
+    chosen = nurse("a")
+    nurse(str(chosen.pk))
+    monkeypatch.setattr(NurseAdmin, "erasure_subject", ("nurse", "id"))
+    data = {"action": "erase_persons", "_selected_action": [chosen.pk], "erase": "yes"}
+    page = browse("erase_subject").post(LIST, data, follow=True).content.decode()
+    assert "clinic.Nurse.number" in page
+    assert not is_erased(("nurse", chosen.pk))
+
+
 def test_the_mixin_must_know_the_subject():
     class UserAdmin(EraseMixin, admin.ModelAdmin):
         pass
