@@ -6,14 +6,16 @@ Set ``TEST_ERASURE_SEQUENCES`` to run more sequences, and other ones each time.
 import os
 import shutil
 import sqlite3
-from contextlib import closing
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from itertools import count
 from uuid import UUID, uuid4
 
 import pytest
+from django.conf import settings
 from django.core.management import CommandError
 from django.db import connection, models, transaction
+from django.test import override_settings
 from hypothesis import settings as hypothesis_settings
 from hypothesis import strategies as st
 from hypothesis.stateful import (
@@ -36,6 +38,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.subjects.checks import check_journal
 from django_outbox.event_types.reading import read_message
+from tests.conftest import empty_tables, point_default_at
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import OWN, SHARED, received, run
 
@@ -87,12 +90,12 @@ class Row:
 
 
 class Clinic(RuleBasedStateMachine):
-    def __init__(self, member, note, rings, folder, empty):
+    def __init__(self, member, note, folder, empty):
         super().__init__()
-        self.member, self.note, self.rings, self.folder = member, note, rings, folder
+        self.member, self.note, self.folder = member, note, folder
         empty.backup(connection.connection)
         shutil.rmtree(folder / "journal", ignore_errors=True)
-        rings(entry("s1"))
+        self.overridden = ExitStack()
         self.numbers = count(1)
         self.persons, self.erased = [], set()
         self.rows, self.events = {}, []
@@ -103,6 +106,7 @@ class Clinic(RuleBasedStateMachine):
 
     def teardown(self):
         self.backup.close()
+        self.overridden.close()
 
     def new_person(self):
         self.persons.append(UUID(int=len(self.persons) + 1))
@@ -221,7 +225,11 @@ class Clinic(RuleBasedStateMachine):
             entry(f"s{n}", "destroyed" if n <= self.destroyed else "retired")
             for n in range(1, self.primary)
         ]
-        self.rings(entry(f"s{self.primary}"), *older)
+        options = settings.OUTBOX_ENCRYPTION
+        rings = {**options["KEYRINGS"], "subjects": " ".join([entry(f"s{self.primary}"), *older])}
+        self.overridden.enter_context(
+            override_settings(OUTBOX_ENCRYPTION={**options, "KEYRINGS": rings})
+        )
 
     @rule(step=st.sampled_from(["reencrypt", "rotate", "new keys"]), destroy=st.booleans())
     def rotate(self, step, destroy):
@@ -279,9 +287,15 @@ class Clinic(RuleBasedStateMachine):
                     field.decrypt(text, keyring())
 
 
+@pytest.fixture
+def database(database):
+    """Use SQLite, even in the quick suite, because it restores a backup in milliseconds."""
+    point_default_at("sqlite")
+    empty_tables()
+
+
 @pytest.mark.timeout(120 + 5 * int(SEQUENCES or 0))
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
-def test_only_erased_persons_are_unreadable(define, topics, rings, tmp_path):
+def test_only_erased_persons_are_unreadable(define, topics, tmp_path):
     member, note = (
         define(
             name,
@@ -303,6 +317,4 @@ def test_only_erased_persons_are_unreadable(define, topics, rings, tmp_path):
     )
     with closing(sqlite3.connect(":memory:")) as empty:
         connection.connection.backup(empty)
-        run_state_machine_as_test(
-            lambda: Clinic(member, note, rings, tmp_path, empty), settings=options
-        )
+        run_state_machine_as_test(lambda: Clinic(member, note, tmp_path, empty), settings=options)
