@@ -97,9 +97,9 @@ class EraseMixin:
         if (
             self.erasure_subject
             and (column.is_relation or column.unique)
-            and (text := conflict(column, fields))
+            and (other_id := conflict(column, fields))
         ):
-            text = f"{type(self).__name__}.erasure_subject {text} Nobody was erased."
+            text = f"{type(self).__name__}.erasure_subject {other_id} Nobody was erased."
             self.message_user(request, text, messages.ERROR)
             return None
         is_confirmed = request.POST.get("erase") == "yes"
