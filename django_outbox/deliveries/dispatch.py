@@ -25,6 +25,7 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.models import DestinationKind
 from django_outbox.pauses.state import INTERVAL, PauseWatch
+from django_outbox.progress import Progress
 
 #: The name of the consumer that runs Django tasks.
 TASK_CONSUMER: Final = "django-tasks"
@@ -131,6 +132,7 @@ class Dispatcher:
         of them caused it.
         """
         self._turn = threading.Lock()
+        self._progress = Progress()
         self._are_stored = False
         self.pauses = PauseWatch(store.database.alias)
         self.gate = DeliveryGate(store, self.pauses)
@@ -188,13 +190,17 @@ class Dispatcher:
         if not self._turn.acquire(timeout=timeout or -1):
             return None
         try:
-            self.store_consumers()
-            if timeout and not self._wait(until):
-                return None
-            names = [name for name in self.consumers if name not in skip]
-            while (claim := self._claim(limit, names)) is None and self._is_moving and not timeout:
-                pass
-            return claim
+            # The threads that wait for their turn would keep saying that the process is alive.
+            with self._progress.expected():
+                self.store_consumers()
+                if timeout and not self._wait(until):
+                    return None
+                names = [name for name in self.consumers if name not in skip]
+                while (
+                    (claim := self._claim(limit, names)) is None and self._is_moving and not timeout
+                ):
+                    pass
+                return claim
         finally:
             self._turn.release()
 

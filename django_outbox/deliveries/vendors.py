@@ -134,16 +134,19 @@ class MySQLStore(DeliveryStore):
 
 
 # The settings for one transaction on deliveries. They make the planner use indexes, because the
-# statistics of a queue table are always out of date. The commit does not wait for the disk. If a
-# crash loses a claim, the claim is repeated. If it loses new deliveries, it also loses the later
-# update that marks their messages as published, so the relay creates them again.
+# statistics of a queue table are always out of date.
 _SETTINGS: Final = f"""
 SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
     set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
-    set_config('plan_cache_mode', 'force_generic_plan', TRUE), set_config('synchronous_commit', 'off', TRUE)
+    set_config('plan_cache_mode', 'force_generic_plan', TRUE)
 """
+# With these settings, the commit waits neither for the disk nor for a standby. If a crash loses a
+# lease, the claim is repeated. If it loses new deliveries, it also loses the later update that marks
+# their messages as published, so the relay creates them again. Marks that a delivery has started or
+# ended prevent a repeated effect, so they must not be committed like this.
+_REPEATABLE: Final = f"{_SETTINGS}, set_config('synchronous_commit', 'off', TRUE)"
 # The settings for the statement that finishes a delivery in its handler's transaction. Planning
 # takes longer than running it, so the plan is reused, and must stay efficient after a small table
 # has grown. The statement itself resets both settings.
@@ -257,7 +260,7 @@ class PostgreSQLStore(DeliveryStore):
             statements.append(self._sql(_PROMOTE))
             params.append(json.dumps(keys))
         statements.append(self._sql(_WAKE) if self._notifies else "SELECT 1")
-        self.database.retrying(lambda: self._run(statements, params))
+        self.database.retrying(lambda: self._run(statements, params, _REPEATABLE))
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         rows = self._run([self._sql(_SURVEY)], [kind, json.dumps(list(names))])
@@ -265,17 +268,17 @@ class PostgreSQLStore(DeliveryStore):
         return Survey(lanes, [row[0] for row in rows if row[2] is None])
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        return self._claim(_CLAIM, lane, [rows, size], lease)
+        return self._claim(_CLAIM, lane, [rows, size], lease, _REPEATABLE)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        return self._claim(_CLAIM_BATCH, lane, [lane.due_since, rows, size], lease)
+        return self._claim(_CLAIM_BATCH, lane, [lane.due_since, rows, size], lease, _SETTINGS)
 
     def _claim(
-        self, sql: str, lane: Lane, limits: Sequence[Any], lease: Lease
+        self, sql: str, lane: Lane, limits: Sequence[Any], lease: Lease, settings: str
     ) -> list[ClaimedDelivery]:
         params = [lane.destination_id, lane.queue, lane.niceness, *limits]
         params += [lease.token.hex, lease.seconds, lease.leased_by]
-        found = self.database.retrying(lambda: self._run([self._sql(sql)], params))
+        found = self.database.retrying(lambda: self._run([self._sql(sql)], params, settings))
         return claimed_deliveries(found, lease.token)
 
     def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
@@ -334,10 +337,12 @@ class PostgreSQLStore(DeliveryStore):
     def _notifies(self) -> bool:
         return outbox_settings().wakeup != "poll"
 
-    def _run(self, statements: Sequence[str], params: Sequence[Any]) -> list[tuple[Any, ...]]:
+    def _run(
+        self, statements: Sequence[str], params: Sequence[Any], settings: str = _SETTINGS
+    ) -> list[tuple[Any, ...]]:
         """Run the statements in one round trip and one transaction, and return the rows of the last one.
 
-        If the caller has a transaction open, they run in it.
+        If the caller has a transaction open, they run in it, and ``settings`` is not applied.
         """
         connection = self.database.connection
         is_ours = not compat.in_atomic_block(connection)
@@ -345,7 +350,7 @@ class PostgreSQLStore(DeliveryStore):
         with connection.cursor() as cursor:
             driver = connection.connection
             commands = self._commands(
-                connection, [_SETTINGS, *statements] if is_ours else statements
+                connection, [settings, *statements] if is_ours else statements
             )
             try:
                 rows = run_together(
@@ -353,7 +358,7 @@ class PostgreSQLStore(DeliveryStore):
                 )
             except DatabaseError as error:
                 if is_void_plan(error) and self._prepared.give_up(driver) and is_ours:
-                    return self._run(statements, params)
+                    return self._run(statements, params, settings)
                 raise
         self._prepared.mark_prepared(driver)
         return rows

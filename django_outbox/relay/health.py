@@ -26,6 +26,7 @@ from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.models import RelayProcess
+from django_outbox.progress import is_hanging
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.settle import Totals
@@ -198,8 +199,8 @@ class LivenessFile(_MarkerFile):
     _next_touch = 0.0
 
     def __call__(self, condition: Condition | None = None) -> None:
-        """Update the file at most once per ``TOUCH_INTERVAL``, whatever the relay's state is."""
-        if monotonic() >= self._next_touch:
+        """Update the file at most once per ``TOUCH_INTERVAL``, unless a loop of the process hangs."""
+        if monotonic() >= self._next_touch and not is_hanging():
             self._next_touch = monotonic() + TOUCH_INTERVAL
             self.touch()
 
@@ -318,7 +319,7 @@ class ServiceManager:
                 lines.append("STOPPING=1")
             lines.append(f"STATUS={condition}")
             self._last_sent = condition
-        if self._has_watchdog and (lines or monotonic() >= self._next_ping):
+        if self._has_watchdog and (lines or monotonic() >= self._next_ping) and not is_hanging():
             self._next_ping = monotonic() + TOUCH_INTERVAL
             lines.append("WATCHDOG=1")
         if lines:

@@ -31,6 +31,7 @@ from django_outbox.deliveries.fan_out import relaying
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import Delivery
 from django_outbox.policies import UnroutablePolicy, retry_delay
+from django_outbox.progress import Progress
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
@@ -130,6 +131,7 @@ class Relay:
         self._expects_deliveries = uses_deliveries(self.settings)
         self._heartbeat = Heartbeat(self.database, self._name, topics, probes)
         self._watcher = watcher
+        self._progress = Progress()
         self._may_find_more = True
         self._blocked_at = inf
         """The number of batches that were in flight when a claim last found only blocked messages.
@@ -227,7 +229,7 @@ class Relay:
 
         Afterwards, wait for the batches in flight and record their outcomes.
         """
-        with self._batches_in_flight(stop):
+        with self._progress.expected(), self._batches_in_flight(stop):
             # drain() ends when a claim finds nothing, so its claims must always scan from the first
             # row.
             self._moves_cursor = (
@@ -577,6 +579,7 @@ class Relay:
     def _report_condition(
         self, *, database_answers: bool = True, is_stopping: bool = False
     ) -> None:
+        self._progress.beat()
         brokers_down = tuple(sorted(self._breakers.outages))
         self._watcher(Condition(database_answers, brokers_down, is_stopping))
 

@@ -28,6 +28,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.pauses.state import INTERVAL, PauseWatch
+from django_outbox.progress import Progress
 from django_outbox.signals import notify, webhooks_attempted
 from django_outbox.tenants import claiming
 from django_outbox.transports.base import Stop
@@ -97,6 +98,7 @@ class Sender:
         self._poll = 0.0
         self._is_idle = self._until_empty = False
         self._outages = 0
+        self._progress = Progress()
         try:
             tls_context(self._settings.ca_file)
         except OSError as error:
@@ -114,6 +116,7 @@ class Sender:
         self._until_empty, self._is_idle, self._look_at = until_empty, False, 0.0
         self._database.notice_lost_server()
         with (
+            self._progress.expected(),
             serving(self._database.alias),
             closing(_Alarm(self._store.listener())) as self._alarm,
             closing(Dispatcher(self._settings, self._alarm.ring)) as self._dispatcher,
@@ -133,6 +136,7 @@ class Sender:
 
     def _step(self, *, is_stopping: bool) -> bool:
         """Run one loop iteration, including its sleep. Return False if the database is down."""
+        self._progress.beat()
         self._on_turn()
         try:
             self._record()

@@ -2,23 +2,26 @@
 
 import socket
 import threading
+import time
 from contextlib import ExitStack, closing
 
 import pytest
 from django.db import Error as DatabaseError
 from django.db import connection, transaction
 
+from django_outbox import progress
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import watchdog
 from django_outbox.databases.errors import ReadOnlyServer, is_disconnect
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
 from tests.support.aliases import set_up
-from tests.support.deliveries import SETTINGS, book, booked, running, send
+from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
 from tests.support.pgbouncer import pgbouncer
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
@@ -271,6 +274,53 @@ def test_on_sqlite_a_backlog_leaves_others_time_to_write(database, outbox_settin
         has_written.set()
 
     assert done < 100
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize(("loop", "method"), [(Relay, "_claim"), (Dispatcher, "_claim")])
+def test_a_process_is_not_alive_while_one_of_its_loops_hangs(
+    database, outbox_settings, monkeypatch, tmp_path, loop, method
+):
+    outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.2, BREAKER_CAP=1)
+    monkeypatch.setattr(progress, "_SHORTEST", 1)
+    consumer("order.placed", name="ledger")(book)
+    alive, goes_on, call = tmp_path / "alive", threading.Event(), getattr(loop, method)
+    monkeypatch.setattr(loop, method, lambda *args: goes_on.wait(PATIENCE) and call(*args))
+
+    with running("--relay", "--concurrency=2", f"--liveness-file={alive}"), ExitStack() as cleanup:
+        cleanup.callback(goes_on.set)
+        wait_until(progress.is_hanging, "the loop has missed its deadline")
+        time.sleep(0.2)
+        alive.unlink(missing_ok=True)
+        time.sleep(2)
+        assert not alive.exists()
+
+        goes_on.set()
+        wait_until(alive.exists, "the process is alive again")
+
+
+@postgresql
+@pytest.mark.parametrize("options", [{}, {"batch": 5}, {"mode": "seen"}], ids=str)
+def test_the_marks_that_a_delivery_has_started_and_ended_are_durable(database, options):
+    consumer("order.placed", name="ledger", **options)(lambda message: None)
+    send(1, 2)
+    store_consumers()
+    Relay().drain()
+    execute(
+        """
+        CREATE FUNCTION require_disk() RETURNS trigger LANGUAGE plpgsql AS $$
+        BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
+        CREATE CONSTRAINT TRIGGER require_disk AFTER UPDATE ON django_outbox_delivery
+        DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.is_running OR NEW.status = 'done')
+        EXECUTE FUNCTION require_disk()
+        """
+    )
+    try:
+        consume()
+    finally:
+        execute("DROP FUNCTION require_disk CASCADE")
+
+    assert [status for status, _ in states()] == ["done", "done"]
 
 
 @servers
