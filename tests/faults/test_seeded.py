@@ -52,6 +52,21 @@ def test_the_database_transport_keeps_its_guarantees(tmp_path, server, seed, opt
 
 
 @pytest.mark.deep
+@pytest.mark.parametrize(
+    "only", ["database.failover", "database.switchover", "consumer.database.silent"]
+)
+def test_the_shop_finds_its_database_again(tmp_path, only):
+    options = {"broker": False, "combined": True}
+
+    result = run(
+        tmp_path, "postgresql", f"--only={only} --most=1 --seconds=10", **EVERYTHING, **options
+    )
+
+    assert result["violations"] == {}
+    assert len(result["faults"]) == 1
+
+
+@pytest.mark.deep
 @pytest.mark.parametrize("server", SERVERS)
 def test_rabbitmq_and_celery_keep_their_guarantees(tmp_path, server):
     options = {"broker": True, "celery": True, "partitions": 3}

@@ -11,7 +11,9 @@ import shutil
 import signal
 import subprocess
 import tempfile
+import time
 from contextlib import closing, suppress
+from copy import copy
 from pathlib import Path
 
 import psycopg
@@ -99,6 +101,7 @@ class PostgreSQLServer(_Server):
     """A PostgreSQL server. Its user and its database are both named ``postgres``."""
 
     account, program, crash_signal = "postgres", "postgres", signal.SIGQUIT
+    _former = None
 
     def url(self, port=None):
         """Return the database's URL, optionally with the port of a proxy."""
@@ -121,6 +124,64 @@ class PostgreSQLServer(_Server):
 
     def dump(self):
         return subprocess.check_output([self._program("pg_dump"), self.url()])
+
+    def switch_over(self, *, crash):
+        """Replace the server with a promoted standby that has every commit, on a new ``port``.
+
+        The old server crashes first. Without ``crash``, it instead refuses new writes but keeps its
+        sessions, until the next switchover.
+        """
+        self._retire()
+        old = copy(self)
+        standby = copy(self)
+        standby.port = free_port()
+        standby._data = self._folder / f"data-{standby.port}"
+        backup = [self._program("pg_basebackup"), "-d", self.url(), "-D", standby._data]
+        assert self._run([*backup, "-R", "-N", "-c", "fast"]).wait() == 0, self.log.read_text()
+        standby._process = None
+        try:
+            standby._start()
+            old._hand_over(crash)
+            standby.query("SELECT pg_promote()")
+        except BaseException:
+            standby._kill()
+            raise
+        self.port, self._data, self._process = standby.port, standby._data, standby._process
+        self._former = old
+
+    def _hand_over(self, crash):
+        """Stop accepting writes at a moment when the standby has every confirmed commit."""
+        if crash:
+            self._configure("synchronous_standby_names", "*")
+            streams = "SELECT 1 FROM pg_stat_replication WHERE sync_state = 'sync'"
+            wait_until(lambda: self.query(streams), "the standby is synchronous", every=0.1)
+            time.sleep(1)  # Commits are now waiting for the standby.
+        else:
+            self._configure("default_transaction_read_only", "on")
+            time.sleep(1)
+            writers = "FROM pg_stat_activity WHERE xact_start < now() - INTERVAL '1 second'"
+            self.query(f"SELECT pg_terminate_backend(pid, 5000) {writers} AND datname IS NOT NULL")
+        [(written,)] = self.query("SELECT pg_current_wal_insert_lsn()::text")
+        self.query("SELECT pg_switch_wal()")
+        has_all = f"SELECT 1 FROM pg_stat_replication WHERE flush_lsn >= '{written}'"
+        wait_until(lambda: self.query(has_all), "the standby has caught up", every=0.1)
+        if crash:
+            self._kill()
+
+    def _configure(self, name, value):
+        self.query(f"ALTER SYSTEM SET {name} = '{value}'")
+        self.query("SELECT pg_reload_conf()")
+
+    def _retire(self):
+        """Stop the server that the last switchover has replaced, and remove its files."""
+        if self._former:
+            self._former._kill()
+            shutil.rmtree(self._former._data)
+            self._former = None
+
+    def __exit__(self, *exception):
+        self._retire()
+        super().__exit__(*exception)
 
     def _connect(self):
         return psycopg.connect(self.url(), autocommit=True, connect_timeout=30)

@@ -63,6 +63,10 @@ class TcpProxy:
     ) -> None:
         self.close()
 
+    def redirect(self, port: int) -> None:
+        """Forward new connections to another port. The open ones stay as they are."""
+        self._target = (self._target[0], port)
+
     def cut(self) -> None:
         """Reset every connection that goes through; new ones are taken."""
         with self._lock:

@@ -42,7 +42,10 @@ def parse_arguments():
 
 def run_schedule(options, arguments, folder, database, node):
     """Run one schedule from empty tables, and return its result."""
-    faults = plan(options, arguments.seconds, arguments.only)[: arguments.most]
+    has_standby = hasattr(database, "switch_over")
+    faults = plan(options, arguments.seconds, arguments.only, has_standby=has_standby)[
+        : arguments.most
+    ]
     faults = [replace(each, lasts=arguments.lasts or each.lasts) for each in faults]
     queues, began = node and Queues(node.broker), time.monotonic()
     with closing(Endpoints()) as endpoints:

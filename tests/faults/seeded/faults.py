@@ -13,6 +13,7 @@ _NETWORK = {
     "reject": (lambda proxy: proxy.reject(), lambda proxy: proxy.reject(False)),
     "stall": (lambda proxy: proxy.stall(), lambda proxy: proxy.flow()),
     "abandon": (lambda proxy: proxy.abandon(), lambda proxy: proxy.reset_abandoned()),
+    "silent": (lambda proxy: proxy.silence(), lambda proxy: proxy.pass_on_closing()),
     "slow": (lambda proxy: proxy.slow_down(0.05), lambda proxy: proxy.slow_down(0)),
 }
 _ROLES = ("relay", "consumer", "sender", "celery")
@@ -20,7 +21,13 @@ _ROLES = ("relay", "consumer", "sender", "celery")
 WEIGHTS = {
     **{f"{role}.{what}": 4 for role in _ROLES for what in ("kill", "pause", "stop")},
     **{f"{role}.database.{what}": 1.5 for role in _ROLES for what in _NETWORK},
-    **{f"{role}.broker.{what}": 1 for role in _ROLES if role != "sender" for what in _NETWORK},
+    **{
+        f"{role}.broker.{what}": 1
+        for role in _ROLES
+        if role != "sender"
+        for what in _NETWORK
+        if what != "silent"
+    },
     "celery.child": 4,
     "producer.kill": 1,
     "broker.unreachable": 2,
@@ -29,6 +36,8 @@ WEIGHTS = {
     "broker.alarm": 1,
     "database.crash": 3,
     "database.disconnect": 3,
+    "database.failover": 2,
+    "database.switchover": 2,
     "receiver.error": 2,
     "receiver.overload": 1,
     "receiver.disconnect": 1,
@@ -38,6 +47,7 @@ WEIGHTS = {
     "operator.dead_letters": 2,
     "operator.replay": 3,
 }
+_PROMOTIONS = ("database.failover", "database.switchover")
 _COMMANDS = {
     "prune": "outbox_prune",
     "requeue": "outbox_requeue --all --status dead --status pending",
@@ -56,15 +66,18 @@ class Fault:
     """Selects one of the processes with the role, or one of the endpoints."""
 
 
-def plan(options, seconds, only=()):
+def plan(options, seconds, only=(), *, has_standby=False):
     """Return the faults of a schedule. ``only`` limits them to some kinds, or to prefixes of kinds."""
     dice = random.Random(f"faults {options.seed}")
     prefixes = tuple(f"{each}." for each in only) or ""
     kinds = [each for each in WEIGHTS if f"{each}.".startswith(prefixes) and _fits(each, options)]
+    kinds = [each for each in kinds if has_standby or each not in _PROMOTIONS]
     now, faults = 0.5, []
     while kinds and now < seconds:
         [kind] = dice.choices(kinds, [WEIGHTS[each] for each in kinds])
-        outlasts_lease = kind.endswith(("pause", "stall", "abandon")) and dice.random() < 0.6
+        outlasts_lease = (
+            kind.endswith(("pause", "stall", "abandon", "silent")) and dice.random() < 0.6
+        )
         lasts = options.lease + dice.uniform(1, 3) if outlasts_lease else dice.uniform(0.5, 3)
         faults.append(Fault(round(now, 2), kind, round(lasts, 2), dice.randrange(12)))
         now += dice.uniform(0.1, 1.6)
@@ -81,6 +94,8 @@ def _fits(kind, options):
         "dead_letters": options.on_database,
     }
     if kind.startswith("consumer.broker") and options.on_database:
+        return False
+    if kind == "celery.database.silent":  # Celery's processes have only its own time limits.
         return False
     return all(present.get(part, True) for part in kind.split("."))
 
@@ -136,7 +151,12 @@ class Injector:
 
     def _database(self, what, fault):
         server = self._deployment.database
-        {"crash": server.crash, "disconnect": server.disconnect_clients}[what]()
+        if fault.kind in _PROMOTIONS:
+            server.switch_over(crash=what == "failover")
+            for service in self._deployment.services:
+                service.proxies["database"].redirect(server.port)
+        else:
+            {"crash": server.crash, "disconnect": server.disconnect_clients}[what]()
 
     def _broker(self, what, fault):
         node = self._deployment.node
