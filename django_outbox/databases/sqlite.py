@@ -108,8 +108,8 @@ OLDEST = (3, 35, 0)
 _PAUSE = 0.12
 #: The seconds for which handlers may follow each other without such a pause.
 _LONGEST_BUSY = 0.5
-#: The seconds for which a thread waits for the other handlers of its process.
-_LONGEST_QUEUE = 30.0
+#: The seconds for which Python's sqlite3 waits for a lock, unless ``OPTIONS`` say otherwise.
+_DEFAULT_TIMEOUT = 5.0
 
 
 class SQLite(Database):
@@ -189,9 +189,9 @@ class SQLite(Database):
         if self.is_in_transaction or compat.is_in_memory(self.connection):
             yield
             return
-        # Otherwise, another thread's handler would use up the pause. A handler that hangs must not
-        # block the others here, where SQLite's own timeout does not apply.
-        is_mine = self._handler_lock.acquire(timeout=_LONGEST_QUEUE)
+        # Without this lock, another thread's handler would use up the pause.
+        timeout = self.connection.settings_dict["OPTIONS"].get("timeout", _DEFAULT_TIMEOUT)
+        is_mine = self._handler_lock.acquire(timeout=timeout)
         try:
             now = monotonic()
             if now > self._busy_until + _PAUSE:

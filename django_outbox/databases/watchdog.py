@@ -120,6 +120,7 @@ class _Watch:
     def _connect(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> Any:
         __traceback_hide__ = True
         self._link = None
+        _watchdog.waits.pop(self, None)  # An interrupted handler may have left one behind.
         if not is_watched(self._connection):
             return connect(params)
         self._link = self._open(connect, params)
