@@ -8,6 +8,7 @@ from django_outbox.operations.tenants import retire_tenant
 from django_outbox.tenants import Tenants, UnknownTenant
 
 HOOK = "tests.support.tenants.SharedTables"
+OWN_TABLES = "tests.support.tenants.OwnTables"
 active = ContextVar("tenant", default=None)
 
 
@@ -27,6 +28,11 @@ class SharedTables(Tenants):
 
     def names(self):
         return ["acme", "beta"]
+
+
+class OwnTables(SharedTables):
+    def is_shared(self, model):
+        return False
 
 
 tenant = SharedTables().activate

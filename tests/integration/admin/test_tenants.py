@@ -11,15 +11,10 @@ from django_outbox.models import Pause
 from django_outbox.operations.audit import audited
 from tests.integration.admin.conftest import LIST, make
 from tests.support.plants import Plant
-from tests.support.tenants import HOOK, SharedTables, tenant
+from tests.support.tenants import HOOK, OWN_TABLES, tenant
 
 LOG = "/admin/django_outbox/auditentry/"
 PAUSE = "/admin/django_outbox/pause/new/", {"kind": "topic", "name": "a.#", "reason": "x"}
-
-
-class OwnTables(SharedTables):
-    def is_shared(self, model):
-        return False
 
 
 @pytest.fixture
@@ -86,7 +81,7 @@ def test_a_setting_that_is_not_a_list_names_no_operator(owner, settings):
 def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings, rabbitmq):
     plant = Plant(rabbitmq, TYPE="classic")
     settings.OUTBOX = {"TOPOLOGY": plant.settings}
-    settings.OUTBOX_TENANTS = f"{__name__}.OwnTables"
+    settings.OUTBOX_TENANTS = OWN_TABLES
     letter = pika.BasicProperties(message_id=str(uuid4()), type="of.beta")
     plant.send_to_queue(b"{}", letter, plant.dead_letter_queue)
     plant.wait_for_dead(1)

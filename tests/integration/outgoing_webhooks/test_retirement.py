@@ -8,14 +8,14 @@ from django.db import connection, transaction
 from django.db.models.deletion import Collector
 
 from django_outbox import enqueue, webhooks
-from django_outbox.models import AuditEntry, OutboxMessage
+from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
 from tests.conftest import EVERY_DATABASE
-from tests.support.tenants import HOOK, SharedTables, retire, tenant
+from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 from tests.support.webhooks import place, send
 
 
@@ -167,3 +167,12 @@ def test_a_new_tenant_does_not_inherit_endpoints(endpoint, receiver, settings):
     with tenant("acme"):
         endpoint("/new"), place(n=2)
     assert received(receiver) == [("/new", 2), ("/old", 1)]
+
+
+def test_a_clone_does_not_send_the_originals_webhooks(endpoint, receiver, settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    with tenant("acme"):
+        endpoint(), place(n=1), Relay().drain()
+    with tenant("beta"):  # It finds the same rows, as a clone does.
+        assert received(receiver) == []
+    assert Delivery.objects.dead().get().last_cause == "other_tenant"

@@ -18,6 +18,7 @@ import pytest
 from django.apps import apps
 from django.conf import settings
 from django.core import mail
+from django.core.management import CommandError
 from django.db import connections, transaction
 from django.utils import timezone
 
@@ -26,7 +27,7 @@ from django_outbox.consumers import process_once
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption import Subject
 from django_outbox.encryption.erasure import erase
-from django_outbox.encryption.subjects.keys import key_rows
+from django_outbox.encryption.subjects.keys import is_erased, key_rows
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant
@@ -197,6 +198,8 @@ def live():
         assert notes_when_idle("beta") == first
         assert of_acme.poll() is of_beta.poll() is None
     persons()
+    if IS_SHARED:
+        kept_schema()
 
 
 def persons():
@@ -215,4 +218,21 @@ def persons():
         delete("acme")
         run("outbox_erase", "customer:2", "--tenant", "acme", "--noinput")
         assert [row.subject for row in living.all()] == ["customer:1"]
+        for wrong in (["customer:3", "--tenant", "acme"], ["--deleted-tenant", "beta"]):
+            with pytest.raises(CommandError, match="Nothing was erased"):
+                run("outbox_erase", *wrong, "--noinput")
         assert run("outbox_erase", "--again").startswith("0 erasures were repeated, and 0 ")
+
+
+def kept_schema():
+    """A schema that outlives its tenant keeps its persons' keys, until somebody drops it."""
+    clients = apps.get_model("customers", "Client").objects
+    with tenant("beta"):
+        erase(Subject("customer", 9))
+    for is_dropped in (False, True):
+        clients.filter(schema_name="beta").delete()
+        if is_dropped:
+            connections["default"].cursor().execute("DROP SCHEMA beta CASCADE")
+        create("beta")
+        with tenant("beta"):
+            assert is_erased("customer:9") is not is_dropped

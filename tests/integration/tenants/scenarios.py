@@ -362,10 +362,17 @@ def dead_letters():
                 stored = set(StoredDeadLetter.objects.values_list("message_id", flat=True))
                 assert stored == (set(ids.values()) if is_shared else {ids[name]})
         with tenant("beta"):
+            of_beta = StoredDeadLetter.objects.get(message_id=ids["beta"])
             call_id = scoped_id(ids["beta"], "beta")
             ExternalCall.objects.create(consumer="notes", message_id=call_id, state="unknown")
             run("outbox_calls", "--consumer", "notes", "--no-effect", "--requeue")
             assert StoredDeadLetter.objects.get(status="requeued").message_id == ids["beta"]
+        if not is_shared:  # A clone's copy of a dead letter is not sent back.
+            with tenant("acme"):
+                StoredDeadLetter.objects.all().delete()
+                StoredDeadLetter.objects.bulk_create([of_beta])
+                with pytest.raises(CommandError, match="another tenant"):
+                    run("outbox_dead_letters", "--requeue", "--all")
     assert plant.broker.count(plant.queue) == 1
     plant.remove()
     plant.broker.disconnect()
