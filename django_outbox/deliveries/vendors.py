@@ -143,9 +143,9 @@ SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('plan_cache_mode', 'force_generic_plan', TRUE)
 """
 # With these settings, the commit waits neither for the disk nor for a standby. If a crash loses a
-# lease, the claim is repeated. If it loses new deliveries, it also loses the later update that marks
-# their messages as published, so the relay creates them again. Marks that a delivery has started or
-# ended prevent a repeated effect, so they must not be committed like this.
+# lease, the claim is repeated. Nothing else may be committed like this: marks that a delivery has
+# started or ended prevent a repeated effect, and a message is marked as published on the strength of
+# its new deliveries.
 _REPEATABLE: Final = f"{_SETTINGS}, set_config('synchronous_commit', 'off', TRUE)"
 # The settings for the statement that finishes a delivery in its handler's transaction. Planning
 # takes longer than running it, so the plan is reused, and must stay efficient after a small table
@@ -260,7 +260,7 @@ class PostgreSQLStore(DeliveryStore):
             statements.append(self._sql(_PROMOTE))
             params.append(json.dumps(keys))
         statements.append(self._sql(_WAKE) if self._notifies else "SELECT 1")
-        self.database.retrying(lambda: self._run(statements, params, _REPEATABLE))
+        self.database.retrying(lambda: self._run(statements, params))
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         rows = self._run([self._sql(_SURVEY)], [kind, json.dumps(list(names))])

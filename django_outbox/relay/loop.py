@@ -15,6 +15,7 @@ from collections.abc import Callable, Collection, Iterator, Set
 from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
 from datetime import timedelta
+from functools import partial
 from math import inf
 from operator import attrgetter
 from time import monotonic, sleep
@@ -458,6 +459,7 @@ class Relay:
             stop,
             self._prolong,
             self._beat_in_background,
+            lambda: self.database.connection.connection,
         )
         alias = self.database.alias
         with serving(alias), relaying(alias), closing(self._in_flight):
@@ -499,6 +501,7 @@ class Relay:
                 decided,
                 delete_published=self._deletes_published(part),
                 pause=self._pause,
+                before=partial(self._in_flight.confirm_deliveries, part),
             )
             self._cursor.rewind(claimed, decided, monotonic())
             self._unroutable.record(claimed, decided)

@@ -22,6 +22,8 @@ from queue import Empty, SimpleQueue
 from time import monotonic
 from typing import TypeAlias
 
+from django.db import InterfaceError
+
 from django_outbox.batches import Batch, Claimed
 from django_outbox.causes import Cause
 from django_outbox.conf import OutboxSettings
@@ -68,6 +70,9 @@ class InFlightBatch:
     waiting: set[int] = field(default_factory=set)
     """The ids of rows that are still waiting for a publisher that runs in the relay's own thread.
     """
+    session: object = None
+    """The driver's connection on which the publisher has created the batch's deliveries, if it does that.
+    """
     released: int = 0
     """How many of the batch's rows were given back to other relays because the publisher was slow.
     """
@@ -88,11 +93,12 @@ class InFlightBatches:
         stop: Stop | None,
         prolong: ProlongLease = lambda batch, waiting: batch,
         beat: Callable[[], object] = lambda: None,
+        session: Callable[[], object] = lambda: None,
     ) -> None:
         self._routes, self._retry = settings.routes, settings.retry
         self._publishers = publishers
         self._stop = stop
-        self._prolong, self._beat = prolong, beat
+        self._prolong, self._beat, self._session = prolong, beat, session
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._call_ends = inf
         """The monotonic time by which the publisher that runs in this thread must return."""
@@ -200,6 +206,27 @@ class InFlightBatches:
         with self._prolonging_leases(inline[0].batch) if runs_handlers else nullcontext():
             for part in inline:
                 self._publish(part)
+                part.session = self._session()
+
+    def confirm_deliveries(self, part: InFlightBatch) -> None:
+        """Create the batch's deliveries again if the relay has reconnected since it created them.
+
+        After a failover, the new primary may have the batch's lease but not its deliveries. Marking
+        the messages as published would then lose them. Deliveries that exist are left as they are.
+
+        :raises InterfaceError: If they could not be created, so that the caller tries again.
+        """
+        publisher = self._publishers.get(part.publisher or "")
+        is_same = part.session is not None and part.session is self._session()
+        if is_same or publisher is None or not creates_deliveries(publisher):
+            return
+        confirmed = {pk for pk, each in part.receipts.items() if each.outcome is Outcome.CONFIRMED}
+        messages = [each.message for each in part.batch.claimed if each.row_id in confirmed]
+        if messages and any(
+            each.outcome is not Outcome.CONFIRMED for each in publisher.publish(messages)
+        ):
+            raise InterfaceError("The deliveries could not be created again.")
+        part.session = self._session()
 
     def next_finished(self, wait: float) -> InFlightBatch | None:
         """Return the next batch that has its receipts, or None if none finishes within ``wait``

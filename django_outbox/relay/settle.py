@@ -13,7 +13,6 @@ from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
 from dataclasses import dataclass, fields, replace
 from datetime import timedelta
-from functools import partial
 from time import monotonic
 
 from django.db import Error as DatabaseError
@@ -94,14 +93,19 @@ def settle(
     *,
     delete_published: bool,
     pause: Callable[[float], bool],
+    before: Callable[[], object] = lambda: None,
 ) -> Totals:
     """Store the outcomes of a batch, send their signals, and return the counts for each outcome.
 
     ``settlements`` has the outcomes by row id. If ``delete_published`` is true, published rows are
     deleted instead of updated. If the database is down, ``pause`` is called to sleep between
-    attempts. It returns False to stop retrying.
+    attempts. It returns False to stop retrying. ``before`` is called at the start of each attempt.
     """
-    write = partial(database.settle, batch.token, settlements, delete_published=delete_published)
+
+    def write() -> set[int]:
+        before()
+        return database.settle(batch.token, settlements, delete_published=delete_published)
+
     return report(batch, settlements, write_patiently(database, batch, write, pause))
 
 

@@ -7,7 +7,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 from django.db import Error as DatabaseError
-from django.db import connection, transaction
+from django.db import InterfaceError, connection, transaction
 
 from django_outbox import progress
 from django_outbox.consumers import consumer
@@ -301,18 +301,18 @@ def test_a_process_is_not_alive_while_one_of_its_loops_hangs(
 
 @postgresql
 @pytest.mark.parametrize("options", [{}, {"batch": 5}, {"mode": "seen"}], ids=str)
-def test_the_marks_that_a_delivery_has_started_and_ended_are_durable(database, options):
+def test_new_deliveries_and_their_marks_are_durable(database, options):
     consumer("order.placed", name="ledger", **options)(lambda message: None)
     send(1, 2)
-    store_consumers()
-    Relay().drain()
     execute(
         """
         CREATE FUNCTION require_disk() RETURNS trigger LANGUAGE plpgsql AS $$
         BEGIN ASSERT current_setting('synchronous_commit') <> 'off'; RETURN NULL; END $$;
         CREATE CONSTRAINT TRIGGER require_disk AFTER UPDATE ON django_outbox_delivery
         DEFERRABLE INITIALLY DEFERRED FOR EACH ROW WHEN (NEW.is_running OR NEW.status = 'done')
-        EXECUTE FUNCTION require_disk()
+        EXECUTE FUNCTION require_disk();
+        CREATE CONSTRAINT TRIGGER require_disk_for_new AFTER INSERT ON django_outbox_delivery
+        DEFERRABLE INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION require_disk()
         """
     )
     try:
@@ -321,6 +321,26 @@ def test_the_marks_that_a_delivery_has_started_and_ended_are_durable(database, o
         execute("DROP FUNCTION require_disk CASCADE")
 
     assert [status for status, _ in states()] == ["done", "done"]
+
+
+@servers
+@pytest.mark.parametrize("are_lost", [True, False])
+def test_a_failover_between_creating_deliveries_and_settling_loses_nothing(database, are_lost):
+    consumer("order.placed", name="ledger")(book)
+    store_consumers()
+    send(1, 2, aggregate=7)
+
+    def fail_over(*args, **kwargs):
+        del database.settle
+        if are_lost:  # The new primary has the lease, but not the later commit.
+            Delivery.objects.all().delete()
+        raise InterfaceError
+
+    database.settle = fail_over
+
+    assert Relay().drain().published == 2
+    consume()
+    assert (booked(), Delivery.objects.count()) == ([1, 2], 2)
 
 
 @servers
