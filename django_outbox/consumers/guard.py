@@ -80,7 +80,11 @@ def guarded(
         raise
     if os.getpid() != pid:
         _exit_child(SystemExit(0))
-    if left_open := _clean_up(call, depths, language, zone):
+    closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
+    left_open = _clean_up(call, depths, language, zone)
+    if broken := [each for each in closed if depths.get(each)]:
+        raise TransactionMisused(_CLOSED.format(broken[0].alias))
+    if left_open:
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
     return returned
 
@@ -100,7 +104,7 @@ def _clean_up(
     left_open = ""
     for connection in call.connections:
         depth = depths.get(connection, 0 if connection.settings_dict["AUTOCOMMIT"] else None)
-        is_ours = connection in depths or connections[connection.alias] is connection
+        is_ours = connection in depths or connection in connections.all(initialized_only=True)
         if depth is not None and is_ours and _roll_back(connection, depth, call):
             left_open = connection.alias
     return left_open

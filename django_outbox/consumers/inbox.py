@@ -31,6 +31,7 @@ from django_outbox.consumers.guard import guarded
 from django_outbox.consumers.lost_connections import (
     IDLED_OUT,
     count_lost_connection,
+    record_success,
     refuse_lost_connections,
     store_earlier_losses,
 )
@@ -315,7 +316,7 @@ def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object
         if not is_about_erased(error):
             raise
         processed = Processed.ERASED
-    seen.add(inbox_name(declared), row)
+    record_success(inbox_alias(declared), partial(seen.add, inbox_name(declared), row))
     return processed
 
 

@@ -14,6 +14,7 @@ from contextvars import copy_context
 from typing import Final
 from uuid import UUID
 
+from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.consumers.failures import add_lost_connections
@@ -36,8 +37,8 @@ from django_outbox.tenants import current_tenant
 #: rejected. Restarts and failovers are very unlikely to reach this number.
 MAX_LOST_CONNECTIONS = 20
 IDLED_OUT: Final = (
-    "the database ended the handler's session, because its transaction took too long. Do slow work"
-    " outside the transaction, or raise the server's timeout"
+    "the database ended the handler's session, because it was idle or in a transaction for too long."
+    " Do slow work outside the transaction, or raise the server's timeout"
 )
 #: The maximum number of messages for which one process keeps counts in memory.
 _MAX_COUNTED: Final = 10_000
@@ -78,7 +79,7 @@ def count_lost_connection(
     :raises RejectMessage: A message's count exceeds ``MAX_LOST_CONNECTIONS``. Without this limit, a
         statement that crashes the server or is too large for it would be retried forever.
     """
-    if idled_out(error) or _has_outlasted_timeout(alias, error, seconds):
+    if idled_out(error, anywhere=True) or _has_outlasted_timeout(alias, error, seconds):
         raise TransactionMisused(IDLED_OUT) from error
     if len(_unstored) > _MAX_COUNTED:
         _unstored.clear()
@@ -87,6 +88,22 @@ def count_lost_connection(
         raise RejectMessage(
             "the handler repeatedly lost its database connection while processing it"
         ) from error
+
+
+def record_success(alias: str, record: Callable[[], object]) -> None:
+    """Call ``record``, which stores that a handler without a transaction has succeeded.
+
+    If the connection was lost meanwhile, call it again on a new one. The handler would otherwise be
+    repeated without end if it takes longer than a session may be idle.
+    """
+    __traceback_hide__ = True
+    try:
+        record()
+    except DatabaseError as error:
+        if not lost_connection(error) or database_for(alias).is_in_transaction:
+            raise
+        connections[alias].close()
+        record()
 
 
 def store_earlier_losses(consumer: str, messages: Sequence[Message]) -> None:

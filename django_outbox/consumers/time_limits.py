@@ -14,9 +14,11 @@ import os
 import signal
 import sys
 import threading
+import traceback
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from math import inf
+from pathlib import PurePath
 from time import monotonic, sleep
 from types import FrameType, TracebackType
 from typing import Any, Final, TypeVar
@@ -110,7 +112,13 @@ class Call:
     def time_out(self, why: str) -> None:
         """Interrupt the handler with a ``TimeLimitExceeded`` that says why, and where it was."""
         error = TimeLimitExceeded().with_traceback(self._stack())
-        error.args = (f"interrupted at {raised_at(error, 2) or 'its end'}, {why}",)
+        place = raised_at(error, 2)
+        names = [
+            f" in {frame.f_code.co_name}()"
+            for frame, line in traceback.walk_tb(error.__traceback__)
+            if place.endswith(f"{PurePath(frame.f_code.co_filename).name}:{line}")
+        ]
+        error.args = (f"interrupted at {place or 'its end'}{''.join(names[-1:])}, {why}",)
         self.interrupt(error)
 
     def interrupt(self, error: Exception) -> None:

@@ -109,9 +109,13 @@ def lost_connection(error: BaseException) -> bool:
     return any(is_disconnect(each) and str(each) not in _CLOSED_CURSOR for each in _chain(error))
 
 
-def idled_out(error: BaseException) -> bool:
-    """Return whether PostgreSQL has ended the session because a transaction was idle or open for too long."""
-    return any(state in {"25P03", "25P04"} for state in _states(error))
+def idled_out(error: BaseException, *, anywhere: bool = False) -> bool:
+    """Return whether PostgreSQL has ended the session because a transaction was idle or open for too long.
+
+    With ``anywhere``, a session that was idle outside a transaction counts too.
+    """
+    states = {"25P03", "25P04", "57P05"} if anywhere else {"25P03", "25P04"}
+    return not states.isdisjoint(_states(error))
 
 
 def names_its_cause(error: BaseException) -> bool:

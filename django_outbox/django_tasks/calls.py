@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache
 from importlib import import_module
+from time import monotonic
 from typing import Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
@@ -40,6 +41,7 @@ from django_outbox.consumers.inbox import (
     inbox_name,
     inbox_row,
 )
+from django_outbox.consumers.lost_connections import record_success, refuse_lost_connections
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import (
     Consumer,
@@ -569,7 +571,13 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
     def effect() -> None:
         __traceback_hide__ = True
         nonlocal returned
-        returned = _succeed(message, run, call_for(_IN_TRANSACTION, [message], _call, result))
+        began = monotonic()
+        value = call_for(_IN_TRANSACTION, [message], _call, result)
+        try:
+            returned = _succeed(message, run, value)
+        except Exception as error:
+            refuse_lost_connections(CONSUMER, _alias(), [message], error, monotonic() - began)
+            raise
 
     processed = apply_once(_IN_TRANSACTION, message, effect)
     if processed is Processed.ERASED:
@@ -585,7 +593,7 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
     __traceback_hide__ = True
     returned = call_for(_IN_TRANSACTION, [message], _call, result)
     try:
-        _succeed(message, run, returned)
+        record_success(_alias(), lambda: _succeed(message, run, returned))
     except DatabaseError:
         raise
     except Exception as error:

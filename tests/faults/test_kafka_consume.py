@@ -205,6 +205,20 @@ def test_what_kills_its_consumer_is_given_up_and_its_neighbours_are_not(
     assert header(letter, "x-outbox-reason") == f"{PROCESS_ENDED.reason}, attempt 3 of 3"
 
 
+@pytest.mark.deep
+def test_a_stuck_handler_uses_up_its_attempts_under_a_supervisor(
+    database: Database, group: Group, workers: Workers
+) -> None:
+    stuck, following = order(1, do="never return"), order(1)
+    group.publish(stuck, following)
+    outbox = {**group.outbox, "CONSUMERS": {"TIMEOUT": 0.5, "BACKOFF_BASE": 0.1}}
+    workers.outbox_consume(outbox, "--queue", group.queue, "--processes=1", CHILD_GRACE="2")
+    wait_until(LedgerEntry.objects.exists, "the next message is handled", every=0.1, patience=120)
+    [letter] = group.dead_letters()
+    assert header(letter, "x-outbox-reason").startswith("TimeLimitExceeded")
+    assert [each["attempt"] for each in workers.diary.entries("handling", stuck.id)] == [1, 2, 3]
+
+
 def test_a_poison_message_takes_no_stored_offsets_with_it(
     database: Database, kafka: KafkaBroker, workers: Workers
 ) -> None:

@@ -1,11 +1,15 @@
 """Handlers that cannot be interrupted, in real processes."""
 
+import json
+
 import pytest
 from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.models import Delivery
 from tests.support.deliveries import SETTINGS, states
+from tests.support.messages import received
+from tests.support.plants import Plant
 from tests.support.threads import wait_until
 from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
@@ -90,6 +94,35 @@ def test_without_a_limit_a_handler_that_is_taken_over_uses_up_its_attempts(worke
     order()
     workers.diary.wait_for("handled")
     assert LedgerEntry.objects.count() == 1
+
+
+@on_postgresql
+def test_a_time_limit_above_consumer_timeout_keeps_the_lease(workers):
+    order("patient.work", do="sleep", seconds=4)
+    start(workers, "--concurrency=2", CONSUMER_TIMEOUT=0.5)
+    wait_until(lambda: states("patient") == [("done", 1)], "it has finished")
+
+
+@on_postgresql
+@pytest.mark.parametrize("options", [{"RETRY_DELAYS": [1]}, {"PARTITIONS": 1}], ids=str)
+def test_on_rabbitmq_a_stuck_message_uses_up_its_attempts_and_no_other(
+    workers, rabbitmq_node, options
+):
+    plant = Plant(rabbitmq_node.broker, **options)
+    stuck, *others = (received(body=json.dumps({"do": do})) for do in ("never return", "", ""))
+    try:
+        for message in (stuck, *others):
+            plant.publish(message)
+        outbox = {**plant.outbox, "CONSUMERS": {"TIMEOUT": 0.5, "BACKOFF_BASE": 0.1}}
+        workers.outbox_consume(outbox, f"--queue={plant.queue}", "--processes=1", CHILD_GRACE="0.7")
+        wait_until(lambda: plant.broker.count(plant.dead_letter_queue), "it is dead-lettered")
+        workers.diary.wait_for("handled", times=2)
+        [(properties, _)] = plant.dead_letters()
+    finally:
+        plant.remove()
+    assert properties.headers["x-outbox-cause"] == "timed_out"
+    assert [each["attempt"] for each in workers.diary.entries("handling", stuck.id)] == [1, 2, 3]
+    assert [each["attempt"] for each in workers.diary.entries("handled")] == [1, 1]
 
 
 @on_postgresql

@@ -2,6 +2,7 @@
 
 import multiprocessing
 import os
+import re
 import socket
 import sys
 import time
@@ -74,7 +75,7 @@ def queries():
 def assert_timed_out(disposition):
     assert isinstance(disposition, RetryLater)
     assert disposition.cause == "timed_out"
-    assert "test_guard.py:" in disposition.reason
+    assert re.search(r"test_guard.py:\d+ in \w+\(\)", disposition.reason)
 
 
 @on_postgresql
@@ -206,6 +207,22 @@ def test_idling_out_counts_as_an_attempt(then):
     disposition = run(book, lambda: sql(impatient), lambda: time.sleep(0.3), then)
     assert isinstance(disposition, RetryLater)
     assert_only_the_next_one_succeeds()
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_idling_out_is_recognised_if_the_server_gives_no_reason(monkeypatch):
+    options = connection.settings_dict["OPTIONS"]
+    monkeypatch.setitem(options, "init_command", "SET SESSION wait_timeout = 1")
+    connection.close()
+    disposition = run(book, lambda: time.sleep(2), book)
+    connection.close()
+    assert isinstance(disposition, RetryLater)
+
+
+@on_postgresql
+def test_a_handler_without_a_transaction_is_not_repeated_if_its_session_has_idled_out():
+    steps = (lambda: sql("SET idle_session_timeout = 50"), lambda: time.sleep(0.3))
+    assert run(*steps, mode="seen") == Ack(Processed.HANDLED)
 
 
 @on_servers

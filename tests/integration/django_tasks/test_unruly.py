@@ -1,0 +1,36 @@
+"""Tasks that hang or close their connection, on the database transport."""
+
+import time
+
+import pytest
+from django.db import close_old_connections
+from django.tasks import task
+
+from tests.support.deliveries import SETTINGS, consume, make_due
+from tests.support.threads import PATIENCE
+
+from .tasks import FAILED
+
+
+@task
+def hang():
+    time.sleep(PATIENCE)
+
+
+@task
+def close_at_the_end():
+    close_old_connections()
+
+
+@pytest.mark.parametrize(
+    ("unruly", "error"), [(hang, "TimeLimitExceeded"), (close_at_the_end, "TransactionMisused")]
+)
+def test_each_attempt_counts_and_stores_its_error(project, outbox_settings, unruly, error):
+    outbox_settings(**SETTINGS, CONSUMERS={"MAX_ATTEMPTS": 2, "TIMEOUT": 0.3})
+    result = unruly.enqueue()
+    for _ in range(2):
+        consume()
+        make_due()
+    result.refresh()
+    assert result.status == FAILED
+    assert [each.exception_class.__name__ for each in result.errors] == [error] * 2
