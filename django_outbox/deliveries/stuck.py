@@ -109,7 +109,6 @@ class Warden:
 
     def _take_over(self, thread: threading.Thread, worker: Worker, call: Call) -> None:
         self._stuck_since = min(self._stuck_since, monotonic())
-        self._stop.set(_REASON)
         logger.error(
             "%s has not returned after its interruption (%s). This process will exit.",
             call.consumer,
@@ -117,6 +116,7 @@ class Warden:
             extra={"event": "handler_stuck", "consumer": call.consumer},
         )
         start_thread(partial(self._record, worker, call), "outbox stuck").join(_RECORDING_TIMEOUT)
+        self._stop.set(_REASON)  # Only now, so that the next process finds the failure recorded.
         self._is_caller_stuck |= thread is self._caller
         del self._workers[thread]
         give_up_on(thread)

@@ -249,10 +249,10 @@ class Handlers:
         item = received.item
         if item.crashed and item.failures >= received.max_attempts:
             return [_without_running(received, item.failures, PROCESS_ENDED)]
+        if self.turns and self._take_over(received):
+            return [_without_running(received, received.message.attempt, _TAKEN_OVER)]
         if not item.redelivered:
             return self.run([received])
-        if self._take_over(received):
-            return [_without_running(received, received.message.attempt, _TAKEN_OVER)]
         record = _record_of(received)
         if unfinished := record.unfinished(received.max_attempts):
             return [_without_running(received, *unfinished)]

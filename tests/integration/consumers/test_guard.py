@@ -17,10 +17,13 @@ from django_outbox.consumers import Consumer, Processed, consumer, lost_connecti
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode
+from django_outbox.consumers.time_limits import running_calls
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.relay.process import stop_on_signals
+from django_outbox.transports.memory import InMemorySource
+from django_outbox.transports.worker import Worker, share_process
 from tests.support.messages import received
-from tests.support.threads import PATIENCE, elsewhere
+from tests.support.threads import PATIENCE, elsewhere, wait_until
 from tests.testapp.models import LedgerEntry
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -132,6 +135,21 @@ def test_only_the_message_that_hangs_fails_in_a_batch():
     )
     assert_timed_out(failed)
     assert handled == Ack(Processed.HANDLED)
+
+
+@on_postgresql
+def test_a_thread_that_gets_an_overdue_message_from_a_broker_interrupts_the_other(outbox_settings):
+    outbox_settings(CONSUMERS={"CONSUMER_TIMEOUT": 0.01, "MAX_ATTEMPTS": 1})
+    hangs = Consumer(name="ledger", patterns=("#",), handler=lambda _: (book(), computes()))
+    first, second = workers = [Worker(InMemorySource(), [hangs]) for _ in range(2)]
+    share_process(workers)
+    message = received()
+    for each in workers:
+        each.source.send(message)
+    thread = elsewhere(lambda: first.run(until_empty=True))
+    wait_until(lambda: any(each.is_overdue(0.01) for each in running_calls()), "it is overdue")
+    assert second.run(until_empty=True) == thread.result() == 1
+    assert_only_the_next_one_succeeds()
 
 
 @on_postgresql
