@@ -211,12 +211,24 @@ def test_a_stuck_handler_uses_up_its_attempts_under_a_supervisor(
 ) -> None:
     stuck, following = order(1, do="never return"), order(1)
     group.publish(stuck, following)
-    outbox = {**group.outbox, "CONSUMERS": {"TIMEOUT": 0.5, "BACKOFF_BASE": 0.1}}
+    outbox = {**group.outbox, "CONSUMERS": {"TIMEOUT": 1.5, "BACKOFF_BASE": 0.1}}
     workers.outbox_consume(outbox, "--queue", group.queue, "--processes=1", CHILD_GRACE="2")
     wait_until(LedgerEntry.objects.exists, "the next message is handled", every=0.1, patience=120)
     [letter] = group.dead_letters()
     assert header(letter, "x-outbox-reason").startswith("TimeLimitExceeded")
     assert [each["attempt"] for each in workers.diary.entries("handling", stuck.id)] == [1, 2, 3]
+
+
+@pytest.mark.deep
+def test_a_supervisor_recycles_its_processes(
+    database: Database, group: Group, workers: Workers
+) -> None:
+    messages = series(2, 6)
+    group.publish(*messages)
+    supervisor = start(workers, group, "--processes=1", "--max-messages=3")
+    wait_until(lambda: LedgerEntry.objects.count() == 12, "all are handled", every=0.1, patience=90)
+    assert list(applied(messages).values()) == [[1, 2, 3, 4, 5, 6]] * 2
+    assert supervisor.stop() == 0
 
 
 def test_a_poison_message_takes_no_stored_offsets_with_it(

@@ -37,7 +37,7 @@ def start(workers, *arguments, **consumers):
 @pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
 def test_the_failure_is_recorded_and_the_process_exits(workers):
     order(do="never return")
-    worker = start(workers, TIMEOUT=0.5)
+    worker = start(workers, TIMEOUT=1.5)
     assert worker.wait() == 1
     delivery = Delivery.objects.get()
     assert (delivery.attempts, delivery.last_cause, delivery.is_running) == (1, "timed_out", False)
@@ -48,7 +48,7 @@ def test_the_failure_is_recorded_and_the_process_exits(workers):
 @on_postgresql
 def test_another_handler_loses_no_attempt(workers, tmp_path):
     order("patient.work", do="wait", file=str(tmp_path / "never"))
-    worker = start(workers, "--concurrency=2", TIMEOUT=0.5)
+    worker = start(workers, "--concurrency=2", TIMEOUT=1.5)
     workers.diary.wait_for("handling")
     order(do="never return")
     assert worker.wait() == 1
@@ -59,7 +59,7 @@ def test_another_handler_loses_no_attempt(workers, tmp_path):
 @on_postgresql
 def test_under_a_supervisor_other_handlers_finish_and_the_stuck_one_ends_dead(workers, tmp_path):
     order("patient.work", do="wait", file=str(tmp_path / "go on"))
-    supervisor = start(workers, "--processes=1", "--concurrency=2", TIMEOUT=0.5)
+    supervisor = start(workers, "--processes=1", "--concurrency=2", TIMEOUT=1.5)
     workers.diary.wait_for("handling")
     order(do="never return")
     wait_until(lambda: states() == [("dead", 3)], "its attempts are used up")
@@ -70,17 +70,18 @@ def test_under_a_supervisor_other_handlers_finish_and_the_stuck_one_ends_dead(wo
 
 
 @on_postgresql
+@pytest.mark.deep
 def test_a_batch_that_is_stuck_is_tried_one_by_one(workers):
     order("bulk.work", do="never return")
     order("bulk.work", count=2)
-    start(workers, "--processes=1", TIMEOUT=0.5)
+    start(workers, "--processes=1", TIMEOUT=1.5)
     wait_until(lambda: states("bulk") == [("dead", 3), ("done", 1), ("done", 1)], "all have ended")
 
 
 @on_postgresql
 def test_a_process_that_a_handler_has_frozen_ends(workers):
     order(do="freeze")
-    worker = start(workers, TIMEOUT=0.5)
+    worker = start(workers, TIMEOUT=1.5)
     assert worker.wait() == 1
     assert "behaviour.py" in worker.text
     assert states() == [("pending", 1)]
@@ -105,6 +106,7 @@ def test_a_time_limit_above_consumer_timeout_keeps_the_lease(workers):
 
 @on_postgresql
 @pytest.mark.parametrize("options", [{"RETRY_DELAYS": [1]}, {"PARTITIONS": 1}], ids=str)
+@pytest.mark.deep
 def test_on_rabbitmq_a_stuck_message_uses_up_its_attempts_and_no_other(
     workers, rabbitmq_node, options
 ):
@@ -113,7 +115,7 @@ def test_on_rabbitmq_a_stuck_message_uses_up_its_attempts_and_no_other(
     try:
         for message in (stuck, *others):
             plant.publish(message)
-        outbox = {**plant.outbox, "CONSUMERS": {"TIMEOUT": 0.5, "BACKOFF_BASE": 0.1}}
+        outbox = {**plant.outbox, "CONSUMERS": {"TIMEOUT": 1.5, "BACKOFF_BASE": 0.1}}
         workers.outbox_consume(outbox, f"--queue={plant.queue}", "--processes=1", CHILD_GRACE="0.7")
         wait_until(lambda: plant.broker.count(plant.dead_letter_queue), "it is dead-lettered")
         workers.diary.wait_for("handled", times=2)

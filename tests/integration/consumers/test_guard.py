@@ -119,7 +119,7 @@ def test_a_handler_that_swallows_its_interruption_still_fails():
 
 @on_postgresql
 def test_an_on_commit_callback_has_the_time_limit_too():
-    assert run(book, lambda: transaction.on_commit(sleeps), timeout=0.5) == Ack(Processed.HANDLED)
+    assert run(lambda: transaction.on_commit(sleeps), timeout=0.5) == Ack(Processed.HANDLED)
 
 
 @on_postgresql
