@@ -10,6 +10,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import derive_routes, task_backends
 from django_outbox.logs import safety as log_safety
+from django_outbox.migrating import install as install_migration_rules
 
 
 class OutboxConfig(AppConfig):
@@ -33,6 +34,7 @@ class OutboxConfig(AppConfig):
         dead_letter_status.install()
         derive_routes(mailers.mail_routes, *mailers.SETTING_NAMES)
         register_checks()
+        install_migration_rules()
         post_migrate.connect(store_after_migrate, sender=self)
         audit.install()
         bulk.install()

@@ -6,6 +6,8 @@ from django.apps import AppConfig
 from django.db.models.signals import post_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.migrating import install as install_migration_rules
+
 
 class EncryptionConfig(AppConfig):
     """The app that is enabled by adding ``"django_outbox.encryption"`` to ``INSTALLED_APPS``."""
@@ -46,6 +48,7 @@ class EncryptionConfig(AppConfig):
         ordering.install()
         rest_framework.install()
         pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
+        install_migration_rules()
         post_migrate.connect(addresses.remember_after_migrate, sender=self)
         post_migrate.connect(
             fingerprints.record_after_migrate,

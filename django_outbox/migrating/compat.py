@@ -1,0 +1,39 @@
+"""The private parts of Django's migration framework that this package uses.
+
+``tests/integration/databases/test_migration_rules.py`` fails if Django changes one of them.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, Literal
+
+from django.db.migrations import Migration
+
+#: What ``pre_migrate`` passes as ``plan``: the migrations, and whether each is to be reversed.
+Plan = Sequence[tuple[Migration, bool]]
+#: ``Migration.apply`` or ``unapply``. It takes a project state and a schema editor, and returns a state.
+Step = Callable[[Any, Any], Any]
+
+
+def wrap(
+    migration: Migration, name: Literal["apply", "unapply"], around: Callable[[Step, Any, Any], Any]
+) -> None:
+    """Make the executor call ``around(step, state, editor)`` instead of the step.
+
+    Each ``migrate`` loads its own migration instances, and ``--fake`` does not call their steps.
+    """
+    setattr(migration, name, partial(around, getattr(migration, name)))
+
+
+def run_deferred_sql(editor: Any) -> None:
+    """Run the statements that the editor has saved for the end, such as those for new indexes."""
+    for statement in editor.deferred_sql:
+        editor.execute(statement, None)
+    forget_deferred_sql(editor)
+
+
+def forget_deferred_sql(editor: Any) -> None:
+    """Drop the statements that the editor has saved for the end."""
+    editor.deferred_sql.clear()

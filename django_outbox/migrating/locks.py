@@ -1,0 +1,154 @@
+"""Take the locks of a migration with a short timeout, and try again until they are free.
+
+While ``ALTER TABLE`` waits for a lock, for example behind a backup, every later statement on that
+table waits behind it. docs/decisions/migrations.md gives the reasons for the details.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass
+from functools import partial
+from time import sleep
+from typing import Any, Final, TextIO, TypeVar
+
+from django.db import DatabaseError, connections, router, transaction
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.migrations import Migration
+
+from django_outbox.migrating import APPS, compat
+
+#: How many seconds a statement waits for a lock. PostgreSQL cancels an autovacuum only for a
+#: statement that has waited for ``deadlock_timeout``, which is one second by default.
+LOCK_TIMEOUT = 2
+#: The seconds between attempts. The last value is repeated.
+PAUSES = (1.0, 2.0, 4.0, 8.0, 15.0)
+
+#: A lock timeout and a deadlock, as PostgreSQL's SQLSTATEs and as MySQL's error numbers.
+_LOCKED: Final = ("55P03", "40P01", 1205, 1213)
+
+_T = TypeVar("_T")
+
+
+def limit_waits(plan: compat.Plan, alias: str, stdout: TextIO | None) -> None:
+    """Make this package's migrations in the plan wait for locks without blocking other sessions.
+
+    SQLite and MongoDB have no such queue for table locks. Inside a transaction of the caller,
+    nothing is changed either, because a pause would keep the locks of all earlier migrations.
+    """
+    connection = connections[alias]
+    if connection.vendor not in {"postgresql", "mysql"} or not connection.get_autocommit():
+        return
+    for migration, backwards in plan:
+        if _is_ours(migration):
+            patience = _Patience(migration, connection, stdout)
+            is_atomic = migration.atomic and connection.vendor == "postgresql"
+            around = patience.as_a_whole if is_atomic else patience.by_statement
+            compat.wrap(migration, "unapply" if backwards else "apply", around)
+
+
+def _is_ours(migration: Migration) -> bool:
+    """Return whether it is our migration, or a project's that only partitions the outbox."""
+    modules = {type(operation).__module__ for operation in migration.operations}
+    return migration.app_label in APPS or modules == {"django_outbox.databases.partitioning"}
+
+
+@dataclass(frozen=True, slots=True)
+class _Patience:
+    """Runs one migration, and repeats the part of it that did not get a lock."""
+
+    migration: Migration
+    connection: BaseDatabaseWrapper
+    stdout: TextIO | None
+
+    def as_a_whole(self, step: compat.Step, state: Any, editor: Any) -> Any:
+        """Repeat the whole migration. Rolling back to a savepoint releases the locks it already has."""
+
+        def attempt() -> Any:
+            compat.forget_deferred_sql(editor)
+            result = step(state.clone(), editor)
+            compat.run_deferred_sql(editor)
+            return result
+
+        # Django's transaction stays open during the pauses.
+        self._execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+        return self._repeat(attempt)
+
+    def by_statement(self, step: compat.Step, state: Any, editor: Any) -> Any:
+        """Repeat single statements, because the earlier ones are already committed."""
+        execute = editor.execute
+
+        def patiently(sql: Any, params: Any = ()) -> None:
+            if " INDEX CONCURRENTLY " in str(sql):
+                # It blocks no writer while it waits, and a timeout would leave an invalid index.
+                execute(sql, params)
+            else:
+                self._repeat(partial(execute, sql, params))
+
+        editor.execute = patiently
+        if self.connection.vendor == "mysql":
+            self._wait_for_tables()
+        return step(state, editor)
+
+    def _wait_for_tables(self) -> None:
+        """Wait before the first statement, so that stopping a waiting ``migrate`` leaves nothing half done."""
+        names = {
+            getattr(operation, "model_name", getattr(operation, "name", "")).lower()
+            for operation in self.migration.operations
+        }
+        label = self.migration.app_label
+        if not router.allow_migrate(self.connection.alias, label):
+            return
+        for table in self.connection.introspection.table_names():
+            if table.removeprefix(f"{label}_") in names - {table}:
+                # The user may lack the privilege, and some servers do not have the statement.
+                with suppress(DatabaseError):
+                    lock = f"LOCK TABLES {self.connection.ops.quote_name(table)} WRITE"
+                    self._repeat(partial(self._execute, lock))
+                    self._execute("UNLOCK TABLES")
+
+    def _repeat(self, attempt: Callable[[], _T]) -> _T:
+        pauses = iter(PAUSES)
+        while True:
+            try:
+                with self._short_timeout():
+                    return attempt()
+            except DatabaseError as error:
+                if not _is_locked(error):
+                    raise
+            pause = next(pauses, PAUSES[-1])
+            if self.stdout:
+                self.stdout.write(
+                    f"\n    {self.migration} needs a table that another transaction is using,"
+                    f" such as a backup. Trying again in {pause:g} s.\n"
+                )
+                self.stdout.flush()
+            sleep(pause)
+
+    @contextmanager
+    def _short_timeout(self) -> Iterator[None]:
+        if self.connection.vendor == "postgresql":
+            with transaction.atomic(self.connection.alias):
+                self._execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}s'")
+                yield
+            return
+        with self.connection.cursor() as cursor:
+            cursor.execute("SELECT @@SESSION.lock_wait_timeout")
+            (before,) = cursor.fetchone()
+        self._execute(f"SET SESSION lock_wait_timeout = {LOCK_TIMEOUT}")
+        try:
+            yield
+        finally:
+            with suppress(DatabaseError):  # A lost connection must not hide the first error.
+                self._execute(f"SET SESSION lock_wait_timeout = {before}")
+
+    def _execute(self, sql: str) -> None:
+        with self.connection.cursor() as cursor:
+            cursor.execute(sql)
+
+
+def _is_locked(error: DatabaseError) -> bool:
+    cause = error.__cause__ or error
+    codes = (getattr(cause, "sqlstate", None), getattr(cause, "pgcode", None), *cause.args[:1])
+    return any(code in _LOCKED for code in codes)

@@ -1,0 +1,98 @@
+"""Which rows and columns a rollback must not destroy.
+
+Whatever is not listed here is protected: every row of a table, and every value other than the
+default in a column of a protected row. The filters run on historical models, so they may only use
+the columns that their table had from the start.
+"""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Final
+
+from django.db.models import Q
+
+
+@dataclass(frozen=True, slots=True)
+class Needed:
+    """The rows of a table that must not be lost, and the advice for a table that has some."""
+
+    what: str = "rows"
+    advice: str = "Copy what you need, because it cannot be computed again."
+    rows: Q | None = None
+    """A filter for the rows. None means all rows."""
+    more_than: int = 0
+    """The number of rows that ``migrate`` can store again by itself."""
+
+
+TABLES: Final = {
+    "django_outbox.outboxmessage": Needed(
+        "pending or dead messages",
+        "Let outbox_relay publish them, and requeue or discard the dead ones.",
+        Q(status__in=["pending", "dead"]),
+    ),
+    "django_outbox.delivery": Needed(
+        "waiting or dead deliveries",
+        "Let the workers and relays finish them, and requeue or discard the dead ones.",
+        Q(status__in=["pending", "blocked", "dead"]),
+    ),
+    "django_outbox.externalcall": Needed(
+        "external requests without a known outcome",
+        "Record their outcomes with outbox_calls.",
+        Q(state__in=["reserved", "unknown"]),
+    ),
+    "django_outbox.storeddeadletter": Needed(
+        "stored dead letters",
+        "Requeue or discard them with outbox_dead_letters.",
+        Q(status="dead"),
+    ),
+    # The row of a pause that has ended stays for as long as its messages may still be parked.
+    "django_outbox.pause": Needed(
+        "pauses",
+        "End them with outbox_resume, and let a relay make their messages due again.",
+    ),
+    "django_outbox.retiredtenant": Needed(
+        "names of deleted tenants",
+        "Without them, a new tenant with the same name can get the work of the deleted one.",
+    ),
+    "django_outbox_encryption.subjectkey": Needed(
+        "keys of persons",
+        "Without them, the data of these persons can never be decrypted.",
+    ),
+    "django_outbox_encryption.databaseaddress": Needed(
+        "addresses of this database",
+        "Without them, outbox_erase --again must be told which erasures belong to this database.",
+        more_than=1,
+    ),
+    "django_outbox_webhooks.endpoint": Needed(
+        "webhook endpoints",
+        "Delete the endpoints that you no longer need.",
+    ),
+}
+
+#: Tables and columns that hold only records of finished work, diagnoses, or what is stored again.
+EXPENDABLE: Final = frozenset(
+    {
+        "django_outbox.aggregatecursor",
+        "django_outbox.auditentry",
+        "django_outbox.capturedmessage",
+        "django_outbox.consumerprocess",
+        "django_outbox.delivery.last_cause",
+        "django_outbox.delivery.unroutable_since",
+        "django_outbox.destination",
+        "django_outbox.messagekey",
+        "django_outbox.outboxmessage.last_cause",
+        "django_outbox.outboxmessage.requeued_at",
+        "django_outbox.outboxmessage.unroutable_since",
+        "django_outbox.processedmessage",
+        "django_outbox.relayprocess",
+        "django_outbox.storedfailure",
+        "django_outbox.storedresponse",
+        "django_outbox.taskrun",
+        "django_outbox_encryption.exportedkey",
+        "django_outbox_encryption.keyfingerprint",
+        "django_outbox_webhooks.attempt",
+        "django_outbox_webhooks.declaredevent",
+        "django_outbox_webhooks.receivedwebhook",
+    }
+)

@@ -1,0 +1,166 @@
+"""The page about upgrading, followed from the previous release with work in flight."""
+
+import io
+import re
+import shutil
+import subprocess
+import sys
+import tarfile
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+
+from tests.support import services
+from tests.support.children import python_path
+from tests.support.pages import section
+from tests.support.small_project import RUN, SETTINGS, small_project
+
+pytestmark = pytest.mark.thorough
+
+ROOT = Path(__file__).parents[2]
+RELEASE = "3335e34"
+OUTBOX = """
+OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}}
+"""
+MODELS = """
+from django.db import models
+
+class Note(models.Model):
+    number = models.IntegerField()
+"""
+CONSUMERS = """
+from django_outbox.consumers import consumer
+from shop.models import Note
+
+@consumer("order.placed", name="notes")
+def write_note(message):
+    Note.objects.create(number=message.payload["number"])
+"""
+DRAIN = "$ outbox_consume --relay --once"
+#: What a relay leaves behind when it is killed: a claim whose lease has ended.
+ABANDON = """
+from datetime import timedelta
+from django_outbox.batches import Limits
+from django_outbox.databases import database_for
+
+limits = Limits(rows=1, bytes=1 << 20, lease=timedelta(milliseconds=1))
+assert database_for("default").claim(limits, "killed:1")
+"""
+NO_TABLES = """
+from django.db import connection
+assert not [name for name in connection.introspection.table_names() if "outbox" in name]
+"""
+
+
+def enqueue(*numbers):
+    return f"""
+from django.db import transaction
+from django_outbox import enqueue
+
+with transaction.atomic():
+    for number in {numbers}:
+        enqueue("order.placed", {{"number": number}})
+"""
+
+
+def handled_once(count):
+    return f"""
+from shop.models import Note
+numbers = sorted(Note.objects.values_list("number", flat=True))
+assert numbers == list(range({count})), numbers
+"""
+
+
+def commands(heading):
+    text = section("howto/upgrade.md", heading)
+    found = re.findall(r"^ *\$ python manage.py (.+)$", text, re.MULTILINE)
+    assert found
+    return [f"$ {line}" for line in found]
+
+
+@pytest.fixture
+def release(tmp_path):
+    """A directory with the package as it was released."""
+    if not shutil.which("git"):
+        pytest.skip("git is not installed")
+    archive = subprocess.run(
+        ["git", "archive", RELEASE, "django_outbox"], cwd=ROOT, capture_output=True
+    )
+    if archive.returncode:
+        pytest.skip(f"this checkout does not have the commit {RELEASE}")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extractall(tmp_path / "release")
+    return tmp_path / "release"
+
+
+@contextmanager
+def still_running(project, before, after):
+    """Run one process that does some steps, waits until the block ends, and does the others."""
+    wait = "print('waiting', flush=True); input()"
+    with subprocess.Popen(
+        [sys.executable, "-c", RUN, *before, wait, *after],
+        cwd=project.directory,
+        env=project.env,
+        text=True,
+        stdin=subprocess.PIPE,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.STDOUT,
+    ) as process:
+        try:
+            output = "".join(iter(lambda: process.stdout.readline() or "waiting\n", "waiting\n"))
+            assert process.poll() is None, output
+            yield
+            output += process.communicate("\n", timeout=120)[0]
+            assert process.returncode == 0, output
+        finally:
+            process.kill()
+
+
+@pytest.mark.parametrize(
+    "vendor",
+    ["postgresql", *(pytest.param(v, marks=pytest.mark.deep) for v in ("mysql", "sqlite"))],
+)
+def test_no_message_is_lost_or_repeated(vendor, release, tmp_path, django_db_blocker):
+    if vendor == "postgresql":
+        services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    elif vendor == "mysql":
+        services.require(services.MYSQL_URL, "MariaDB")
+    apps = ("django_outbox", "django_outbox.webhooks", "shop")
+    with django_db_blocker.unblock(), small_project(tmp_path, vendor, *apps) as project:
+
+        def install(package):
+            project.env["PYTHONPATH"] = python_path(tmp_path, package)
+            return f"import django_outbox as p; assert p.__file__.startswith({str(package)!r})"
+
+        project.write("settings.py", SETTINGS + OUTBOX)
+        project.write("shop/models.py", MODELS)
+        project.write("shop/consumers.py", CONSUMERS)
+        # Messages are handled, waiting for a worker, claimed by a dead relay, and not yet claimed.
+        in_flight = [
+            *(install(release), "$ makemigrations shop", "$ migrate"),
+            *(enqueue(0), DRAIN, enqueue(1, 2), "$ outbox_relay --once", enqueue(3, 4), ABANDON),
+        ]
+        old_beside_new = [enqueue(7), DRAIN, handled_once(8), enqueue(8), "$ outbox_relay --once"]
+        with still_running(project, in_flight, old_beside_new):
+            project.run(
+                *(install(ROOT), *commands("Upgrade"), enqueue(5), DRAIN, handled_once(6)),
+                enqueue(6),
+            )
+
+        # The commands must lead to exactly the schema of the release.
+        project.run(enqueue(9), *commands("Roll back"))
+        only_released = """
+from django.db import connection
+from django.db.migrations.loader import MigrationLoader
+loader = MigrationLoader(connection)
+assert set(loader.applied_migrations) == set(loader.disk_migrations)
+"""
+        project.run(install(release), only_released, DRAIN, handled_once(10), enqueue(10))
+
+        project.run(install(ROOT), *commands("Upgrade"), "$ outbox_relay --once")
+        refusal = project.run("$ migrate django_outbox 0011", fails=True)
+        shown = re.search(r"```text\n(.*?)```", section("howto/upgrade.md", "Roll back"), re.DOTALL)
+        assert shown[1].replace("(5)", "(1)") in refusal
+        project.run(*commands("Uninstall"), handled_once(11), NO_TABLES)
