@@ -10,7 +10,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import derive_routes, task_backends
 from django_outbox.logs import safety as log_safety
-from django_outbox.migrating import install as install_migration_rules
+from django_outbox.migrating.receiver import install as install_migration_rules
 
 
 class OutboxConfig(AppConfig):

@@ -6,7 +6,7 @@ from django.apps import AppConfig
 from django.db.models.signals import post_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.migrating import install as install_migration_rules
+from django_outbox.migrating.receiver import install as install_migration_rules
 
 
 class EncryptionConfig(AppConfig):

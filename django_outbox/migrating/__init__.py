@@ -6,27 +6,7 @@ package imports only Django, because the encryption app also uses it when it is 
 
 from __future__ import annotations
 
-from typing import Any, Final
-
-from django.apps import AppConfig
-from django.db.models.signals import pre_migrate
+from typing import Final
 
 #: The labels of the apps whose migrations follow the rules.
 APPS: Final = ("django_outbox", "django_outbox_encryption", "django_outbox_webhooks")
-
-
-def install() -> None:
-    """Apply the rules whenever ``migrate`` runs. Calling this twice has no further effect."""
-    pre_migrate.connect(_before_migrating)
-
-
-def _before_migrating(sender: AppConfig, plan: Any = None, **kwargs: Any) -> None:
-    # Django sends the signal once for each app, with the same plan.
-    if not plan or sender.label != next(each for each in sender.apps.app_configs if each in APPS):
-        return
-    from django_outbox.migrating import locks, rollback  # Only ``migrate`` needs them.
-
-    # In this order, a step that has waited for a lock checks the data again.
-    rollback.guard(plan, kwargs["apps"], kwargs["using"])
-    stdout = kwargs.get("stdout") if kwargs.get("verbosity") else None
-    locks.limit_waits(plan, kwargs["using"], stdout)

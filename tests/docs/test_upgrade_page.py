@@ -162,5 +162,5 @@ assert set(loader.applied_migrations) == set(loader.disk_migrations)
         project.run(install(ROOT), *commands("Upgrade"), "$ outbox_relay --once")
         refusal = project.run("$ migrate django_outbox 0011", fails=True)
         shown = re.search(r"```text\n(.*?)```", section("howto/upgrade.md", "Roll back"), re.DOTALL)
-        assert shown[1].replace("(5)", "(1)") in refusal
+        assert shown[1].replace("(5)", "(1)") in refusal, refusal
         project.run(*commands("Uninstall"), handled_once(11), NO_TABLES)
