@@ -1,7 +1,8 @@
 # One image for your project's relay, consumers and one-off commands.
 # Copy this file and Dockerfile.dockerignore next to your manage.py, then run:
 #   docker build -t myproject .
-# Your requirements.txt must list django-transactional-outbox with the extras that you use.
+# Your requirements.txt must list this package with the extras that you use. It is not on PyPI yet, so
+# give its git URL or a wheel. The build stage then needs git, or a COPY of the wheel.
 
 FROM python:3.13-slim AS build
 WORKDIR /app

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+from importlib import import_module
+
 from django.apps import AppConfig, apps
 from django.conf import settings
 from django.db.models.signals import post_migrate
-from django.utils.module_loading import autodiscover_modules
+from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.conf import derive_routes, task_backends
+from django_outbox.conf import DISCOVERED, derive_routes, excluded_modules, task_backends
 from django_outbox.logs import safety as log_safety
 from django_outbox.migrating.receiver import install as install_migration_rules
 
@@ -43,7 +45,7 @@ class OutboxConfig(AppConfig):
             from django_outbox.relay.on_commit import publish_on_commit
 
             publish_on_commit()
-        autodiscover_modules("events", "consumers")
+        _autodiscover()
         if task_backends():
             from django_outbox.django_tasks.calls import register_consumer
 
@@ -65,3 +67,20 @@ class OutboxConfig(AppConfig):
             register_source(DeadLetterSource())
             register_source(TracebackSource())
             erasure.install()
+
+
+def _autodiscover() -> None:
+    excluded = excluded_modules()
+    for app in apps.get_app_configs():
+        for name in DISCOVERED:
+            module = f"{app.name}.{name}"
+            if module in excluded or not module_has_submodule(app.module, name):
+                continue
+            try:
+                import_module(module)
+            except Exception as error:
+                error.add_note(
+                    f"django_outbox imports {module} at start-up. If that module has nothing to do"
+                    f' with the outbox, set OUTBOX["AUTODISCOVER_EXCLUDE"] = ["{module}"].'
+                )
+                raise

@@ -60,6 +60,7 @@ class OutboxSettings:
     poll_interval: tuple[timedelta, timedelta] = (timedelta(seconds=0.2), timedelta(seconds=1))
     wakeup: Literal["auto", "notify", "poll"] = "auto"
     publish_on_commit: bool = False
+    autodiscover_exclude: tuple[str, ...] = ()
     show_error_details: bool | None = None
     """Whether logs and stored errors include exception messages. If None, ``DEBUG`` decides."""
     retry: RetryPolicy = field(default_factory=RetryPolicy)
@@ -161,6 +162,20 @@ setting_changed.connect(_reset, dispatch_uid="django_outbox.conf")
 
 #: The path of the backend that sends Django's built-in tasks through the outbox.
 TASK_BACKEND = "django_outbox.django_tasks.OutboxBackend"
+
+
+#: The modules that are imported from every installed app at start-up.
+DISCOVERED = ("events", "consumers")
+
+
+def excluded_modules() -> tuple[str, ...]:
+    """Return ``OUTBOX["AUTODISCOVER_EXCLUDE"]``, even if other settings are invalid.
+
+    It is needed while Django starts, before the system checks can report invalid settings.
+    """
+    raw = getattr(django_settings, "OUTBOX", {})
+    reader = SettingsReader(raw if isinstance(raw, Mapping) else {}, "OUTBOX")
+    return reader.read("AUTODISCOVER_EXCLUDE", _discovered_modules, ())
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
@@ -349,6 +364,15 @@ def _source(value: Any) -> str:
     return text(value)
 
 
+def _discovered_modules(value: Any) -> tuple[str, ...]:
+    endings = tuple(f".{name}" for name in DISCOVERED)
+    if not isinstance(value, list | tuple) or not all(
+        isinstance(each, str) and each.endswith(endings) for each in value
+    ):
+        raise WrongValue('must be a list of events or consumers modules: ["chat.consumers"].')
+    return tuple(value)
+
+
 def _alias(value: Any) -> str | None:
     return None if value is None else text(value)
 
@@ -438,6 +462,7 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
         _WAKEUPS, "If you omit this key, a commit wakes the relay on databases that support it."
     ),
     "PUBLISH_ON_COMMIT": flag,
+    "AUTODISCOVER_EXCLUDE": _discovered_modules,
     "SHOW_ERROR_DETAILS": flag,
     "UNROUTABLE_TIMEOUT": _duration,
     "BREAKER_CAP": _duration,

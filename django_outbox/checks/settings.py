@@ -404,8 +404,8 @@ def name_clash() -> Error:
         "The distribution django-outbox is installed. It is an unrelated project that also "
         "installs a package named django_outbox, so it overwrites files of "
         "django-transactional-outbox.",
-        hint="Run: pip uninstall django-outbox"
-        " && pip install --force-reinstall --no-deps django-transactional-outbox",
+        hint="Run pip uninstall django-outbox. Then install this package again from where you got"
+        " it: pip install --force-reinstall --no-deps path/to/clone",
         id="django_outbox.E020",
     )
 

@@ -26,6 +26,7 @@ from django.db.backends.signals import connection_created
 from django.db.models import Q
 from django.db.models.query import RawQuerySet
 from django.db.models.sql import Query, RawQuery
+from django.db.transaction import TransactionManagementError
 from django.http import HttpRequest
 from django.views.debug import SafeExceptionReporterFilter
 
@@ -142,6 +143,9 @@ def _mask_error(error: BaseException | None, names: set[str]) -> None:
 
     ``names`` contains the lower-case words of the SQL statement, which are not masked.
     """
+    if isinstance(error, TransactionManagementError):
+        # Django wrote this text. Its cause is the earlier error that broke the transaction.
+        error = error.__cause__
     quotes_values = _may_quote_values(error)
     while error is not None:
         is_integrity = any(kind.__name__ == "IntegrityError" for kind in type(error).__mro__)

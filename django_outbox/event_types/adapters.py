@@ -144,6 +144,12 @@ def _reader(kind: Any) -> Callable[[str], Any]:
             " so the payload cannot be converted to an instance. Pass the topic instead of"
             " the class, and read message.payload."
         )
+    if not (_is_pydantic(kind) or _is_msgspec(kind) or _installed_libraries()):
+        raise ValueError(
+            f"{kind.__qualname__} is a dataclass, and converting a payload to an instance of it"
+            " needs msgspec or pydantic. Install one of them, or pass the topic instead of the"
+            " class and read message.payload."
+        )
     library = _reading_library(kind)
     if library.name == "pydantic":
         for each in _classes_within(kind, set()):
@@ -304,15 +310,17 @@ def _libraries(definition: Any) -> list[_Library]:
             f"{name} has no 'schema' dict and is neither a pydantic model, a msgspec"
             " Struct nor a dataclass."
         )
-    installed: list[_Library] = [
-        library for library in (_Msgspec(), _Pydantic()) if find_spec(library.name) is not None
-    ]
+    installed = _installed_libraries()
     if not installed:
         raise ValueError(
             f"{name} is a dataclass: install msgspec or pydantic to read its"
             " types, or give the class a 'schema'."
         )
     return installed
+
+
+def _installed_libraries() -> list[_Library]:
+    return [library for library in (_Msgspec(), _Pydantic()) if find_spec(library.name) is not None]
 
 
 def _is_pydantic(kind: Any) -> bool:

@@ -99,7 +99,7 @@ class CompiledSchema:
         except jsonschema_rs.ValidationError as error:
             where = "/".join(map(str, error.instance_path)) or "its root"
             raise ValueError(
-                f"not a valid JSON Schema 2020-12, at {where}: {error.kind.name}"
+                f"not a valid JSON Schema 2020-12, at {where}: {_fault_of_schema(error)}"
             ) from None
         except jsonschema_rs.ReferencingError as error:
             raise ValueError(f"a $ref of the schema cannot be resolved: {error}") from None
@@ -153,6 +153,17 @@ class CompiledSchema:
         found = self._violation(error)
         is_same_place = found.pointer in (pointer, "")
         return f"{found.keyword} {found.expected}".strip() if is_same_place else str(found)
+
+
+def _fault_of_schema(error: jsonschema_rs.ValidationError) -> str:
+    """Say what is wrong with a schema. Unlike a payload, a schema is code and may be quoted."""
+    details: dict[str, Any] = error.kind.as_dict()
+    if "options" in details:
+        return f"{_as_json(error.instance)} is not one of {_as_json(details['options'])}"
+    if alternatives := [errors[0] for errors in details.get("context", []) if errors]:
+        # The alternative that got furthest into the value is the one that the author meant.
+        return _fault_of_schema(max(alternatives, key=lambda each: len(each.instance_path)))
+    return error.message
 
 
 def _as_json(value: Any) -> str:

@@ -156,7 +156,7 @@ _RECOVERED: Final = "its Kafka partition has only just recovered"
 #: tests a partition, whose timeout may be shorter than the configured delay.
 _NO_LINGER: Final = {"linger.ms": 0, "queue.buffering.max.ms": 0}
 _MISSING: Final = "confluent-kafka is not installed"
-_INSTALL: Final = "pip install 'django-transactional-outbox[kafka]'"
+_INSTALL: Final = "pip install confluent-kafka"
 
 
 class KafkaPublisher:

@@ -129,8 +129,7 @@ def metrics_port(options: Mapping[str, Any], *, of_children: bool = False) -> It
         from django_outbox.contrib.prometheus.processes import combined_metrics
     except ImportError as error:
         raise CommandError(
-            f"--metrics-port needs prometheus_client ({error}):"
-            " pip install 'django-transactional-outbox[prometheus]'."
+            f"--metrics-port needs prometheus_client ({error}): pip install prometheus-client."
         ) from error
     with ExitStack() as stack:
         server: Any = combined_metrics if of_children else metrics_server

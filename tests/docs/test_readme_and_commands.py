@@ -80,3 +80,11 @@ def test_the_code_in_the_readme_works(database: Database) -> None:
         Outbox().assert_enqueued("invoice.issued", {"invoice_id": invoice.pk, "total": "120"})
         Outbox().drain()
     assert LedgerEntry.objects.get().amount == 120
+
+
+def test_nothing_installs_the_package_by_a_name_that_is_not_on_pypi() -> None:
+    by_name = re.compile(
+        r"install\b[^\n`]*django-transactional-outbox|django-transactional-outbox\["
+    )
+    files = [*PAGES, *(ROOT / "django_outbox").rglob("*.py")]
+    assert [file.name for file in files if by_name.search(file.read_text("utf-8"))] == []

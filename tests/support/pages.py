@@ -21,7 +21,7 @@ _BLOCK = re.compile(
 )
 _AT_THE_END = " (at the end)"
 #: What the environment of the tests has done already.
-_INSTALLATION = "$ python -m pip install django-transactional-outbox\n"
+_INSTALLATION = "$ python -m pip install path/to/clone\n"
 #: Runs a session as `manage.py shell` would, and fails where the answers differ.
 _SESSION = """
 import doctest, sys, django

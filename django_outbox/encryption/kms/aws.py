@@ -15,6 +15,7 @@ class AwsKms(VendorService):
     """Wrap keys with a symmetric key in AWS KMS. Options go to ``boto3.client("kms")``."""
 
     module, extra = "boto3", "aws-kms"
+    _packages = "boto3"
     names = re.compile(r"[A-Za-z0-9:/_-]{1,2048}")
     example = "alias/shop, a key id or an ARN"
 

@@ -18,6 +18,7 @@ class AzureKeyVault(VendorService):
     """
 
     module, extra = "azure.keyvault.keys", "azure-kms"
+    _packages = "azure-identity azure-keyvault-keys"
     names = re.compile(r"[A-Za-z0-9-]{1,127}(/[A-Za-z0-9]+)?")
     example = "shop, or shop/<version>"
 

@@ -65,6 +65,8 @@ class VendorService(ABC):
     #: The vendor's module, and the extra of this package that installs it.
     module: ClassVar[str]
     extra: ClassVar[str]
+    #: The names on PyPI of what the extra installs.
+    _packages: ClassVar[str] = ""
     #: The valid names of KMS keys, and an example. Names come from the keyring and become part of a
     #: URL, so they must not be able to lead to another address.
     names: ClassVar[re.Pattern[str]]
@@ -72,10 +74,8 @@ class VendorService(ABC):
 
     def __init__(self, *, client: Any = None, timeout: float = 3.0, **options: Any) -> None:
         if not _is_installed(self.module):
-            raise ImportError(
-                f"{type(self).__name__} needs {self.module}. Run: pip install"
-                f" 'django-transactional-outbox[{self.extra}]'"
-            )
+            advice = f"Run: pip install {self._packages}" if self._packages else "Install it."
+            raise ImportError(f"{type(self).__name__} needs {self.module}. {advice}")
         if type(timeout) not in (int, float) or not timeout > 0:
             raise TypeError("TIMEOUT must be a positive number of seconds")
         if client is not None and options:

@@ -13,6 +13,7 @@ class GoogleCloudKms(VendorService):
     """Wrap keys with a symmetric key in Cloud KMS. Options go to ``KeyManagementServiceClient``."""
 
     module, extra = "google.cloud.kms", "gcp-kms"
+    _packages = "google-cloud-kms"
     names = re.compile(
         r"projects/\w[\w.:-]*/locations/[\w-]+/keyRings/[\w-]+/cryptoKeys/[\w-]+", re.ASCII
     )

@@ -22,6 +22,7 @@ class VaultTransit(VendorService):
     """
 
     module, extra = "hvac", "vault"
+    _packages = "hvac"
     names = re.compile(r"\w[\w.-]*", re.ASCII)
     example = "shop"
 

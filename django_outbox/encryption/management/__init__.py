@@ -6,15 +6,27 @@ app must work without the outbox.
 
 from __future__ import annotations
 
-from argparse import ArgumentParser
+from argparse import SUPPRESS, ArgumentParser
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import partial
 from typing import Any
 
 from django.core.management.base import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, ProgrammingError
 
 from django_outbox.encryption.tenancy import detected
+
+
+def accept_djangos_options(subcommand: ArgumentParser) -> None:
+    """Accept the options of every Django command, such as ``--settings``, after a subcommand too."""
+    # Without a default, an option that was given before the subcommand keeps its value.
+    add = partial(subcommand.add_argument, default=SUPPRESS, help=SUPPRESS)
+    add("-v", "--verbosity", type=int, choices=range(4))
+    for option in ("--settings", "--pythonpath"):
+        add(option)
+    for option in ("--traceback", "--no-color", "--force-color"):
+        add(option, action="store_true")
 
 
 def add_ignore_argument(parser: ArgumentParser) -> None:

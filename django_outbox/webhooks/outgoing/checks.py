@@ -166,7 +166,7 @@ def _sending() -> Iterator[checks.CheckMessage]:
         yield checks.Warning(
             "A webhook publisher is configured, but aiohttp is not installed, so this environment cannot send"
             " webhooks.",
-            hint="pip install 'django-transactional-outbox[webhooks]'",
+            hint="pip install aiohttp",
             id="django_outbox_webhooks.W004",
         )
     if alias in connections and (

@@ -45,7 +45,7 @@ try:
     from django_outbox.webhooks.outgoing.turns import KEY_WAIT, Turn
 except ModuleNotFoundError as error:
     raise ImproperlyConfiguredOutbox(
-        f"Sending webhooks needs aiohttp ({error}): pip install 'django-transactional-outbox[webhooks]'."
+        f"Sending webhooks needs aiohttp ({error}): pip install aiohttp."
     ) from error
 
 logger = logging.getLogger("django_outbox.webhooks")

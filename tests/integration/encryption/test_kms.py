@@ -376,7 +376,7 @@ def test_a_misspelt_option_is_named(restart):
 def test_a_missing_client_names_the_extra(settings, monkeypatch):
     monkeypatch.setitem(sys.modules, "hvac", None)
     settings.OUTBOX_ENCRYPTION = {"KMS": {"default": {"BACKEND": f"{servers.KMS}.VaultTransit"}}}
-    assert "[vault]" in conf.settings_problems()[0][0]
+    assert "pip install hvac" in conf.settings_problems()[0][0]
 
 
 def test_no_client_is_imported_unless_it_is_used():

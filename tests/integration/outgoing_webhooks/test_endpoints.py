@@ -272,4 +272,4 @@ except CommandError as error:
     print(error)
 """
     ran = subprocess.run([sys.executable, "-c", script], capture_output=True, text=True, check=True)
-    assert "[webhooks]" in ran.stdout
+    assert "pip install aiohttp" in ran.stdout

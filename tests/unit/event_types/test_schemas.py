@@ -41,6 +41,22 @@ def test_a_faulty_schema_is_refused_when_it_is_compiled(schema):
         CompiledSchema(schema)
 
 
+@pytest.mark.parametrize(
+    ("schema", "words"),
+    [
+        ({"properties": {"a": {"type": "String"}}}, ["properties/a/type", '"String"', '"string"']),
+        ({"type": ["null", "int"]}, ['"int" is not', '"integer"']),
+        ({"required": True}, ["required", "true", "array"]),
+        ({"minLength": -1}, ["minLength", "-1", "minimum"]),
+        ({"pattern": "("}, ['"("', "regex"]),
+    ],
+)
+def test_the_error_about_a_faulty_schema_says_what_was_found_and_what_is_allowed(schema, words):
+    with pytest.raises(ValueError, match="not a valid JSON Schema") as refused:
+        CompiledSchema(schema)
+    assert [word for word in words if word not in str(refused.value)] == []
+
+
 def test_a_missing_member_is_named():
     schema = {
         "required": ["id"],

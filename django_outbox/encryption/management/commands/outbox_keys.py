@@ -23,6 +23,7 @@ from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
 from django_outbox.encryption.kms.wrapped_keys import wrapped_entry
 from django_outbox.encryption.management import (
+    accept_djangos_options,
     add_ignore_argument,
     confirm,
     database_errors_in_words,
@@ -114,6 +115,8 @@ class Command(BaseCommand):
             help="do not ask before destroying a key of the keyring subjects",
         )
         add_ignore_argument(destroy)
+        for each in actions.choices.values():
+            accept_djangos_options(each)
 
     @database_errors_in_words()
     def handle(self, *args: Any, action: str, **options: Any) -> None:
