@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.apps import AppConfig
+from django.apps import AppConfig, apps
 from django.db.models.signals import pre_migrate
 
 from django_outbox.migrating import APPS
@@ -17,7 +17,7 @@ def install() -> None:
 
 def _before_migrating(sender: AppConfig, plan: Any = None, **kwargs: Any) -> None:
     # Django sends the signal once for each app, with the same plan.
-    if not plan or sender.label != next(each for each in sender.apps.app_configs if each in APPS):
+    if not plan or sender.label != next(label for label in APPS if label in apps.app_configs):
         return
     from django_outbox.migrating import locks, rollback  # Only ``migrate`` needs them.
 

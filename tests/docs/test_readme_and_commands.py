@@ -56,7 +56,8 @@ def test_the_files_that_the_readme_links_to_exist() -> None:
 def test_the_files_that_are_named_to_contributors_exist() -> None:
     named = re.findall(r"`([\w/]+\.py)`", (ROOT / "CONTRIBUTING.md").read_text("utf-8"))
     assert len(named) > 15
-    assert [name for name in named if not (ROOT / "django_outbox" / name).exists()] == []
+    paths = [ROOT / ("" if name.startswith("tests/") else "django_outbox") / name for name in named]
+    assert [path for path in paths if not path.exists()] == []
 
 
 @pytest.mark.parametrize("number", range(1, len(PYTHON)))
