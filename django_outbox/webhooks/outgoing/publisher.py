@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -39,6 +39,13 @@ _NEWER_CODE: Final = (
     "the event type had opted in to webhooks at the last migrate, but not in this relay's code:"
     " restart the relay with the current code, or run migrate"
 )
+
+
+class _Subscription(NamedTuple):
+    endpoint_id: int
+    patterns: list[str]
+    is_ordered: bool
+    retired_at: datetime | None
 
 
 class WebhookPublisher(InProcessPublisher):
@@ -124,17 +131,28 @@ def create_deliveries(messages: Sequence[Message], *, using: str | None = None) 
     rows = [
         new_delivery(endpoint_id, message, is_ordered=is_ordered)
         for message, audience in addressed
-        for endpoint_id, patterns, is_ordered, retired_at in endpoints.get(audience, ())
-        if any(matches(pattern, message.topic) for pattern in patterns)
-        and (
-            retired_at is None or (message.created_at and message.created_at <= as_utc(retired_at))
+        for endpoint_id, patterns, is_ordered, _ in _of_its_owner(
+            message, endpoints.get(audience, [])
         )
+        if any(matches(pattern, message.topic) for pattern in patterns)
     ]
     replayed = _replayed({row.message_id for row in rows}, alias)
     if rows := [row for row in rows if row.message_id not in replayed]:
         store_for(alias).insert(rows)
         # If the process dies here, the messages are not confirmed and all of this is repeated.
         Schedule(alias).mark_due({row.destination_id for row in rows})
+
+
+def _of_its_owner(message: Message, endpoints: Sequence[_Subscription]) -> list[_Subscription]:
+    """Return the endpoints of the owner that had the key when the message was enqueued.
+
+    Several owners may have had the key, one after the other. The endpoints of each were retired together,
+    so the first retirement after the message identifies its owner. Without one, it is the current owner.
+    """
+    ends = (each.retired_at for each in endpoints)
+    enqueued_at = message.created_at
+    end = min((each for each in ends if each and enqueued_at and enqueued_at <= each), default=None)
+    return [each for each in endpoints if each.retired_at == end]
 
 
 def _replayed(message_ids: set[UUID], alias: str) -> set[UUID]:
@@ -178,11 +196,8 @@ def store_declarations(*, using: str, **kwargs: Any) -> None:
 
 def _endpoints_of(
     audiences: set[tuple[OwnerKey, str]], alias: str
-) -> dict[tuple[OwnerKey, str], list[tuple[int, list[str], bool, datetime | None]]]:
-    """Return the webhook endpoints of each (owner, tenant) pair.
-
-    Each endpoint is a tuple of its id, its topic patterns, its ``ordered`` option and its ``retired_at``.
-    """
+) -> dict[tuple[OwnerKey, str], list[_Subscription]]:
+    """Return the webhook endpoints of each (owner, tenant) pair, including retired ones."""
     found = defaultdict(list)
     for chunk in chunks(sorted(audiences)):
         owners, tenants = {key.owner for key, _ in chunk}, {tenant for _, tenant in chunk}
@@ -192,5 +207,6 @@ def _endpoints_of(
             "owner_model", "owner", "tenant", "pk", "topics", "ordered", "retired_at"
         ):
             if (audience := (OwnerKey(model, owner), tenant)) in wanted:
-                found[audience].append((pk, topics, ordered, retired_at))
+                end = retired_at and as_utc(retired_at)
+                found[audience].append(_Subscription(pk, topics, ordered, end))
     return found

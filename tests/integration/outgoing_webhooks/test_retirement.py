@@ -73,9 +73,16 @@ def test_a_plain_id_is_retired_by_a_call(endpoint, receiver):
         assert webhooks.retire_endpoints("a") == 1
         place(n="closed"), endpoint("/new"), place(n="opened")
     place("b", "kept")
-    assert received(receiver) == [
-        *(("/new", "closed"), ("/new", "opened"), ("/old", "closed"), ("/other", "kept"))
-    ]
+    assert received(receiver) == [("/new", "opened"), ("/old", "closed"), ("/other", "kept")]
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_unpublished_events_do_not_reach_a_successor(endpoint, receiver, model_owners):
+    for n in (1, 2):
+        endpoint(f"/{n}a", owner=(owner := user())), place(7, n), endpoint(f"/{n}b", owner=owner)
+        owner.delete()
+    endpoint("/3", owner=user()), place(7, 3)
+    assert received(receiver) == [("/1a", 1), ("/1b", 1), ("/2a", 2), ("/2b", 2), ("/3", 3)]
 
 
 def test_a_tenants_endpoints_are_retired_together(endpoint, receiver, settings):
