@@ -37,14 +37,20 @@ _ABOUT_THE_ACCOUNT: Final = re.compile(
     r"|\b(quota|limit|too many|max)\b.{0,40}\b(per|this|an|a) (hour|day|month)"
     r"|authentication (is )?(required|needed)|(requires?|without) authentication"
     r"|(must|please) (be )?(authenticate|log ?in)|not (logged in|authenticated)"
-    r"|relay(ing)? (access )?(denied|not permitted|not allowed)"
+    r"|relay(ing)? (access )?(denied|not permitted|not allowed)|client host rejected"
 )
 #: A recipient's mailbox has quotas and limits too, and so has the size of one mail.
 _ABOUT_THE_MAIL: Final = re.compile(
     r"^(?!.*submissionquota)([45]\.(2\.[123]|3\.4)\b|.*\b(mailbox (is )?(full|quota)|size)\b)"
 )
-#: Several services answer 402 or 403 if the credit is used up or the key is wrong.
-_ACCOUNT_STATUSES: Final = frozenset({401, 402, 403, 429, 503})
+#: Several services answer 402 or 403 if the credit is used up or the key is wrong. SparkPost reports its
+#: sending limits with 420.
+_ACCOUNT_STATUSES: Final = frozenset({401, 402, 403, 420, 429, 503})
+#: Postmark, Mandrill and Postal use one status for most errors, and say the same with a code in the body.
+_ACCOUNT_CODES: Final = re.compile(
+    rb'"ErrorCode":\s*(10|405)\b|"name":\s*"(Invalid_Key|PaymentRequired)"'
+    rb'|"code":\s*"(InvalidServerAPIKey|ServerSuspended)"'
+)
 #: The errors of HTTP clients and of Amazon SES that say the same without such a status.
 _ACCOUNT_ERRORS: Final = frozenset(
     {"ConnectTimeout", "ConnectTimeoutError", "ProxyError", "NoCredentialsError"}
@@ -106,10 +112,11 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
     return Receipt(message_id, Outcome.FAILED, reason, Cause.MAIL_DEFERRED)
 
 
-def receipt_for_status(message_id: UUID, status: int) -> Receipt:
-    """Return the receipt for a mail that a service did not accept, given its HTTP status."""
+def receipt_for_status(message_id: UUID, status: int, response: object) -> Receipt:
+    """Return the receipt for a mail that a service did not accept, given its HTTP status and response."""
+    body = getattr(response, "content", None)
     reason = f"the mail service answered {status} and did not accept the mail"
-    if status in _ACCOUNT_STATUSES:
+    if status in _ACCOUNT_STATUSES or (isinstance(body, bytes) and _ACCOUNT_CODES.search(body)):
         return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
     return Receipt(message_id, Outcome.FAILED, reason)
 
@@ -137,7 +144,14 @@ def _receipt_without_answer(message_id: UUID, error: Exception) -> Receipt:
             reason = f"the mail service is unavailable ({class_name(cause)})"
             return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
     if status := next(filter(None, map(http_status, _chain(error))), None):
-        return receipt_for_status(message_id, status)
+        if 200 <= status < 300 and any("JSONDecodeError" in _class_names(e) for e in _chain(error)):
+            # Each retry would probably send the mail again, but the answer may also be a proxy's.
+            reason = (
+                f"the mail service answered {status} with an unreadable body, so the mail may have"
+                " been sent: look for it in the service's log before you requeue it"
+            )
+            return Receipt(message_id, Outcome.REJECTED, reason, is_permanent=True)
+        return receipt_for_status(message_id, status, getattr(error, "response", None))
     return Receipt(message_id, Outcome.FAILED, reason)
 
 

@@ -50,7 +50,7 @@ logger = logging.getLogger("django_outbox.mail")
 #: The connection stays open for this long after a mail, in case another one follows.
 _IDLE_SECONDS = 1.0
 #: The statuses of a recipient with which Anymail says that the service may deliver the mail.
-_ACCEPTED = frozenset({"sent", "queued", "unknown"})
+_ACCEPTED = frozenset({"sent", "queued"})
 
 
 class MailPublisher(InProcessPublisher):
@@ -170,7 +170,7 @@ class MailPublisher(InProcessPublisher):
         try:
             refused = connection.send(mail)
         except Exception as error:
-            if _statuses(mail) & _ACCEPTED:
+            if _was_accepted(mail):
                 # One of Anymail's post_send receivers has failed. A retry would repeat the mail.
                 logger.error(
                     "The mail %s was sent, but its backend then raised %s.\n%s",
@@ -214,12 +214,35 @@ def _statuses(mail: StoredEmail) -> set[str]:
     return set(getattr(getattr(mail, "anymail_status", None), "status", None) or ())
 
 
+def _http_status(mail: StoredEmail) -> int:
+    """Return the status of the response that Anymail has recorded, or 200 if there is none."""
+    return http_status(getattr(getattr(mail, "anymail_status", None), "esp_response", None)) or 200
+
+
+def _was_accepted(mail: StoredEmail) -> bool:
+    """Return whether Anymail reports that the service has accepted the mail for any recipient.
+
+    It reports ``unknown`` for a recipient that the answer does not mention, even if the answer is an error.
+    """
+    statuses = _statuses(mail)
+    return bool(statuses & _ACCEPTED) or ("unknown" in statuses and _http_status(mail) < 400)
+
+
 def _receipt_after_return(message: Message, mail: StoredEmail, *, is_sent: bool) -> Receipt:
     """Return the receipt for a mail whose backend raised no exception."""
     anymail, statuses = getattr(mail, "anymail_status", None), _statuses(mail)
-    if anymail is not None and "failed" in statuses and not statuses & _ACCEPTED:
-        # Anymail counts such a mail as sent, for example after Mailjet has answered 400.
-        return receipt_for_status(message.id, http_status(anymail.esp_response) or 200)
+    if anymail is not None and not _was_accepted(mail):
+        # Anymail counts some refused mails as sent, as after a 400 from Mailjet or a 422 from Postmark.
+        status = _http_status(mail)
+        if status >= 400 and statuses & {"invalid", "rejected"}:
+            reason = (
+                f"the mail service answered {status} and refused the mail because of a recipient"
+            )
+            return Receipt(
+                message.id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True
+            )
+        if status >= 400 or "failed" in statuses:
+            return receipt_for_status(message.id, status, anymail.esp_response)
     if is_sent:
         return Receipt(message.id, Outcome.CONFIRMED)
     if anymail is not None and anymail.esp_response is None:

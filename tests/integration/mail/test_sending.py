@@ -247,6 +247,7 @@ def test_an_unavailable_server_counts_no_attempt(smtp, answer):
         ("530 5.7.0 Must issue a STARTTLS command first", ("pending", 0)),
         ("550 5.7.1 Authentication required", ("pending", 0)),
         ("554 5.7.1 Relay access denied", ("pending", 0)),
+        ("554 5.7.1 <unknown[192.0.2.1]>: Client host rejected: Access denied", ("pending", 0)),
         ("452 4.2.2 The recipient is over quota", ("pending", 1)),
         ("552 5.2.2 Mailbox full, daily quota exceeded", ("dead", 1)),
         ("552 Quota exceeded", ("dead", 1)),

@@ -312,6 +312,15 @@ def test_a_backend_of_the_project_gets_properties_and_can_name_its_options(
         ("mailgun", 503, {}, ("pending", 0)),
         ("amazon_ses", 429, {"__type": "TooManyRequestsException"}, ("pending", 0)),
         ("amazon_ses", 400, {"__type": "SendingPausedException"}, ("pending", 0)),
+        ("sparkpost", 420, {}, ("pending", 0)),
+        ("postmark", 422, {"ErrorCode": 405, "Message": "No credits"}, ("pending", 0)),
+        ("mandrill", 500, {"status": "error", "name": "Invalid_Key"}, ("pending", 0)),
+        ("postal", 200, {"status": "error", "data": {"code": "ServerSuspended"}}, ("pending", 0)),
+        ("postal", 200, {"status": "error", "data": {"code": "NoContent"}}, ("pending", 1)),
+        ("postmark", 422, {"ErrorCode": 1101, "Message": "No template"}, ("pending", 1)),
+        ("postmark", 422, {"ErrorCode": 406, "Message": "In other words"}, ("pending", 1)),
+        ("mailgun", 200, b"<html>", ("dead", 1)),
+        ("mailgun", 502, b"<html>", ("pending", 1)),
         ("mailgun", 500, {}, ("pending", 1)),
         ("mailjet", 400, {"Messages": [{"Status": "error"}]}, ("pending", 1)),
         ("mandrill", 200, [{"email": ADA, "status": "rejected"}], ("dead", 1)),
@@ -324,6 +333,15 @@ def test_the_answer_of_a_service_decides(service, name, status, answer, state):
     relay()
     assert states() == [state]
     assert ADA not in rows.get().last_error
+
+
+def test_a_mail_that_is_refused_for_one_recipient_is_not_recorded_as_sent(service):
+    service.use("postmark")
+    answer = {"ErrorCode": 300, "Message": f"Invalid 'Cc' address: '{BOB}'."}
+    service.answer = lambda body: (422, answer)
+    send(cc=[BOB])
+    relay()
+    assert states() == [("dead", 1)]
 
 
 def test_a_mail_that_anymail_cannot_send_is_dead_at_once(service):
