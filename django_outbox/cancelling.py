@@ -29,6 +29,8 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked, is_parked_time
+from django_outbox.deliveries.destinations import lacks_a_delivery
+from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import InvalidKey
 from django_outbox.message_keys import (
@@ -45,9 +47,6 @@ from django_outbox.tenants import TENANT_HEADER, own_id, scope_of, sharing_tenan
 
 __all__ = ["cancel"]
 
-# These values of ``last_error`` are stored and read back, so they must not change.
-_CANCELLED: Final = "discarded: cancelled by the application"
-_REPLACED: Final = "discarded: replaced by message "
 _SALT: Final = "django_outbox.message_key"
 
 _NOT_ON_MONGODB = (
@@ -154,7 +153,7 @@ def cancel_message(database: Database, message_id: UUID) -> Cancellation:
     """
     state, message = _lock_if_waiting(database, message_id)
     if message is not None:
-        _discard(database, message, _CANCELLED)
+        _discard(database, message, CANCELLED)
     if state is _State.MISSING:
         return Cancellation.NOT_FOUND
     return Cancellation.TOO_LATE if state is _State.ATTEMPTED else Cancellation.CANCELLED
@@ -163,7 +162,7 @@ def cancel_message(database: Database, message_id: UUID) -> Cancellation:
 def was_cancelled(message: OutboxMessage) -> bool:
     """Return whether the application cancelled or replaced this message."""
     is_discarded = message.status == Status.DISCARDED
-    return is_discarded and message.last_error.startswith((_CANCELLED, _REPLACED))
+    return is_discarded and message.last_error.startswith((CANCELLED, REPLACED))
 
 
 # Keys.
@@ -195,6 +194,9 @@ def write_with_key(
         waiting = _messages(database).select_for_update().get(pk=waiting.pk)
         if expires_first and expires_first(waiting):
             outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
+        elif waiting.status == Status.PUBLISHED and lacks_a_delivery(waiting, database.alias):
+            # Somebody has subscribed in the meantime, and would get neither message.
+            outcome, waiting = KeyOutcome.TOO_LATE, None
     message = waiting
     if message is None or outcome is not KeyOutcome.DROPPED:
         if waiting is None:
@@ -203,7 +205,7 @@ def write_with_key(
         if message is None:
             return None
         if waiting is not None:
-            _discard(database, waiting, f"{_REPLACED}{message.message_id}")
+            _discard(database, waiting, f"{REPLACED}{message.message_id}")
         stored.message_id = message.message_id
         stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome

@@ -41,6 +41,8 @@ from django_outbox.messages import Message
 if TYPE_CHECKING:
     from django.db.models import Model
 
+    from django_outbox.models import OutboxMessage
+
 __all__ = ["TENANT_HEADER", "DjangoTenants", "Tenants", "UnknownTenant", "current_tenant"]
 
 #: The header that holds the name of a message's tenant.
@@ -87,7 +89,7 @@ def current_tenant() -> str | None:
     return None if name is None else str(name)
 
 
-def tenant_of(message: Message) -> str | None:
+def tenant_of(message: Message | OutboxMessage) -> str | None:
     """Return the tenant's name from the message's header.
 
     Return None if the message has no such header, or if ``OUTBOX_TENANTS`` is not set.

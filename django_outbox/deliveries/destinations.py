@@ -19,7 +19,7 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.models import Delivery, Destination, DestinationKind
+from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage
 from django_outbox.routing import covers, may_subscribe, overlap
 
 DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
@@ -45,6 +45,19 @@ def uses_deliveries(settings: OutboxSettings) -> bool:
     """Return whether a publisher creates deliveries, or a route names several publishers."""
     has_several = any(route.other_publishers for route in settings.routes.routes)
     return has_several or bool(delivering_publishers(settings))
+
+
+def lacks_a_delivery(message: OutboxMessage, using: str) -> bool:
+    """Return whether a consumer or an endpoint subscribes to a message but has no delivery of it."""
+    settings = outbox_settings()
+    route = settings.routes.route_for(message.topic)
+    wanted: set[int] = set()
+    for alias in delivering_publishers(settings):
+        backend = import_string(settings.publishers[alias].backend)
+        if route is not None and alias in route.publishers and hasattr(backend, "destinations_of"):
+            wanted.update(backend.destinations_of(message, using))
+    deliveries = Delivery.objects.using(using).filter(message_id=message.message_id)
+    return not wanted.issubset(deliveries.values_list("destination_id", flat=True))
 
 
 def has_deliveries(alias: str) -> bool:

@@ -11,6 +11,7 @@ changes a delivery. It keeps these rules:
 
 - A loop calls ``start()`` before it hands a message to anybody. Only a delivery that has never
   started can be cancelled, or can make ``Unique`` drop a newer message.
+- A cancelled delivery stays cancelled, because the application was told that it will not be sent.
 - A loop changes a delivery only while it has the lease token. Every change by somebody else
   removes the token.
 - A project's transaction may lock a delivery that has not started, for as long as it likes. Loops
@@ -60,6 +61,11 @@ _NEVER_STARTED: Final = _OPEN & Q(started_at=None)
 _NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 
+# A message that the application has cancelled or replaced, and its deliveries, have one of these at
+# the start of ``last_error``. They are stored and read back, so they must not change.
+CANCELLED: Final = "discarded: cancelled by the application"
+REPLACED: Final = "discarded: replaced by message "
+
 
 class State(StrEnum):
     """The state of a delivery. Each delivery is in exactly one, according to the database's clock."""
@@ -103,6 +109,12 @@ class State(StrEnum):
         """Return an expression for a delivery's state, or ``default`` if it is not one of these."""
         cases = [When(each.condition, then=Value(each.value)) for each in states]
         return Case(*cases, default=Value(str(default)), output_field=CharField())
+
+
+def is_cancelled() -> Q:
+    """Return a filter for the deliveries or messages that the application cancelled or replaced."""
+    by_application = Q(last_error=CANCELLED) | Q(last_error__startswith=REPLACED)
+    return Q(by_application, status=DeliveryStatus.DISCARDED)
 
 
 def is_discardable() -> Q:
@@ -599,14 +611,15 @@ class Lifecycle(DeliveryTable):
         An ordered delivery is handled before the blocked deliveries of its aggregate, but after one
         that is already pending.
         """
-        return self._update(deliveries, State.DEAD.condition | State.DISCARDED.condition, _REOPENED)
+        ended = State.DEAD.condition | State.DISCARDED.condition
+        return self._update(deliveries, ended & ~is_cancelled(), _REOPENED)
 
     def reset(self, deliveries: QuerySet[Delivery]) -> int:
         """Requeue done deliveries as well as dead and discarded ones, for a replay.
 
         A consumer still skips a message that is in its inbox.
         """
-        return self._update(deliveries, ~_OPEN, _REOPENED)
+        return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REOPENED)
 
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts."""

@@ -11,6 +11,7 @@ from uuid import UUID
 
 from django_outbox.databases import database_for
 from django_outbox.deliveries.fan_out import fan_out
+from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.models import (
@@ -40,8 +41,8 @@ def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
 def deliver_again(messages: Sequence[Message], destination_id: int, using: str) -> set[UUID]:
     """Replay the messages to one destination, by giving it a new or reset delivery of each.
 
-    An unfinished delivery is left unchanged. Messages that are no longer in the outbox are skipped.
-    Return the ids of the messages that were not skipped.
+    An unfinished delivery is left unchanged. Messages that have been cancelled or are no longer in
+    the outbox are skipped. Return the ids of the messages that are still in the outbox.
     """
     database = database_for(using)
 
@@ -50,11 +51,12 @@ def deliver_again(messages: Sequence[Message], destination_id: int, using: str) 
             # The lock keeps pruning from deleting a message before its new delivery is committed.
             stored = OutboxMessage.objects.using(using).select_for_update()
             wanted = stored.filter(message_id__in=[each.id for each in messages])
-            ids = set(wanted.values_list("message_id", flat=True))
+            found = set(wanted.values_list("message_id", flat=True))
+            ids = found - set(wanted.filter(is_cancelled()).values_list("message_id", flat=True))
             deliveries = Delivery.objects.using(using)
             _clear(deliveries.filter(message_id__in=ids, destination=destination_id))
             fan_out(((each, [destination_id]) for each in messages if each.id in ids), using=using)
-            return ids
+            return found
 
     return database.retrying(deliver)
 

@@ -11,7 +11,7 @@ from django.db.models import Count
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.destinations import stored_consumers, uses_deliveries
+from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ActionCommand,
@@ -23,7 +23,12 @@ from django_outbox.management.arguments import (
 from django_outbox.models import Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
-from django_outbox.operations.messages.deliveries import SelectedDeliveries, consumer_named
+from django_outbox.operations.messages.deliveries import (
+    SelectedDeliveries,
+    consumer_named,
+    operable_destinations,
+    option_value,
+)
 from django_outbox.operations.messages.selection import Selection
 
 #: The most consumers that a hint names.
@@ -40,7 +45,8 @@ class ChangingCommand(ActionCommand):
             type=not_empty,
             metavar="NAME",
             help="Change this consumer's deliveries on the database transport, instead of outbox"
-            " messages. For Django tasks, the name is django-tasks.",
+            " messages. For Django tasks, the name is django-tasks. For a publisher of a route with"
+            " several, it is publisher:ALIAS.",
         )
 
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
@@ -50,11 +56,12 @@ class ChangingCommand(ActionCommand):
             return
         consumer = consumer_named(options["consumer"].strip())
         selected = SelectedDeliveries(self.action, selection, [consumer])
-        which = f"of {consumer.name} ({selection.describe()})"
+        name = option_value(consumer.kind, consumer.name)
+        which = f"of {name} ({selection.describe()})"
         if options["dry_run"]:
             self._preview_deliveries(selected, which)
             return
-        reason, logged = options["reason"], f"{described(selection)}, only for {consumer.name}"
+        reason, logged = options["reason"], f"{described(selection)}, only for {name}"
         with audited(f"messages.{self.action.name}", logged, reason=reason) as entry:
 
             def count(changed: int) -> None:
@@ -89,10 +96,15 @@ class ChangingCommand(ActionCommand):
         """Say which deliveries match the same filters, because their messages count as published."""
         if not uses_deliveries(outbox_settings()):
             return
-        rows = SelectedDeliveries(self.action, selection, stored_consumers()).changeable()
-        by_name = rows.values_list("destination__name").annotate(number=Count("id"))
+        rows = SelectedDeliveries(self.action, selection, operable_destinations()).changeable()
+        by_name = rows.values_list("destination__kind", "destination__name").annotate(
+            number=Count("id")
+        )
         if numbers := list(by_name.order_by("-number", "destination__name")):
-            listed = [f"{name} ({number:,})" for name, number in numbers[:_NAMED]]
+            listed = [
+                f"{option_value(kind, name)} ({number:,})"
+                for kind, name, number in numbers[:_NAMED]
+            ]
             if len(numbers) > _NAMED:
                 listed.append(f"and {len(numbers) - _NAMED:,} more")
             self.stderr.write(

@@ -6,7 +6,7 @@ these deliveries.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, ClassVar
 
 from django.db import Error as DatabaseError
@@ -18,7 +18,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
-from django_outbox.models import DestinationKind
+from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.routing import subscribes
 
@@ -57,18 +57,17 @@ class DatabasePublisher(InProcessPublisher):
         """
         try:
             stored = store_for(fan_out_alias()).destinations(DestinationKind.CONSUMER)
-            by_topic = {
-                topic: [
-                    destination_id
-                    for destination_id, patterns in stored
-                    if any(subscribes(pattern, topic) for pattern in patterns)
-                ]
-                for topic in {message.topic for message in messages}
-            }
+            topics = {message.topic for message in messages}
+            by_topic = {topic: _subscribed(stored, topic) for topic in topics}
             fan_out((message, by_topic[message.topic]) for message in messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
         return [self._receipt(message, bool(by_topic[message.topic])) for message in messages]
+
+    @classmethod
+    def destinations_of(cls, message: OutboxMessage, using: str) -> list[int]:
+        """Return the ids of the consumers that would get the message if it were published now."""
+        return _subscribed(store_for(using).destinations(DestinationKind.CONSUMER), message.topic)
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
@@ -86,6 +85,10 @@ class DatabasePublisher(InProcessPublisher):
             f" or set OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'"
         )
         return Receipt(message.id, Outcome.REJECTED, reason, Cause.UNHANDLED, is_unroutable=True)
+
+
+def _subscribed(stored: Iterable[tuple[int, Iterable[str]]], topic: str) -> list[int]:
+    return [pk for pk, patterns in stored if any(subscribes(each, topic) for each in patterns)]
 
 
 def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:

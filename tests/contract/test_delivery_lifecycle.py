@@ -19,6 +19,7 @@ from django_outbox.databases.parking import shifted
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Dispatcher, Pace
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import UnknownSchemaVersion
@@ -31,6 +32,7 @@ from django_outbox.models import (
     Pause,
 )
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.messages.replay_to_consumer import messages_of
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
@@ -64,9 +66,9 @@ def ledger(failing=(), pattern="order.#", name="ledger", **options):
     store_consumers()
 
 
-def claim(name="ledger"):
+def claim(name="ledger", kind="consumer"):
     store = store_for()
-    [lane] = store.survey("consumer", [name]).lanes
+    [lane] = store.survey(kind, [name]).lanes
     return store.claim(lane, 10, 10**6, Lease.new(HOUR, "test"))
 
 
@@ -297,7 +299,46 @@ def test_a_worker_that_knows_the_topic_ends_the_wait():
     assert "unknown_to_workers" not in {each.code for each in diagnose(collect_status())}
 
 
+@on_every_database
+def test_unique_does_not_keep_a_message_from_a_consumer_that_is_newer_than_the_waiting_one():
+    ledger()
+    send(1, key=Unique("k"))
+    Relay().drain()
+    ledger(pattern="invoice.#", name="unrelated")
+    drop_a_duplicate()
+    ledger(name="mail")
+    assert send(2, key=Unique("k"))[0].key_outcome is KeyOutcome.TOO_LATE
+    consume()
+    assert (booked(), booked("mail")) == ([1, 2], [2])
+
+
 # Operators.
+
+
+@on_every_database
+def test_a_replay_to_a_consumer_skips_a_message_that_was_cancelled_after_it_was_selected():
+    ledger()
+    first, _ = send(1, 2)
+    Relay().drain()
+    selected = messages_of(OutboxMessage.objects.published())
+    assert cancel(first)
+    deliver_again(selected, Destination.objects.get(name="ledger").pk, "default")
+    consume()
+    assert booked() == [2]
+
+
+@on_every_database
+def test_an_operator_retries_and_discards_a_waiting_delivery_of_a_publisher():
+    ledger()
+    send(1)
+    Relay().drain()
+    Destination.objects.filter(name="ledger").update(kind="publisher", name="broker")
+    store_for().retry(*claim("broker", "publisher"), HOUR, 1, "refused")
+    waiting = ("--status", "pending", "--all")
+    assert "publisher:broker (1)" in run("outbox_requeue", *waiting)
+    assert "Requeued 1" in run("outbox_requeue", "--consumer", "publisher:broker", *waiting)
+    assert "Discarded 1" in run("outbox_discard", "--consumer", "publisher:broker", *waiting)
+    assert states("broker") == [("discarded", 1)]
 
 
 @on_every_database

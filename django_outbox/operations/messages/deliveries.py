@@ -8,20 +8,33 @@ from dataclasses import dataclass, replace
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
+from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
-from django_outbox.models import Delivery, DeliveryStatus, Destination, Status
+from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind, Status
 from django_outbox.operations.messages.changes import CHUNK, DISCARD, Action, Changed, discard_line
 from django_outbox.operations.messages.selection import Selection
 
 
+def operable_destinations() -> QuerySet[Destination]:
+    """Return the stored consumers, and the publishers of routes that have several."""
+    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+    return Destination.objects.using(outbox_alias()).filter(kind__in=kinds)
+
+
+def option_value(kind: str, name: str) -> str:
+    """Return the value of ``--consumer`` that selects this destination."""
+    return name if kind == DestinationKind.CONSUMER else f"{kind}:{name}"
+
+
 def consumer_named(name: str) -> Destination:
-    """Return the stored consumer of the database transport, or raise ``OutboxError``."""
-    stored = list(stored_consumers().order_by("name")) if has_deliveries(outbox_alias()) else []
-    if found := next((each for each in stored if each.name == name), None):
-        return found
+    """Return the stored consumer, or the publisher for ``publisher:ALIAS``, or raise ``OutboxError``."""
+    has_table = has_deliveries(outbox_alias())
+    stored = list(operable_destinations().order_by("kind", "name")) if has_table else []
+    for each in stored:
+        if name in (option_value(each.kind, each.name), f"{each.kind}:{each.name}"):
+            return each
     if not stored:
         raise OutboxError(
             "No consumer uses the database transport, so there are no deliveries. For a broker's"
@@ -29,7 +42,8 @@ def consumer_named(name: str) -> Destination:
         )
     raise OutboxError(
         f"The database transport has no consumer {name!r}. Run outbox_consumers to list the"
-        " consumers. For Django tasks, the name is 'django-tasks'."
+        " consumers. For Django tasks, the name is 'django-tasks'. For a publisher of a route with"
+        " several, it is 'publisher:ALIAS'."
     )
 
 

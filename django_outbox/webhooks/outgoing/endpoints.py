@@ -24,6 +24,7 @@ from django.utils.translation import gettext
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
+from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
@@ -264,10 +265,11 @@ def resend_event(endpoint: Endpoint, message_id: UUID | str) -> bool:
     An event that waits for a retry becomes due at once. A paused endpoint gets the event when it is
     resumed.
 
-    :returns: True, or False if the event was never meant for this endpoint or is no longer stored.
+    :returns: True, or False if the event was never meant for this endpoint, was cancelled by the
+        application, or is no longer stored.
     :raises ValidationError: If the endpoint is disabled, or ``message_id`` is not a UUID.
     """
-    delivery = _deliveries(endpoint).filter(message_id=message_id)
+    delivery = _deliveries(endpoint).filter(~is_cancelled(), message_id=message_id)
     with _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED):
         if store_for().reset(delivery):
             return True

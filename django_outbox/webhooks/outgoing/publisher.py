@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from datetime import datetime
-from typing import Any, ClassVar, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 from uuid import UUID
 
 from django.db import Error as DatabaseError
@@ -30,6 +30,7 @@ from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint
 from django_outbox.webhooks.outgoing.schedule import Schedule
 
 BACKEND: Final = "django_outbox.webhooks.WebhookPublisher"
+_M = TypeVar("_M", Message, OutboxMessage)
 _OPTION: Final = "WITHOUT_OPT_IN"
 #: The topics of the events about endpoints' health. A project does not have to consume them, so
 #: they are never unroutable.
@@ -94,6 +95,11 @@ class WebhookPublisher(InProcessPublisher):
         return receipts
 
     @classmethod
+    def destinations_of(cls, message: OutboxMessage, using: str) -> list[int]:
+        """Return the ids of the endpoints that would get the message if it were published now."""
+        return [endpoint_id for _, endpoint_id, _ in _receivers([message], using)]
+
+    @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
         """Validate the options, and return a ``(problem, hint)`` pair for each error."""
         problems = super().check(alias, options)
@@ -122,19 +128,10 @@ def create_deliveries(messages: Sequence[Message], *, using: str | None = None) 
     A message that ``outbox_replay`` has made pending again gets none. It would reach endpoints that
     are newer than the event, and those whose delivery has been pruned.
     """
-    alias, addressed = using or fan_out_alias(), []
-    for message in messages:
-        tenant = tenant_of(message) or ""
-        if (owner := owner_of(message, tenant)) is not None:
-            addressed.append((message, (owner, tenant)))
-    endpoints = _endpoints_of({audience for _, audience in addressed}, alias)
+    alias = using or fan_out_alias()
     rows = [
         new_delivery(endpoint_id, message, is_ordered=is_ordered)
-        for message, audience in addressed
-        for endpoint_id, patterns, is_ordered, _ in _of_its_owner(
-            message, endpoints.get(audience, [])
-        )
-        if any(matches(pattern, message.topic) for pattern in patterns)
+        for message, endpoint_id, is_ordered in _receivers(messages, alias)
     ]
     replayed = _replayed({row.message_id for row in rows}, alias)
     if rows := [row for row in rows if row.message_id not in replayed]:
@@ -143,14 +140,34 @@ def create_deliveries(messages: Sequence[Message], *, using: str | None = None) 
         Schedule(alias).mark_due({row.destination_id for row in rows})
 
 
-def _of_its_owner(message: Message, endpoints: Sequence[_Subscription]) -> list[_Subscription]:
+def _receivers(messages: Sequence[_M], alias: str) -> list[tuple[_M, int, bool]]:
+    """Return each message with the id and the ``ordered`` option of each endpoint that gets it."""
+    addressed = []
+    for message in messages:
+        tenant = tenant_of(message) or ""
+        if (owner := owner_of(message, tenant)) is not None:
+            addressed.append((message, (owner, tenant)))
+    endpoints = _endpoints_of({audience for _, audience in addressed}, alias)
+    return [
+        (message, endpoint_id, is_ordered)
+        for message, audience in addressed
+        for endpoint_id, patterns, is_ordered, _ in _of_its_owner(
+            message, endpoints.get(audience, [])
+        )
+        if any(matches(pattern, message.topic) for pattern in patterns)
+    ]
+
+
+def _of_its_owner(
+    message: Message | OutboxMessage, endpoints: Sequence[_Subscription]
+) -> list[_Subscription]:
     """Return the endpoints of the owner that had the key when the message was enqueued.
 
     Several owners may have had the key, one after the other. The endpoints of each were retired together,
     so the first retirement after the message identifies its owner. Without one, it is the current owner.
     """
     ends = (each.retired_at for each in endpoints)
-    enqueued_at = message.created_at
+    enqueued_at = message.created_at and as_utc(message.created_at)
     end = min((each for each in ends if each and enqueued_at and enqueued_at <= each), default=None)
     return [each for each in endpoints if each.retired_at == end]
 

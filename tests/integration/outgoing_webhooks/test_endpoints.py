@@ -15,7 +15,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 from django.utils.functional import SimpleLazyObject
 
-from django_outbox import webhooks
+from django_outbox import Replace, Unique, cancel, webhooks
 from django_outbox.event_types.registry import (
     InvalidEventType,
     event_type,
@@ -23,6 +23,7 @@ from django_outbox.event_types.registry import (
     forget_event_type,
 )
 from django_outbox.models import Destination, OutboxMessage
+from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.checks import check_setup
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.checks import (
@@ -182,6 +183,30 @@ def test_resend_reaches_only_events_that_were_meant_for_the_endpoint(endpoint, r
     assert send() == 1
     OutboxMessage.objects.all().delete()
     assert not webhooks.resend_event(mine, message_id)
+
+
+def test_a_cancelled_or_replaced_event_cannot_be_resent(endpoint):
+    mine, cancelled, replaced = endpoint(), place(), place(key=Replace("k"))
+    Relay().drain()
+    assert cancel(cancelled)
+    place(key=Replace("k"))
+    assert not webhooks.resend_event(mine, cancelled)
+    assert not webhooks.resend_event(mine, replaced)
+    assert send() == 1
+
+
+def test_unique_does_not_keep_an_event_from_an_endpoint_that_is_newer_than_the_waiting_one(
+    endpoint,
+):
+    endpoint()
+    first = place(key=Unique("k"))
+    Relay().drain()
+    endpoint(owner="b")
+    assert place(key=Unique("k")) == first
+    newer = endpoint("/newer")
+    assert place(key=Unique("k")) != first
+    assert send() == 3
+    assert [each.status for each in webhooks.events_of(newer)] == ["delivered"]
 
 
 def test_tenants_that_share_the_tables_never_share_events(endpoint, receiver, settings):
