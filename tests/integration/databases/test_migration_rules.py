@@ -15,6 +15,7 @@ from django.db.migrations.recorder import MigrationRecorder
 from django.utils import timezone
 
 from django_outbox.databases import migration_operations
+from django_outbox.databases.partitioning import PartitionOutbox
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.migrating import APPS, locks, needed, rollback
 from django_outbox.migrating.rollback import ALLOW, RollbackRefused
@@ -287,3 +288,32 @@ def test_a_single_statement_is_repeated_if_the_migration_has_no_transaction(data
     ):
         migration.unapply(state, editor)
     assert schema() == before
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_projects_migration_that_partitions_the_outbox_waits_in_the_same_way(
+    database, monkeypatch
+):
+    migration = migrations.Migration("0002_partition", "testapp")
+    migration.operations = [PartitionOutbox()]
+    locks.limit_waits([(migration, False), (migration, True)], "default", None)
+    state = migrations.state.ProjectState.from_apps(apps)
+    for step in (migration.apply, migration.unapply):
+        with (
+            backup(monkeypatch, lambda: in_another_session(insert())),
+            connection.schema_editor() as editor,
+        ):
+            step(state, editor)
+    assert OutboxMessage.objects.count() == 2
+
+
+@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+def test_a_rollback_on_mongodb_is_not_refused_because_it_keeps_the_documents(database):
+    write(database, new_message())
+    migrate("django_outbox", fake=True)  # The fixture has created the collections.
+    try:
+        migrate("django_outbox", "zero")
+        assert OutboxMessage.objects.count() == 1
+    finally:
+        migrate("django_outbox")
