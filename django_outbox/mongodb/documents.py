@@ -79,10 +79,17 @@ def make_collections(sender: AppConfig, using: str, **kwargs: Any) -> None:
     connection: Any = connections[using]
     if connection.vendor != "mongodb":
         return
+    # A migration that is not applied yet would fail if the collection that it creates existed.
+    migrated = {model._meta.label for model in kwargs.get("apps", apps).get_models()}
+    models = [
+        model
+        for model in sender.get_models()
+        if model._meta.label in migrated or not model._meta.can_migrate(connection)
+    ]
     with database_errors():
         database = connection.database
         known = set(database.list_collection_names())
-        names = {model._meta.db_table: list(_indexes(model)) for model in sender.get_models()}
+        names = {model._meta.db_table: list(_indexes(model)) for model in models}
         # Otherwise the first insert would create the collection in its transaction, and conflict
         # with other transactions that do the same.
         for name in {STATE, *names} - known:
