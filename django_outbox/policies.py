@@ -128,3 +128,12 @@ def retry_delay(attempts: int, policy: RetryPolicy, rng: random.Random = _random
     base, cap = policy.base.total_seconds(), policy.cap.total_seconds()
     exponent = min(max(attempts, 1) - 1, 30)
     return timedelta(seconds=rng.uniform(0, min(cap, base * 2**exponent)))
+
+
+def listening_interval(longest: float, idle: float) -> float:
+    """Return the seconds between two polls of a process that is notified of new messages.
+
+    It polls only for what nobody announces, such as an expired lease. ``longest`` is the longer
+    value of ``POLL_INTERVAL``. The result grows to four times that, the longer the process is idle.
+    """
+    return min(max(longest, idle), 4 * longest)

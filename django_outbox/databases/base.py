@@ -847,6 +847,9 @@ class Database(ABC):
         effect inside ``atomic()``, behind a connection pooler or on other databases.
         """
 
+    def wake_relays(self) -> None:  # noqa: B027 - only PostgreSQL can
+        """Wake sleeping relays after existing messages were made due, if the database can do that."""
+
     def refresh_connection(self) -> None:
         """Close this thread's connection if it is broken or too old, unless ``atomic()`` is open.
 
@@ -948,6 +951,22 @@ class WorkListener(ABC):
 
         The sleep also ends when the file descriptor ``wake_fd`` becomes readable. Nothing is read
         from it. Return whether a notification arrived.
+        """
+
+    @abstractmethod
+    def queued_commits(self) -> int:
+        """Return how many commits are waiting for their turn to notify, on the whole server.
+
+        The server is asked only if a notification has arrived since the last call. Otherwise the
+        result is 0.
+        """
+
+    @abstractmethod
+    def take_payloads(self) -> list[str]:
+        """Return the texts of the notifications since the last call, without waiting.
+
+        An empty text means that there may be any new work, for example because notifications were
+        lost.
         """
 
     @abstractmethod

@@ -55,6 +55,13 @@ END $$
 """,
     "SELECT pg_try_advisory_lock({key})",
 )
+# A transaction that notifies locks "database 0" until its commit is on disk.
+_QUEUED_COMMITS = """
+SELECT count(*) FROM pg_locks
+WHERE locktype = 'object' AND classid = 'pg_database'::regclass AND objid = 0 AND NOT granted
+"""
+#: The most texts of notifications that are kept for a reader who has not asked for them.
+_MOST_PAYLOADS = 1000
 
 
 def lock_key(oid: str, number: int) -> str:
@@ -103,6 +110,8 @@ class PostgreSQLListener(WorkListener):
         self._key = ""
         self._announced = False
         self._heard = False
+        self._payloads: set[str] = set()
+        self._may_queue = False
         self._next_attempt = 0.0
         """The monotonic time of the next attempt to connect. Infinity means never."""
         self._is_refused = False
@@ -125,6 +134,25 @@ class PostgreSQLListener(WorkListener):
             self._lose(error)
         return self._announced
 
+    def queued_commits(self) -> int:
+        may_queue, self._may_queue = self._may_queue, False
+        if may_queue and self._connection is not None:
+            try:
+                with self._connection.cursor() as cursor:
+                    cursor.execute(_QUEUED_COMMITS)
+                    return int(cursor.fetchone()[0])
+            except (DatabaseError, InterfaceError) as error:
+                self._lose(error)
+        return 0
+
+    def take_payloads(self) -> list[str]:
+        try:
+            self._read()
+        except (DatabaseError, InterfaceError) as error:
+            self._lose(error)
+        payloads, self._payloads, self._heard = self._payloads, set(), False
+        return list(payloads)
+
     def cancel(self) -> None:
         if self._announces and self._announced and self._connection is not None:
             self._announced = False
@@ -136,6 +164,7 @@ class PostgreSQLListener(WorkListener):
 
     def close(self) -> None:
         self._announced = False
+        self._payloads = {""}
         if self._connection is not None:
             self._connection.close()
             self._connection = None
@@ -164,7 +193,7 @@ class PostgreSQLListener(WorkListener):
         finally:
             if self._connection is None:
                 connection.close()
-        self._is_refused = False
+        self._is_refused, self._payloads = False, {""}
         logger.info(
             "Listening for new messages.",
             extra={"event": "listening", "database": self._alias},
@@ -212,8 +241,8 @@ class PostgreSQLListener(WorkListener):
             with connection.wrap_database_errors:
                 libpq = connection.connection.pgconn
                 libpq.consume_input()
-                while libpq.notifies() is not None:
-                    self._heard = True
+                while (notification := libpq.notifies()) is not None:
+                    self._hear(notification.extra.decode(errors="replace"))
 
     def _warn_of_pooler(self) -> None:
         self._next_attempt = inf
@@ -225,9 +254,13 @@ class PostgreSQLListener(WorkListener):
             extra={"event": "listening_pooled", "database": self._alias},
         )
 
-    def _on_notify(self, _notify: Any) -> None:
+    def _on_notify(self, notification: Any) -> None:
         # psycopg calls this for notifications that arrive together with the result of a statement.
-        self._heard = True
+        self._hear(notification.payload)
+
+    def _hear(self, payload: str) -> None:
+        self._heard = self._may_queue = True
+        self._payloads.add(payload if len(self._payloads) < _MOST_PAYLOADS else "")
 
     def _lose(self, error: Exception) -> None:
         reason = type(error.__cause__ or error).__name__

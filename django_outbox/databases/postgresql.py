@@ -45,7 +45,13 @@ from django_outbox.databases.connecting import (
     own_connection,
 )
 from django_outbox.databases.errors import is_lock_timeout, is_serialization_failure, is_void_plan
-from django_outbox.databases.listening import CLAIM_LOCK, PostgreSQLListener, is_read_only, lock_key
+from django_outbox.databases.listening import (
+    CLAIM_LOCK,
+    PostgreSQLListener,
+    channel_of,
+    is_read_only,
+    lock_key,
+)
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.routing import Kind
@@ -716,6 +722,11 @@ class PostgreSQL(Database):
             extra={"event": "plans_void", "database": self.alias},
         )
         return True
+
+    def wake_relays(self) -> None:
+        if outbox_settings().wakeup != "poll":
+            with self.connection.cursor() as cursor:
+                cursor.execute(f"SELECT pg_notify({channel_of(self._oid())}, '')")
 
     def listener(self) -> WorkListener:
         if not self.supports_notify:

@@ -22,6 +22,7 @@ from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.policies import listening_interval
 
 logger = logging.getLogger(__name__)
 
@@ -193,6 +194,10 @@ _LONG_WORK = 0.05
 _BUSY_WAKEUPS, _BUSY_WITHIN = 10, 0.3
 #: How many seconds the relay then polls for, and the seconds between those polls.
 _BUSY_TIME, _BUSY_INTERVAL = 1.0, 0.01
+#: Slow commits never reach that rate, because the lock limits it. So the relay also polls if commits
+#: are queueing for the lock: for ``_BUSY_TIME`` for each of them, and twice as long as before if
+#: they queue again at once, but for at most this many seconds.
+_LONGEST_BUSY_TIME = 60.0
 
 
 class Wakeup:
@@ -217,11 +222,12 @@ class Wakeup:
         self._has_skipped_sleep = False
         self._woke_at = clock()
         self._wakeups: deque[float] = deque(maxlen=_BUSY_WAKEUPS)
-        self._busy_until = 0.0
+        self._busy_until = self._busy_time = 0.0
+        self._worked_at = clock()
 
     def had_work(self) -> None:
         """Record that the relay found work, which resets the poll interval to its shortest value."""
-        self._interval = self._shortest
+        self._interval, self._worked_at = self._shortest, self._clock()
         self._has_skipped_sleep = False
         if self._listener is not None and self._clock() > self._woke_at + _LONG_WORK:
             self._listener.cancel()
@@ -245,13 +251,15 @@ class Wakeup:
         row is scheduled. It is called after the listener has requested notifications, so that no
         new row can be missed.
         """
+        if self._listener is not None and (queued := self._listener.queued_commits()):
+            self._note_queue(queued)
+        idle = self._clock() - self._worked_at
         if self._clock() < self._busy_until:
-            stop.wait(_BUSY_INTERVAL)
+            stop.wait(min(max(idle / 4, _BUSY_INTERVAL), self._shortest, at_most))
             return
         interval = self.next_wait()
         is_announced = self._listener is not None and self._listener.prepare()
-        # A relay that receives notifications still polls, but at the longest interval.
-        wait = self._longest if is_announced else interval
+        wait = listening_interval(self._longest, idle) if is_announced else interval
         due = seconds_until_due() if is_announced or wait > _LONG_SLEEP else None
         if due is not None and due <= 0:
             if not self._has_skipped_sleep:
@@ -276,10 +284,19 @@ class Wakeup:
         """Record a wake-up, and switch to polling for a while if wake-ups are very frequent."""
         self._wakeups.append(now)
         if len(self._wakeups) == _BUSY_WAKEUPS and now - self._wakeups[0] < _BUSY_WITHIN:
-            self._wakeups.clear()
-            self._busy_until = now + _BUSY_TIME
-            if self._listener is not None:
-                self._listener.cancel()
+            self._poll_for(_BUSY_TIME)
+
+    def _note_queue(self, commits: int) -> None:
+        """Switch to polling, because this many commits are waiting to notify."""
+        is_again = self._clock() < self._busy_until + _BUSY_TIME
+        self._poll_for(max(commits * _BUSY_TIME, 2 * self._busy_time * is_again))
+
+    def _poll_for(self, seconds: float) -> None:
+        self._wakeups.clear()
+        self._busy_time = min(seconds, _LONGEST_BUSY_TIME)
+        self._busy_until = self._clock() + self._busy_time
+        if self._listener is not None:
+            self._listener.cancel()
 
     def pause(self, stop: Stop, seconds: float) -> None:
         """Sleep without being woken by new rows. This is used while all brokers are down."""

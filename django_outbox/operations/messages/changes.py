@@ -154,6 +154,8 @@ def _change(
         changed, in_flight, seen = changed + changed_now, in_flight + in_flight_now, seen + len(ids)
         if progress is not None:
             progress(seen)
+    if changed:
+        database.wake_relays()
     return Changed(changed, in_flight, seen - changed - in_flight)
 
 

@@ -14,7 +14,7 @@ class Listener:
         self.can_announce = can_announce
         self.is_woken = is_woken
         self.waits = []
-        self.cancelled = 0
+        self.cancelled = self.queued = 0
 
     def prepare(self):
         return self.can_announce
@@ -22,6 +22,10 @@ class Listener:
     def wait(self, seconds, wake_fd=None):
         self.waits.append(seconds)
         return self.is_woken
+
+    def queued_commits(self):
+        queued, self.queued = self.queued, 0
+        return queued
 
     def cancel(self):
         self.cancelled += 1
@@ -135,6 +139,40 @@ def test_busy_producers_need_not_wake_a_relay_for_each_commit(stop):
     now[0] += 1
     wakeup.sleep(stop, never)
     assert len(listener.waits) == 11, "it is announced again"
+
+
+def test_commits_that_queue_to_notify_make_the_relay_poll_however_rare_they_are(stop):
+    now = [100.0]
+    listener = Listener(is_woken=True)
+    wakeup = Wakeup(interval(0.001, 30), listener, clock=lambda: now[0])
+
+    def is_listening_after(seconds, queued=0):
+        now[0] += seconds
+        listener.queued, before = queued, len(listener.waits)
+        wakeup.sleep(stop, never)
+        return len(listener.waits) > before
+
+    assert not is_listening_after(0, queued=15)
+    assert listener.cancelled == 1
+    assert not is_listening_after(14)
+    assert is_listening_after(1.1)
+    assert not is_listening_after(0.1, queued=1)
+    assert not is_listening_after(29), "they queued again at once, so the time has doubled"
+    assert is_listening_after(100)
+    assert not is_listening_after(0, queued=1)
+    assert is_listening_after(1.1)
+
+
+def test_a_listening_relay_polls_less_often_the_longer_it_is_idle(stop):
+    now = [100.0]
+    listener = Listener()
+    wakeup = Wakeup(interval(0.2, 1), listener, clock=lambda: now[0])
+    for _ in range(5):
+        wakeup.sleep(stop, never)
+        now[0] += listener.waits[-1]
+    wakeup.had_work()
+    wakeup.sleep(stop, never)
+    assert listener.waits == [1, 1, 2, 4, 4, 1]
 
 
 def test_work_that_somebody_else_has_locked_is_polled_for_and_not_raced_for(stop):
