@@ -17,6 +17,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
+from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.models import OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.stats import collect_stats
@@ -303,16 +304,6 @@ SELECT c.oid::regclass::text, c.reloptions FROM pg_class c
 WHERE c.relkind = 'r' AND (
     c.oid = to_regclass(%s) OR c.oid IN (SELECT inhrelid FROM pg_inherits WHERE inhparent = to_regclass(%s)))
 """
-# A session prevents vacuuming only if it has a snapshot or a transaction id. The text of its query
-# is not shown, because it may contain personal data.
-_HOLDERS = """
-SELECT pid, extract(epoch FROM now() - xact_start), coalesce(application_name, ''), state = 'active'
-FROM pg_stat_activity
-WHERE datname = current_database() AND pid <> pg_backend_pid() AND backend_type = 'client backend'
-    AND pid NOT IN (SELECT pid FROM pg_stat_progress_vacuum)
-    AND (backend_xmin IS NOT NULL OR backend_xid IS NOT NULL) AND xact_start < now() - %s::interval
-ORDER BY xact_start
-"""
 _AUTOVACUUM_IS_OFF = """
 SELECT current_setting('autovacuum') = 'off' OR current_setting('track_counts') = 'off'
 """
@@ -328,10 +319,9 @@ def _vacuum(alias: str) -> Iterator[CheckMessage]:
         cursor.execute(_AUTOVACUUM_IS_OFF)
         if cursor.fetchone()[0]:
             yield no_autovacuum(alias)
-        # Only a superuser or a member of pg_read_all_stats can see the sessions of other users.
-        cursor.execute(_HOLDERS, [f"{outbox_settings().alert_age.total_seconds()} seconds"])
-        for pid, age, application, is_active in cursor.fetchall():
-            yield vacuum_blocked(pid, timedelta(seconds=float(age)), application, is_active)
+    for each in vacuum_holders(alias, outbox_settings().alert_age):
+        if each.kind == "session" and each.age and not each.other_database:
+            yield vacuum_blocked(int(each.name), each.age, each.application, each.is_active)
 
 
 def _is_rarely_vacuumed(options: list[str]) -> bool:

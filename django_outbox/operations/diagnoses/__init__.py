@@ -12,7 +12,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.operations.diagnoses import consuming, debezium, pauses, publishing
+from django_outbox.operations.diagnoses import consuming, debezium, pauses, publishing, vacuum
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
@@ -41,6 +41,7 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.dead_letters,
     publishing.retrying,
     publishing.blocked,
+    vacuum.vacuum_blocked,
     pauses.paused,
 )
 

@@ -23,6 +23,7 @@ from django_outbox.databases.bounded import ScalarQuery, estimated_rows
 from django_outbox.databases.capturing import ConnectorState
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.databases.parking import PARKED_FROM
+from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.models import (
     IsBlocked,
@@ -436,6 +437,8 @@ class Stats:
     """The backlog, rates and failures of each queue, consumer and other destination."""
     connector: ConnectorState | None = field(default=None, kw_only=True)
     """The state of the Debezium connector, or None if no route uses Debezium."""
+    vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)
+    """What has kept PostgreSQL from removing old row versions for a long time, the oldest first."""
     extra: Mapping[str, Any] = field(default_factory=dict)
     """Values that ``StatusExtension`` objects have added, each under a key of its own."""
 

@@ -8,6 +8,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import connector_state
+from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import PauseKind
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
@@ -46,6 +47,7 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
         flow=tuple(_with_pause(row, stats) for row in rows),
         dead_letters=brokers.dead_letters,
         brokers=brokers.problems,
+        vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
     )
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         stats = replace(stats, connector=connector_state(alias))

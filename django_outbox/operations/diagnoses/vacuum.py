@@ -1,0 +1,59 @@
+"""Report what keeps PostgreSQL from removing the old row versions of finished messages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.utils.translation import gettext as _
+
+from django_outbox.databases.vacuum import VacuumHolder
+from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
+from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.times import in_words
+
+
+def vacuum_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the oldest thing that prevents vacuuming, and name the others."""
+    if stats.vacuum_holders:
+        first, *others = stats.vacuum_holders
+        summary = _("Old rows cannot be vacuumed, so the tables grow.")
+        details = " ".join(map(_described, others))
+        yield Diagnosis(
+            "vacuum_blocked",
+            Level.WARNING,
+            "",
+            f"{summary} {_described(first)}",
+            _advice(first),
+            details=details,
+        )
+
+
+def _described(holder: VacuumHolder) -> str:
+    sentences = {
+        "session": _("The session %(name)s has had a transaction open for %(time)s."),
+        "prepared": _("The prepared transaction '%(name)s' has been open for %(time)s."),
+        "slot": _("The replication slot '%(name)s' is %(number)s transactions behind."),
+        "standby": _("The feedback of the standby %(name)s is %(number)s transactions behind."),
+    }
+    sentence = sentences[holder.kind] % {
+        "name": f"{holder.name} ({holder.application})" if holder.application else holder.name,
+        "time": in_words(holder.age) if holder.age else "",
+        "number": f"{holder.transactions:,}",
+    }
+    if holder.other_database:
+        sentence += " " + _("It is in the database '%s'.") % holder.other_database
+    return sentence
+
+
+def _advice(holder: VacuumHolder) -> str:
+    if holder.kind == "session":
+        advice = _(
+            "If it is a backup or a report, wait for it. Otherwise, end it with SELECT"
+            " pg_terminate_backend(%s). No messages are lost."
+        )
+        return advice % holder.name
+    if holder.kind == "prepared":
+        return _("End it with COMMIT PREPARED or ROLLBACK PREPARED.")
+    if holder.is_active:
+        return _("End the long query on the standby, or turn off its hot_standby_feedback.")
+    return _("Start the standby that uses the slot, or drop the slot if the standby is gone.")
