@@ -22,9 +22,10 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.lookout import Lookout
 from django_outbox.deliveries.store import DeliveryStore, Lane
-from django_outbox.models import DestinationKind
 from django_outbox.pauses.state import INTERVAL, PauseWatch
+from django_outbox.policies import listening_interval
 from django_outbox.progress import Progress
 
 #: The name of the consumer that runs Django tasks.
@@ -38,6 +39,10 @@ MOST_ROWS: Final = 200
 _GROWTH: Final = 4
 #: The approximate number of recent deliveries in the average handler time.
 _WINDOW: Final = 20
+#: A process that notifications wake in vain, because others are quicker, ignores them for this many
+#: seconds more each time after the first few, up to the limit. Otherwise every message would make
+#: every idle process query the database.
+_DOZE, _FREE_MISSES, _LONGEST_DOZE = 0.01, 2, 0.25
 
 
 @dataclass(slots=True)
@@ -83,6 +88,7 @@ class Claim:
     deliveries: Sequence[ClaimedDelivery]
     began: float
     """The monotonic time just before the claim."""
+    lane: Lane
 
 
 class Dispatcher:
@@ -136,6 +142,9 @@ class Dispatcher:
         self._are_stored = False
         self.pauses = PauseWatch(store.database.alias)
         self.gate = DeliveryGate(store, self.pauses)
+        self._lookout = Lookout(store, self._serves, listening_interval(self._longest, inf))
+        self._topic_pauses: tuple[int, ...] = ()
+        self._misses, self._dozes_until = 0, 0.0
         self._is_moving = False
         """Whether the last attempt to claim changed the due time of deliveries, because their topic
         was paused or resumed. If so, another attempt may find more work at once.
@@ -156,7 +165,6 @@ class Dispatcher:
         """
         self._interval = self._shortest
         self._listener: WorkListener | None = None
-        self._is_listening = False
         self._checked = 0.0
         """The monotonic time at which the connection that listens for new deliveries was last
         checked.
@@ -196,8 +204,11 @@ class Dispatcher:
                 if timeout and not self._wait(until):
                     return None
                 names = [name for name in self.consumers if name not in skip]
+                is_exact = self.is_draining or not timeout
                 while (
-                    (claim := self._claim(limit, names)) is None and self._is_moving and not timeout
+                    (claim := self._claim(limit, names, is_exact)) is None
+                    and self._is_moving
+                    and not timeout
                 ):
                     pass
                 return claim
@@ -217,6 +228,12 @@ class Dispatcher:
         since = now - self._postponed.setdefault(delivery.id, now)
         return max(delay, timedelta(seconds=1 + 2 * since)) if since else delay
 
+    def finish(self, claim: Claim) -> None:
+        """Note that a thread has finished with a claim, and so may have made other deliveries due."""
+        ordered = [each.id for each in claim.deliveries if each.ordering_key is not None]
+        self._lookout.look_again(claim.lane, min(ordered, default=None))
+        self.ring()
+
     def ring(self) -> None:
         """Wake the thread that is waiting for deliveries, so that it queries the database at once.
 
@@ -234,7 +251,8 @@ class Dispatcher:
         for each in (self._listener, *(self._bell or ())):
             if each is not None:
                 each.close()
-        self._listener, self._bell, self._is_listening, self._look_at = None, None, False, 0.0
+        self._listener, self._bell, self._look_at = None, None, 0.0
+        self._lookout.is_listening = False
 
     def _wait(self, until: float) -> bool:
         """Sleep until the next poll or a wake-up, but no later than the monotonic time ``until``.
@@ -247,23 +265,30 @@ class Dispatcher:
                 each.settimeout(0)
             self._listener = self.store.listener()
         bell, now = self._bell[0], monotonic()
-        is_woken = False
-        if (seconds := min(self._look_at, until) - now) > 0:
-            if self._listener is None:
-                select([bell], [], [], seconds)
-            else:
-                is_woken = self._listener.wait(seconds, bell.fileno())
-        is_notified = is_woken
+        until, is_dozing = min(self._look_at, until), now < self._dozes_until
+        if until > now and (self._listener is None or is_dozing):
+            select([bell], [], [], (min(until, self._dozes_until) if is_dozing else until) - now)
+        elif until > now and self._listener is not None:
+            self._listener.wait(until - now, bell.fileno())
+        is_woken = is_notified = self._hear()
         with suppress(BlockingIOError):
             is_woken |= bool(bell.recv(4096))
         if not is_woken and monotonic() < self._look_at:
             return False
-        is_checked = self._is_listening and (is_notified or now < self._checked + self._longest)
+        self._misses += is_notified
+        is_checked = self._lookout.is_listening and (
+            is_notified or now < self._checked + self._longest
+        )
         if self._listener is not None and not is_checked:
-            self._is_listening, self._checked = self._listener.prepare(), now
+            self._lookout.is_listening, self._checked = self._listener.prepare(), now
+            self._hear()  # Notifications may have arrived with the answer to its query.
         return True
 
-    def _claim(self, limit: int, names: Sequence[str]) -> Claim | None:
+    def _hear(self) -> bool:
+        return self._listener is not None and self._lookout.hear(self._listener.take_payloads())
+
+    def _claim(self, limit: int, names: Sequence[str], is_exact: bool) -> Claim | None:
+        """Claim from the first lane in turn. With ``is_exact``, all lanes are surveyed first."""
         self._look_at = 0.0  # It stays so if a statement fails or a claim succeeds.
         paused = self.pauses.current()
         names = [name for name in names if name not in paused.consumers]
@@ -271,20 +296,18 @@ class Dispatcher:
             return claim
         is_moving = self.gate.catch_up()
         self._surveyed = monotonic()
-        survey = self.store.survey(DestinationKind.CONSUMER, names)
-        has_more = False
-        if survey.to_unblock:
-            has_more = any([self.store.unblock(each) for each in survey.to_unblock])  # noqa: C419 - all must run
-            survey = self.store.survey(DestinationKind.CONSUMER, names)
-        lanes = [each for each in survey.lanes if self._serves(each)]
+        if is_exact or is_moving or paused.topic_pauses != self._topic_pauses:
+            self._topic_pauses = paused.topic_pauses
+            self._lookout.forget()
+        lanes = self._lookout.lanes(names)
         due = [each for each in lanes if each.due_in <= 0]
         for lane in self._in_turn(due):
             if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
-                self._interval = self._shortest
+                self._interval, self._misses, self._dozes_until = self._shortest, 0, 0.0
                 return claim
             is_moving |= self.gate.has_parked
-        if has_more:
-            return self._claim(limit, names)
+        doze = min((self._misses - _FREE_MISSES) * _DOZE, _LONGEST_DOZE)
+        self._dozes_until = monotonic() + doze
         self.store.database.require_primary()
         self._is_moving = is_moving
         seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
@@ -308,8 +331,8 @@ class Dispatcher:
 
     def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
         interval, self._interval = self._interval, min(2 * self._interval, self._longest)
-        if self._listener is not None:
-            interval = self._longest if self._is_listening else interval
+        if self._lookout.is_listening:
+            interval = self._lookout.seconds_to_survey
         # If deliveries are due although nothing could be claimed, another transaction has locked
         # them.
         due = min(
@@ -319,7 +342,7 @@ class Dispatcher:
 
     def _serves(self, lane: Lane) -> bool:
         is_limited = self._task_queues and lane.name == TASK_CONSUMER
-        return not is_limited or lane.queue in self._task_queues
+        return lane.name in self.consumers and (not is_limited or lane.queue in self._task_queues)
 
     def _in_turn(self, lanes: list[Lane]) -> list[Lane]:
         """Sort the groups of due deliveries into the order in which to serve them.
@@ -368,4 +391,4 @@ class Dispatcher:
         # Deliveries that were running during a crash may cause another one, so they are handled
         # last. The one with the most failures is the last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
-        return Claim(consumer, claimed, began)
+        return Claim(consumer, claimed, began, lane)

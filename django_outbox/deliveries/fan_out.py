@@ -52,7 +52,7 @@ def fan_out_alias() -> str:
 def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None) -> None:
     """Create a delivery for each message and each of its destinations, and wake the workers.
 
-    All deliveries are created in one transaction. Those that already exist are left unchanged.
+    Deliveries that already exist are left unchanged.
 
     :param pairs: Each message as it was read from the outbox, with the ids of its destinations.
         Messages of one aggregate are delivered in the order given here.

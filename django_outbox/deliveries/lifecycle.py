@@ -179,6 +179,8 @@ class Moved(NamedTuple):
 
 # The changes that loops make. They are SQL, because they run for every message.
 
+#: The maximum number of deliveries that one transaction creates.
+INSERT_ROWS: Final = 5000
 #: The maximum number of finished deliveries that one ``unblock()`` transaction processes.
 UNBLOCK_ROWS: Final = 1000
 #: The longest retry delay. A longer one is shortened, so that the due time fits every database's
@@ -253,7 +255,7 @@ SELECT id FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
 """
 _PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
 _FLAGGED: Final = f"""
-SELECT id, ordering_key FROM {{table}} {{unblock_index}} WHERE {{may_unblock}} AND {{of_destination}}
+SELECT id, ordering_key FROM {{table}} {{unblock_index}} WHERE {{may_unblock}} AND {{of_destination}} AND id >= %s
 ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
 """
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
@@ -297,9 +299,13 @@ class Lifecycle(DeliveryTable):
     def insert(self, rows: Sequence[NewDelivery]) -> None:
         """Insert the deliveries in this order, and wake the workers if the database can do that.
 
-        A delivery is skipped if it already exists, or if its destination does not.
+        A delivery is skipped if it already exists, or if its destination does not. A large number
+        is committed in several transactions, so that none locks its destinations for long.
         """
+        for start in range(0, len(rows), INSERT_ROWS):
+            self._insert(rows[start : start + INSERT_ROWS])
 
+    def _insert(self, rows: Sequence[NewDelivery]) -> None:
         def insert() -> None:
             with self._transaction() as cursor:
                 known = self._lock_destinations(cursor, {row.destination_id for row in rows})
@@ -322,27 +328,31 @@ class Lifecycle(DeliveryTable):
             params += (row.destination_id, row.message_id.hex, *row[2:], status)
         cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
 
-    def unblock(self, destination_id: int) -> bool:
+    def unblock(self, destination_id: int, first_id: int = 0) -> bool:
         """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
 
-        One call handles a limited number for this destination. Return whether another call is
-        needed.
+        One call handles a limited number for this destination, and ignores finished deliveries
+        whose id is below ``first_id``. Return whether another call is needed.
         """
+        promoted: list[int] = []
 
         def unblock() -> bool:
             with self._transaction() as cursor:
                 self._lock_destinations(cursor, [destination_id])
-                cursor.execute(self._sql(_FLAGGED), [destination_id])
+                cursor.execute(self._sql(_FLAGGED), [destination_id, first_id])
                 flagged = cursor.fetchall()
                 if not flagged:
                     return False
                 keys = {(destination_id, key) for _, key in flagged if key is not None}
-                skipped = self._promote(cursor, keys)
+                promoted[:], skipped = self._promote(cursor, keys)
                 if cleared := [row_id for row_id, key in flagged if key not in skipped]:
                     self._on(cursor, _CLEAR, cleared)
                 return len(flagged) == UNBLOCK_ROWS and bool(cleared)
 
-        return self.database.retrying(unblock)
+        has_more = self.database.retrying(unblock)
+        if promoted:
+            self.wake(promoted)
+        return has_more
 
     def unblock_after(self, deliveries: QuerySet[Delivery]) -> None:
         """Call ``unblock()`` for the destinations of these deliveries, after a change has committed."""
@@ -351,24 +361,26 @@ class Lifecycle(DeliveryTable):
             while self.unblock(destination_id):
                 pass
 
-    def _promote(self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]) -> set[int]:
+    def _promote(
+        self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]
+    ) -> tuple[list[int], set[int]]:
         """Make the first blocked delivery of each aggregate pending, unless an earlier one still
         blocks it.
 
         ``keys`` has (destination id, ordering key) pairs, in which the ordering key is the hash of
-        an aggregate. Return the ordering keys whose delivery was skipped because another
-        transaction has locked it.
+        an aggregate. Return the ids of the changed deliveries, and the ordering keys whose
+        delivery was skipped because another transaction has locked it.
         """
         cursor.execute(self._sql(NEXT), [json.dumps(list(keys))])
         wanted: dict[int, int] = dict(cursor.fetchall())
         if not wanted:
-            return set()
+            return [], set()
         # A transaction that cancels a delivery may lock it for a whole request. Do not wait for it,
         # because the creation of new deliveries waits for this transaction.
         locked = [row_id for (row_id,) in self._on(cursor, _LOCK_BLOCKED, wanted).fetchall()]
         if locked:
             self._on(cursor, _PROMOTE, locked)
-        return {wanted[row_id] for row_id in wanted.keys() - locked}
+        return locked, {wanted[row_id] for row_id in wanted.keys() - locked}
 
     def _lock_destinations(self, cursor: CursorWrapper, ids: Collection[int]) -> set[int]:
         return {row_id for (row_id,) in self._on(cursor, LOCK_DESTINATIONS, ids).fetchall()}
@@ -483,14 +495,16 @@ class Lifecycle(DeliveryTable):
         for each in deliveries:
             alike[each.token, *_keeps_mark(each), each.failures].append(each)
         locked: list[ClaimedDelivery] = []
+        released: set[int] = set()
         for (_, *params), same in alike.items():
             for chunk in chunks(same):
                 reached = self._change_unlocked(_RELEASE, chunk, *params)
+                released |= reached
                 if skipped := [each for each in chunk if each.id not in reached]:
                     held = self.held(skipped)
                     locked += [each for each in skipped if each.id in held]
-        if len(locked) < len(deliveries):
-            self.wake()
+        if released:
+            self.wake(released)
         return locked
 
     def extend(self, deliveries: Sequence[ClaimedDelivery], seconds: float) -> None:
@@ -568,7 +582,8 @@ class Lifecycle(DeliveryTable):
         The caller's transaction must have locked the pauses.
         """
         ids = list(self.parked(except_for=paused).values_list("id", flat=True)[:ROWS_PER_STATEMENT])
-        rows = self._shift(ids, parks=False)
+        if rows := self._shift(ids, parks=False):
+            self.wake(ids)
         return Moved(rows, rows == len(ids) < ROWS_PER_STATEMENT)
 
     def _shift(self, ids: Collection[int], *, parks: bool) -> int:

@@ -190,7 +190,8 @@ class DatabaseSource(Source):
             if self._has_worked:
                 self._has_worked = False
                 self._database.refresh_connection()
-                self._dispatcher.ring()
+                if self._claim:
+                    self._dispatcher.finish(self._claim)
             with claiming():
                 claim = self._dispatcher.claim(limit, timeout, skip)
             if claim is None:

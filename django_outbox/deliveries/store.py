@@ -11,9 +11,10 @@ from __future__ import annotations
 import json
 from collections.abc import Collection, Sequence
 from datetime import timedelta
-from typing import Any, Final, NamedTuple
+from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
 
+from django.db import NotSupportedError
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases.claims import Lease, claimed_rows
@@ -34,8 +35,11 @@ class Lane(NamedTuple):
     due_in: float
     """The seconds until the group's first delivery is due. Zero or less means that it is due now.
     """
-    due_since: str = "-infinity"
-    """On PostgreSQL, the due time of that delivery, as text."""
+    due_since: int = 0
+    """On PostgreSQL, the due time of that delivery, in microseconds since 1970.
+
+    A claim reads no index entries before it.
+    """
 
 
 class Survey(NamedTuple):
@@ -107,6 +111,9 @@ class DeliveryStore(Lifecycle):
     Get one from ``vendors.store_for()``. Every method uses the calling thread's connection.
     """
 
+    surveys_from_a_time: ClassVar[bool] = False
+    """Whether ``survey_from()`` is available."""
+
     def destinations(self, kind: str) -> list[tuple[int, list[str]]]:
         """Return the id and the topic patterns of each destination of this kind."""
         with self.database.connection.cursor() as cursor:
@@ -141,12 +148,21 @@ class DeliveryStore(Lifecycle):
                         parts.append((next_queue, [destination_id, queue]))
         return Survey(sorted(lanes), [each for each, row in found.items() if row[3] is not None])
 
+    def survey_from(self, lanes: Sequence[Lane]) -> tuple[list[Lane], int]:
+        """Read only these lanes, and each only from its ``due_since``.
+
+        Return those that have an unleased delivery, as ``survey()`` does, and the database's time
+        in microseconds since 1970.
+        """
+        raise NotSupportedError("Only PostgreSQL can survey lanes from a due time.")
+
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
         """Lease due deliveries of one destination, task queue and priority, and return them sorted
         by id.
 
         At most ``rows`` deliveries are taken. Their messages total at most ``size`` bytes, unless
-        the first one alone is larger.
+        the first one alone is larger. Deliveries that were due before the first one that the survey
+        of ``lane`` found may be left for later.
         """
 
         def claim() -> list[ClaimedDelivery]:
@@ -163,9 +179,6 @@ class DeliveryStore(Lifecycle):
         If that saves time on this database, the deliveries are also marked as started, which their
         ``is_started`` shows. They are never marked if there is only one, or if any of them was
         interrupted by a crash, because such deliveries run alone and have their attempt counted.
-
-        ``lane`` must come from a recent survey. Deliveries that were due before the first one that
-        the survey found may be left for later.
         """
         return self.claim(lane, rows, size, lease)
 

@@ -69,8 +69,15 @@ class DeliveryTable(ABC):
         self.database = database
         self._statements: dict[str, str] = {}
 
-    def wake(self) -> None:  # noqa: B027 - only PostgreSQL can
-        """Wake sleeping workers when the current transaction commits, if the database can do that."""
+    def wake(self, ids: Collection[int] | None = None) -> None:  # noqa: B027 - only PostgreSQL can
+        """Wake sleeping workers when the current transaction commits, if the database can do that.
+
+        If ``ids`` has the deliveries that have become claimable, only their consumers look for them.
+        Otherwise, all workers and webhook senders look everywhere.
+        """
+
+    def wake_senders(self) -> None:  # noqa: B027 - only PostgreSQL can
+        """Wake sleeping webhook senders, but no workers, when the current transaction commits."""
 
     def listener(self) -> WorkListener | None:
         """Return a new listener with which a worker can sleep until ``wake()`` is called.

@@ -22,6 +22,7 @@ from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
+from django_outbox.databases.postgresql import MICROSECONDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.deliveries.lifecycle import (
     FINISH,
@@ -172,7 +173,7 @@ WITH RECURSIVE destination AS MATERIALIZED (
 }
 )
 SELECT id, name, queue, niceness, date_part('epoch', greatest(available_at, not_before) - {{now}}),
-    to_json(available_at) #>> '{{{{}}}}'
+    {MICROSECONDS.format("available_at")}
 FROM lane
 UNION ALL
 SELECT id, name, NULL, NULL, NULL, NULL FROM destination WHERE (
@@ -180,8 +181,24 @@ SELECT id, name, NULL, NULL, NULL, NULL FROM destination WHERE (
     ORDER BY destination_id, id LIMIT 1
 ) IS NOT NULL
 """
+_FROM_MICROSECONDS: Final = "('epoch'::timestamptz + {}::bigint * INTERVAL '1 microsecond')"
+_SURVEY_FROM: Final = f"""
+SELECT date_part('epoch', available_at - {{now}}), {MICROSECONDS.format("available_at")},
+    {MICROSECONDS.format("{now}")}, number
+FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEFT JOIN LATERAL (
+    SELECT available_at FROM {{table}}
+    WHERE status = 'pending' AND destination_id = (value->>0)::bigint AND queue = value->>1
+        AND niceness = (value->>2)::smallint AND available_at >= {_FROM_MICROSECONDS.format("(value->>3)")}
+        AND {FREE}
+    ORDER BY available_at LIMIT 1
+) AS first ON TRUE
+"""
+# The lower bound skips the index entries of finished deliveries, which remain until a vacuum.
+_DUE_SINCE: Final = DUE.replace(
+    "available_at <=", f"available_at >= {_FROM_MICROSECONDS.format('%s')} AND available_at <="
+)
 _CLAIM: Final = f"""
-WITH due AS MATERIALIZED ({DUE}), taken AS MATERIALIZED (
+WITH due AS MATERIALIZED ({_DUE_SINCE}), taken AS MATERIALIZED (
     SELECT id, is_suspect FROM (
         SELECT *, sum(size) OVER (ROWS UNBOUNDED PRECEDING) AS running FROM due
     ) AS summed
@@ -194,10 +211,7 @@ SELECT {CLAIMED}, message.* FROM anchor LEFT JOIN LATERAL (
 ) AS message ON TRUE
 """
 _STARTS: Final = "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)"
-# The lower bound skips the index entries of finished deliveries, which remain until a vacuum.
-_CLAIM_BATCH: Final = _CLAIM.replace(
-    "available_at <=", "available_at >= %s AND available_at <="
-).replace(TAKE, TAKE_AND_START.replace("<starts>", _STARTS))
+_CLAIM_BATCH: Final = _CLAIM.replace(TAKE, TAKE_AND_START.replace("<starts>", _STARTS))
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
@@ -214,7 +228,23 @@ UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
     WHERE id = ANY(ARRAY(SELECT next_id FROM ({NEXT}) AS next)) AND {{still_blocked}} {{skip_locked}}
 ))
 """
-_WAKE: Final = f"""SELECT pg_notify({channel_of("'{table}'::regclass::oid")}, '')"""
+_CHANNEL: Final = channel_of("'{table}'::regclass::oid")
+_WAKE: Final = f"SELECT pg_notify({_CHANNEL}, %s)"
+# Tells workers the lanes of the pending rows in "changed", and their earliest due times, in the
+# format that ``Lookout.hear()`` reads. A text that is too long for a notification is left out.
+_ANNOUNCE: Final = f"""
+SELECT pg_notify({_CHANNEL}, CASE WHEN octet_length(text) < 7900 THEN text ELSE '' END) FROM (
+    SELECT json_agg(json_build_array(destination_id, name, queue, niceness, since))::text AS text FROM (
+        SELECT destination_id, queue, niceness, {MICROSECONDS.format("min(available_at)")} AS since,
+            (SELECT name FROM {{destinations}} WHERE id = destination_id AND kind = 'consumer') AS name
+        FROM changed WHERE status = 'pending' GROUP BY destination_id, queue, niceness
+    ) AS lane WHERE name IS NOT NULL
+) AS lanes WHERE text IS NOT NULL
+"""
+_ANNOUNCED: Final = "destination_id, queue, niceness, available_at, status"
+_ANNOUNCE_IDS: Final = (
+    f"WITH changed AS MATERIALIZED (SELECT {_ANNOUNCED} FROM {{table}} WHERE {{ids}}) {_ANNOUNCE}"
+)
 _START_UNLOCKED: Final = START.replace(
     "{ids} AND lease_token = %s",
     "id = ANY(ARRAY(SELECT id FROM {table} WHERE {ids} AND lease_token = %s {skip_locked})) RETURNING id",
@@ -247,19 +277,23 @@ class PostgreSQLStore(DeliveryStore):
     trip of prepared statements.
     """
 
+    surveys_from_a_time = True
+
     def __init__(self, database: Database) -> None:
         super().__init__(database)
         self._prepared = PreparedStatements()
         self._finish_statements: dict[tuple[bool, str], str] = {}
 
-    def insert(self, rows: Sequence[NewDelivery]) -> None:
+    def _insert(self, rows: Sequence[NewDelivery]) -> None:
         ids = _array({row.destination_id for row in rows})
         values = json.dumps([(row[0], row.message_id.hex, *row[2:]) for row in rows])
-        statements, params = [self._sql(LOCK_DESTINATIONS), self._sql(_INSERT)], [ids, values, ids]
+        changes, params = [_INSERT], [ids, values, ids]
         if keys := ordering_keys(rows):
-            statements.append(self._sql(_PROMOTE))
+            changes.append(_PROMOTE)
             params.append(json.dumps(keys))
-        statements.append(self._sql(_WAKE) if self._notifies else "SELECT 1")
+        then = _ANNOUNCE if self._notifies else "SELECT 1"
+        changes = [f"WITH changed AS ({each} RETURNING {_ANNOUNCED}) {then}" for each in changes]
+        statements = [self._sql(each) for each in (LOCK_DESTINATIONS, *changes)]
         self.database.retrying(lambda: self._run(statements, params))
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
@@ -267,16 +301,26 @@ class PostgreSQLStore(DeliveryStore):
         lanes = [Lane(*row) for row in rows if row[2] is not None]
         return Survey(lanes, [row[0] for row in rows if row[2] is None])
 
+    def survey_from(self, lanes: Sequence[Lane]) -> tuple[list[Lane], int]:
+        asked = [(each.destination_id, each.queue, each.niceness, each.due_since) for each in lanes]
+        rows = self._run([self._sql(_SURVEY_FROM)], [json.dumps(asked)])
+        found = [
+            lanes[number - 1]._replace(due_in=due_in, due_since=due_since)
+            for due_in, due_since, _, number in rows
+            if due_since is not None
+        ]
+        return found, rows[0][2]
+
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        return self._claim(_CLAIM, lane, [rows, size], lease, _REPEATABLE)
+        return self._claim(_CLAIM, lane, rows, size, lease, _REPEATABLE)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        return self._claim(_CLAIM_BATCH, lane, [lane.due_since, rows, size], lease, _SETTINGS)
+        return self._claim(_CLAIM_BATCH, lane, rows, size, lease, _SETTINGS)
 
     def _claim(
-        self, sql: str, lane: Lane, limits: Sequence[Any], lease: Lease, settings: str
+        self, sql: str, lane: Lane, rows: int, size: int, lease: Lease, settings: str
     ) -> list[ClaimedDelivery]:
-        params = [lane.destination_id, lane.queue, lane.niceness, *limits]
+        params = [lane.destination_id, lane.queue, lane.niceness, lane.due_since, rows, size]
         params += [lease.token.hex, lease.seconds, lease.leased_by]
         found = self.database.retrying(lambda: self._run([self._sql(sql)], params, settings))
         return claimed_deliveries(found, lease.token)
@@ -319,10 +363,23 @@ class PostgreSQLStore(DeliveryStore):
             self._finish_statements[is_one, result] = sql + self._sql(_FINISH_AND_START)
         return self._finish_statements[is_one, result]
 
-    def wake(self) -> None:
-        if self._notifies:
+    def wake(self, ids: Collection[int] | None = None) -> None:
+        if ids is None:
+            self._notify(_WAKE, "")
+        else:
+            self._notify(_ANNOUNCE_IDS, _array(ids))
+
+    def wake_senders(self) -> None:
+        self._notify(_WAKE, "[]")
+
+    def _notify(self, sql: str, param: str) -> None:
+        if not self._notifies:
+            return
+        if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
             with self.database.connection.cursor() as cursor:
-                cursor.execute(self._sql(_WAKE))
+                cursor.execute(_with_id_array(self._sql(sql)), [param])
+        else:
+            self._run([self._sql(sql)], [param], _REPEATABLE)
 
     def listener(self) -> WorkListener | None:
         if not (self._notifies and self.database.supports_notify):

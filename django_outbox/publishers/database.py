@@ -50,7 +50,7 @@ class DatabasePublisher(InProcessPublisher):
             raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Create the deliveries of all messages in one transaction, and return a receipt per message.
+        """Create the deliveries of all messages, and return a receipt per message.
 
         The deliveries keep the order of the messages. If they cannot be written, every receipt has
         the outcome ``BROKER_DOWN``.

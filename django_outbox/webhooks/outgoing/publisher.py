@@ -69,7 +69,7 @@ class WebhookPublisher(InProcessPublisher):
         self._drops = options.get(_OPTION) == "confirm"
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        """Create the messages' deliveries in one transaction, and return a receipt for each message.
+        """Create the messages' deliveries, and return a receipt for each message.
 
         A message whose event type has no ``@webhook_event`` gets no delivery. If the type had that
         decorator when ``migrate`` last ran, the message is postponed for a relay with newer code.

@@ -75,7 +75,7 @@ class Schedule:
             with self._database.transaction():
                 for chunk in chunks(sorted(ids)):
                     self._destinations.filter(pk__in=chunk).update(due_at=_DUE_NOW, **wait)
-                self._store.wake()
+                self._store.wake_senders()
 
         if ids:
             self._database.retrying(mark)

@@ -1,0 +1,179 @@
+"""Find a worker's due deliveries at a cost that does not grow with the history or with idle consumers.
+
+A full survey reads the start of every lane of every consumer. That is slow if there are many
+consumers, and while an open snapshot keeps PostgreSQL from removing the index entries of finished
+deliveries. So a worker remembers the lanes that have work, and the due time from which each has
+any. Between full surveys it reads only those lanes, and only from that time on.
+
+A delivery can become claimable before that time, for example because it commits late or is
+released. Whoever causes that sends a notification with the lane and the due time. Without
+notifications, a worker reads one second further back. The next full survey finds everything else,
+such as expired leases. See docs/decisions/flat-cost.md.
+"""
+
+from __future__ import annotations
+
+import json
+from collections import deque
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from math import inf
+from time import monotonic
+from typing import Final
+
+from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.models import DestinationKind
+
+#: Full surveys are this many times as far apart as one of them takes, but at most the cap in
+#: seconds. The smaller factor applies if there may be work that no notification describes.
+_SPACING, _URGENT_SPACING, _SPACING_CAP = 200, 50, 30.0
+#: Without notifications: how many microseconds a delivery may take to commit, and for how many
+#: seconds a lane is still read after its last delivery.
+_LATE_COMMIT: Final = 1_000_000
+_REMEMBERED: Final = 60.0
+
+
+@dataclass(slots=True)
+class _Watched:
+    lane: Lane
+    """Its ``due_since`` is the due time from which to read."""
+    look_at: float
+    """The monotonic time at which its first delivery is due."""
+    seen_at: float
+
+
+class Lookout:
+    """Knows where the consumers of one process have work.
+
+    One thread at a time may call ``lanes()`` and ``hear()``. Any thread may call ``look_again()``.
+    """
+
+    def __init__(
+        self,
+        store: DeliveryStore,
+        serves: Callable[[Lane], bool],
+        interval: float,
+        clock: Callable[[], float] = monotonic,
+    ) -> None:
+        """Watch the lanes that ``serves`` accepts.
+
+        ``interval`` is the least number of seconds between full surveys while notifications arrive.
+        """
+        self._store, self._serves, self._interval, self._clock = store, serves, interval, clock
+        self._watched: dict[tuple[int, str, int], _Watched] = {}
+        self._finished: deque[tuple[Lane, int | None]] = deque()
+        self._names = frozenset[str]()
+        self._surveyed_at = -inf
+        self._costs = deque([0.0], maxlen=2)
+        """The seconds that the last full surveys took. One slow survey may just be a busy machine."""
+        self._is_unsure = True
+        self.is_listening = False
+        """Whether notifications are arriving. The dispatcher sets this."""
+
+    def hear(self, payloads: Iterable[str]) -> bool:
+        """Note the texts of notifications, and return whether any may concern this process."""
+        is_relevant = False
+        for payload in payloads:
+            try:
+                lanes = [Lane(*each[:4], 0.0, each[4]) for each in json.loads(payload)]
+            except (ValueError, TypeError, LookupError):  # It is empty, or from another release.
+                self._is_unsure = is_relevant = True
+                continue
+            for lane in filter(self._serves, lanes):
+                self._rewind(lane)
+                is_relevant = True
+        return is_relevant
+
+    def look_again(self, lane: Lane, first_ordered: int | None = None) -> None:
+        """Note that a claim from ``lane`` has ended, so its deliveries may have become due again.
+
+        ``first_ordered`` is the lowest id among its ordered deliveries, which may unblock others.
+        """
+        self._finished.append((lane, first_ordered))
+
+    def forget(self) -> None:
+        """Make the next call of ``lanes()`` a full survey."""
+        self._surveyed_at = -inf
+
+    @property
+    def seconds_to_survey(self) -> float:
+        """Return the seconds until the next full survey is due."""
+        is_urgent = self._is_unsure or not self.is_listening
+        spacing = min(self._costs) * (_URGENT_SPACING if is_urgent else _SPACING)
+        interval = max(min(spacing, _SPACING_CAP), 0.0 if is_urgent else self._interval)
+        return max(self._surveyed_at + interval - self._clock(), 0.0)
+
+    def lanes(self, names: Collection[str]) -> list[Lane]:
+        """Unblock what can proceed, and return the lanes of these consumers that have deliveries."""
+        finished = [self._finished.popleft() for _ in range(len(self._finished))]
+        is_known = self._store.surveys_from_a_time and self._names.issuperset(names)
+        try:
+            if not (is_known and self.seconds_to_survey):
+                return self._survey(names)
+            for lane, first_ordered in finished:
+                self._rewind(lane)
+                if first_ordered is not None:
+                    self._unblock(lane.destination_id, first_ordered)
+            return self._survey_watched(frozenset(names))
+        except BaseException:
+            self.forget()
+            raise
+
+    def _survey(self, names: Collection[str]) -> list[Lane]:
+        began = self._clock()
+        survey = self._store.survey(DestinationKind.CONSUMER, names)
+        self._costs.append(self._clock() - began)
+        if survey.to_unblock:
+            for destination_id in survey.to_unblock:
+                self._unblock(destination_id, 0)
+            survey = self._store.survey(DestinationKind.CONSUMER, names)
+        self._names, self._surveyed_at, self._is_unsure = frozenset(names), began, False
+        self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
+        lanes = list(filter(self._serves, survey.lanes))
+        for lane in lanes:
+            self._note(lane)
+        return lanes
+
+    def _survey_watched(self, names: Collection[str]) -> list[Lane]:
+        now = self._clock()
+        watched = [each for each in self._watched.values() if each.lane.name in names]
+        lanes = [each.lane._replace(due_in=each.look_at - now) for each in watched]
+        later = [each for each in lanes if each.due_in > 0 and self.is_listening]
+        asked = [each for each in lanes if each.due_in <= 0 or not self.is_listening]
+        if not asked:
+            return later
+        found, database_now = self._store.survey_from(asked)
+        for lane in asked:
+            each = self._watched[_key(lane)]
+            since = max(lane.due_since, database_now - _LATE_COMMIT)
+            each.lane = lane._replace(due_since=since)
+            if not self._is_kept(each):
+                del self._watched[_key(lane)]
+        for lane in found:
+            self._note(lane)
+        return [*found, *later]
+
+    def _unblock(self, destination_id: int, first_id: int) -> None:
+        while self._store.unblock(destination_id, first_id):
+            pass
+
+    def _is_kept(self, watched: _Watched) -> bool:
+        """Return whether to go on reading a lane in which no delivery was found."""
+        return not self.is_listening and self._clock() < watched.seen_at + _REMEMBERED
+
+    def _note(self, lane: Lane) -> None:
+        """Remember a lane whose first delivery has just been read."""
+        now, since = self._clock(), lane.due_since
+        if not self.is_listening:
+            database_now = since - round(lane.due_in * 1_000_000)
+            since = min(since, database_now - _LATE_COMMIT)
+        self._watched[_key(lane)] = _Watched(lane._replace(due_since=since), now + lane.due_in, now)
+
+    def _rewind(self, lane: Lane) -> None:
+        if known := self._watched.get(_key(lane)):
+            lane = lane._replace(due_since=min(lane.due_since, known.lane.due_since))
+        self._watched[_key(lane)] = _Watched(lane, -inf, self._clock())
+
+
+def _key(lane: Lane) -> tuple[int, str, int]:
+    return lane.destination_id, lane.queue, lane.niceness

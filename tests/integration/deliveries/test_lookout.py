@@ -1,0 +1,192 @@
+"""Between its full surveys, a worker on PostgreSQL reads only where it knows that there is work."""
+
+from contextlib import closing, contextmanager
+from datetime import timedelta
+
+import pytest
+from django.db import connection, connections, transaction
+from django.db.models import F
+
+from django_outbox.consumers import Consumer
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries import lifecycle, lookout
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.dispatch import Dispatcher, Pace
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import Delivery
+from django_outbox.relay.loop import Relay
+from tests.support.deliveries import send
+from tests.support.threads import elsewhere, wait_until
+
+pytestmark = [
+    pytest.mark.parametrize("database", ["postgresql"], indirect=True),
+    pytest.mark.usefixtures("transport"),
+]
+
+HOUR = timedelta(hours=1)
+
+
+def consumers(others=0):
+    names = {"ledger": "order.#"} | {f"other {n}": f"other.{n}" for n in range(others)}
+    declared = [Consumer(name=n, patterns=(p,), handler=print) for n, p in names.items()]
+    store_consumers(declared)
+    return declared
+
+
+@pytest.fixture
+def dispatcher(request, outbox_settings, monkeypatch):
+    """A dispatcher that has made its first surveys, and makes no more by itself."""
+    wakeup, others = getattr(request, "param", ("auto", 0))
+    outbox_settings(WAKEUP=wakeup)
+    monkeypatch.setattr(Pace, "rows", 1)
+    with closing(Dispatcher(store_for(), consumers(others))) as made:
+        send(0)
+        Relay().drain()
+        work(made)
+        monkeypatch.setattr(lookout.Lookout, "seconds_to_survey", 3600.0)
+        yield made
+
+
+def take(dispatcher):
+    claims = []
+
+    def has_claimed():
+        claims.append(dispatcher.claim(10, 0.05))
+        return claims[-1]
+
+    wait_until(has_claimed, "a delivery was claimed", every=0, patience=20)
+    return claims[-1]
+
+
+def work(dispatcher):
+    claim = take(dispatcher)
+    store_for().finish(claim.deliveries)
+    dispatcher.finish(claim)
+    return [each.message.payload["n"] for each in claim.deliveries]
+
+
+def claimed_by_another_worker():
+    [lane] = store_for().survey("consumer", ["ledger"]).lanes
+    return store_for().claim(lane, 1, 10**6, Lease.new(HOUR, "other"))
+
+
+@contextmanager
+def pages_of_deliveries():
+    """Count the pages that this connection reads, in a transaction so that no report resets them."""
+    query = """
+    SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'django_outbox_delivery%'
+    """
+    pages = []
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
+        cursor.execute(query)
+        before = cursor.fetchone()[0]
+        yield pages
+        cursor.execute(query)
+        pages.append(cursor.fetchone()[0] - before)
+
+
+def pages_for_an_event(dispatcher, **options):
+    send(1, **options)
+    Relay().drain()
+    with pages_of_deliveries() as pages:
+        work(dispatcher)
+        dispatcher.claim(10, 0.01)
+    return pages[0]
+
+
+@pytest.mark.parametrize("dispatcher", [("auto", 0), ("poll", 0)], indirect=True)
+@pytest.mark.parametrize("aggregate", [None, "a"])
+def test_an_event_costs_the_same_after_many_have_passed_under_a_snapshot(
+    dispatcher, aggregate, monkeypatch
+):
+    monkeypatch.setattr(lookout, "_LATE_COMMIT", 0)
+    with transaction.atomic(using="postgresql"), connections["postgresql"].cursor() as backup:
+        backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "INSERT INTO django_outbox_delivery (destination_id, message_id, topic, may_unblock, id)"
+                " SELECT destination_id, gen_random_uuid(), topic, TRUE, -n"
+                " FROM django_outbox_delivery, generate_series(1, 3000) AS n ORDER BY random()"
+            )
+        Delivery.objects.update(status="done", may_unblock=False)
+        pages_for_an_event(dispatcher, aggregate=aggregate)
+        assert pages_for_an_event(dispatcher, aggregate=aggregate) < 150
+    connections["postgresql"].close()
+
+
+@pytest.mark.parametrize("dispatcher", [("auto", 300)], indirect=True)
+def test_idle_consumers_add_nothing_to_the_cost_of_an_event(dispatcher):
+    assert pages_for_an_event(dispatcher) < 150
+
+
+def test_a_delivery_that_commits_late_is_found(dispatcher):
+    send(1)
+    with transaction.atomic():
+        Relay().drain()
+        elsewhere(lambda: (send(2), None)).result()
+        late = Delivery.objects.open().get()
+        elsewhere(lambda: dispatcher.claim(10, 0.01)).result()
+    Relay().drain()
+    assert Delivery.objects.open().latest("available_at") != late
+    assert [*work(dispatcher), *work(dispatcher)] == [1, 2]
+
+
+def test_a_delivery_that_another_worker_releases_is_found(dispatcher):
+    send(1, 2)
+    Relay().drain()
+    first = claimed_by_another_worker()
+    assert work(dispatcher) == [2]
+    assert dispatcher.claim(10, 0.01) is None
+    store_for().release(first)
+    assert work(dispatcher) == [1]
+
+
+def test_a_successor_that_is_due_before_its_predecessor_is_found(dispatcher):
+    send(1, 2, aggregate="a")
+    Relay().drain()
+    Delivery.objects.blocked().update(available_at=F("available_at") - HOUR)
+    assert [*work(dispatcher), *work(dispatcher)] == [1, 2]
+
+
+def test_a_retry_is_found_when_it_is_due(dispatcher):
+    send(1)
+    Relay().drain()
+    claim = take(dispatcher)
+    assert dispatcher.claim(10, 0.01) is None
+    store_for().retry(claim.deliveries[0], timedelta(seconds=0.1), 1, "failed")
+    dispatcher.finish(claim)
+    assert work(dispatcher) == [1]
+
+
+def test_the_next_full_survey_finds_an_expired_lease(dispatcher, monkeypatch):
+    send(1)
+    Relay().drain()
+    claimed_by_another_worker()
+    wait_until(lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lookout._watched, "idle")
+    Delivery.objects.open().update(lease_expires_at=DatabaseNow())
+    monkeypatch.setattr(lookout.Lookout, "seconds_to_survey", 0.0)
+    dispatcher.ring()
+    assert work(dispatcher) == [1]
+
+
+@pytest.mark.parametrize("payload", ["", "from a later release", "[[1]]", "7"])
+def test_a_notification_that_names_no_lane_brings_the_next_full_survey_forward(payload):
+    watching = lookout.Lookout(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
+    watching.is_listening = True
+    watching.lanes(["ledger"])
+    assert not watching.hear(["[]"])
+    assert watching.seconds_to_survey == 3600
+    assert watching.hear([payload])
+    assert watching.seconds_to_survey == 0
+
+
+def test_a_fan_out_to_many_consumers_is_several_statements(monkeypatch):
+    monkeypatch.setattr(lifecycle, "INSERT_ROWS", 4)
+    store_consumers([Consumer(name=name, patterns=("#",), handler=print) for name in "abc"])
+    send(1, 2, 3, aggregate="a")
+    Relay().drain()
+    rows = Delivery.objects.order_by("id")
+    assert len(set(rows.values_list("created_at"))) == 3
+    assert list(rows.values_list("status", flat=True)) == ["pending"] * 3 + ["blocked"] * 6
