@@ -184,16 +184,19 @@ SEARCHED_CANDIDATES = 2000
 #: The maximum number of busy rows that are read to decide whether one candidate is blocked.
 ROWS_PER_SEARCH = 20
 
+_ARE_MANY_BUSY = """
+EXISTS (
+    SELECT 1 FROM (
+        SELECT id FROM {table} WHERE status = 'pending' AND attempts > 0
+        ORDER BY aggregate_type, aggregate_id, id
+        LIMIT 1 OFFSET {many}
+    ) AS beyond
+)
+"""
 _FRONT = """
 , front {materialized} (
     SELECT id FROM {table}
-    WHERE status = 'pending' AND EXISTS (
-        SELECT 1 FROM (
-            SELECT id FROM {table} WHERE status = 'pending' AND attempts > 0
-            ORDER BY aggregate_type, aggregate_id, id
-            LIMIT 1 OFFSET {many}
-        ) AS beyond
-    ) AND {candidate}
+    WHERE status = 'pending' AND {are_many_busy} AND {candidate}
     ORDER BY {order}
     LIMIT {rows}
 )
@@ -264,10 +267,13 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
         held_params += unroutable_params
     search_params: tuple[Any, ...] = ()
     if dialect.indexes_busy_aggregates:
+        # A relay starts from a due time after slow claims. The index of busy rows may then be full
+        # of old row versions, so even counting the live ones would be slow.
+        many = _ARE_MANY_BUSY.format(table=table, many=MANY_BUSY_ROWS)
         busy += _FRONT.format(
             materialized=dialect.materialized,
             table=table,
-            many=MANY_BUSY_ROWS,
+            are_many_busy="TRUE" if "%s" in due else many,
             candidate=condition,
             order=", ".join(limits.order),
             rows=limits.rows + SEARCHED_CANDIDATES,

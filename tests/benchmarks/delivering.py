@@ -1,8 +1,9 @@
-"""The children of bench_deliveries: processes that run ``outbox_relay`` and ``outbox_consume``."""
+"""The children of bench_deliveries and bench_growth: processes that run ``outbox_relay`` and ``outbox_consume``."""
 
 from __future__ import annotations
 
 import json
+import os
 import resource
 import threading
 import time
@@ -13,6 +14,7 @@ from types import SimpleNamespace
 
 from django.core.management import call_command
 from django.db import connection, transaction
+from django.db.backends.utils import CursorWrapper
 from django.test import override_settings
 
 from django_outbox.consumers import consumer
@@ -31,7 +33,10 @@ def insert(*numbers: int) -> None:
 
 
 def declare(way: str, say: Say = print) -> None:
-    """Declare the consumer ``bench``."""
+    """Declare the consumer ``bench``. A number after ``way`` adds that many consumers of other topics."""
+    way, _, others = way.partition(" ")
+    for number in range(int(others or 0)):
+        consumer(f"other.{number}", name=f"other-{number}")(print)
     if way == "single":
         consumer("a.b", name="bench")(lambda message: insert(message.payload["n"]))
     elif way == "batch":
@@ -80,3 +85,15 @@ def command(say: Say, outbox: str, way: str, *arguments: str) -> None:
     say("started")
     call_command(*arguments, stdout=StringIO(), stderr=StringIO(), verbosity=0)
     say(str(resource.getrusage(resource.RUSAGE_SELF).ru_maxrss / 1024))
+
+
+def counted_command(say: Say, path: str, *arguments: str) -> None:
+    """Run a command, and append one byte to the file for each statement that it sends."""
+    file, execute = os.open(path, os.O_WRONLY | os.O_APPEND), CursorWrapper.execute
+
+    def counting(self, sql, params=None):
+        os.write(file, b"." * len(sql.split("; ")))
+        return execute(self, sql, params)
+
+    CursorWrapper.execute = counting
+    command(say, *arguments)

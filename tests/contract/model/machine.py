@@ -308,9 +308,10 @@ class Outbox(RuleBasedStateMachine):
     # The end.
 
     def drain_and_check(self):
-        if self.open is not None:
-            self.end_request(commits=True)
         self.resume()
+        if self.open is not None:
+            self.run_everything()
+            self.end_request(commits=True)
         for _ in range(10):
             self.pass_time()
             running = {*self.processes, *((name, 0) for name in LOOPS)}

@@ -1,0 +1,1 @@
+"""The project that bench_workers runs with each worker."""

@@ -1,0 +1,26 @@
+"""The task that every worker runs."""
+
+from django.conf import settings
+from django.db import connection, transaction
+
+
+def insert(number):
+    with connection.cursor() as cursor:
+        cursor.execute("INSERT INTO sink (number) VALUES (%s)", [number])
+
+
+if settings.WORKER == "procrastinate":
+    from procrastinate.contrib.django import app
+
+    submit = app.task(insert).defer
+else:
+    from django.tasks import task
+
+    insert = task(insert)
+    submit = insert.enqueue
+
+
+def fill(count):
+    with transaction.atomic():
+        for number in range(count):
+            submit(number=number)
