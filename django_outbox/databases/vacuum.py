@@ -7,7 +7,7 @@ server, or on a standby that sends feedback, can see them.
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Final, Literal, NamedTuple
+from typing import Any, Final, Literal, NamedTuple
 
 from django.db import connections
 
@@ -66,7 +66,7 @@ def vacuum_holders(alias: str, older_than: timedelta) -> list[VacuumHolder]:
     connection = connections[alias]
     if connection.vendor != "postgresql":
         return []
-    limits = {
+    limits: dict[str, Any] = {
         "own": older_than,
         "other": max(older_than, OTHER_DATABASE_AGE),
         "behind": BEHIND,

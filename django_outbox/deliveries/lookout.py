@@ -75,8 +75,11 @@ class Lookout:
         is_relevant = False
         for payload in payloads:
             try:
-                lanes = [Lane(*each[:4], 0.0, each[4]) for each in json.loads(payload)]
-            except (ValueError, TypeError, LookupError):  # It is empty, or from another release.
+                lanes = [
+                    Lane(pk, name, queue, niceness, 0.0, since)
+                    for pk, name, queue, niceness, since in json.loads(payload)
+                ]
+            except (ValueError, TypeError):  # It is empty, or from another release.
                 self._is_unsure = is_relevant = True
                 continue
             for lane in filter(self._serves, lanes):

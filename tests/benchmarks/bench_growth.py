@@ -91,14 +91,14 @@ def pages_for_each(send, way, seconds):
     return [float(end - start) / number for start, end in zip(before, after, strict=True)]
 
 
-def write_history(name, is_ordered):
-    """Take 100,000 messages through the changes that a relay and a worker make."""
+def write_history(name, number, is_ordered):
+    """Take this number of messages through the changes that a relay and a worker make."""
     aggregate = f"(n %% {AGGREGATES})::text" if is_ordered else "''"
     sql(
         "INSERT INTO django_outbox_outboxmessage (message_id, topic, payload, aggregate_type, aggregate_id,"
         f" available_at) SELECT gen_random_uuid(), 'a.b', '{{}}', %s, {aggregate},"
-        " now() - (100500 - n) * INTERVAL '10 ms' FROM generate_series(1, 100000) AS n",
-        "order" * is_ordered,
+        " now() - (%s + 500 - n) * INTERVAL '10 ms' FROM generate_series(1, %s) AS n",
+        *("order" * is_ordered, number, number),
     )
     sql("UPDATE django_outbox_outboxmessage SET attempts = 1")
     from django_outbox.deliveries.fan_out import ordering_key
@@ -129,7 +129,7 @@ def beside_a_snapshot(send, way, name, options):
             if has_snapshot:
                 backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
                 backup.execute("SELECT 1")
-            write_history(name, is_ordered=send is ordered_event)
+            write_history(name, options.history, is_ordered=send is ordered_event)
             sql("VACUUM ANALYZE")
             found[has_snapshot] = pages_for_each(send, way, options.seconds)
     for number, tables in enumerate(("deliveries", "all tables")):
@@ -243,6 +243,7 @@ def main():
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--only", nargs="+", default=list(benchmarks), choices=benchmarks)
     parser.add_argument("--seconds", type=float, default=30)
+    parser.add_argument("--history", type=int, default=100_000)
     options = parser.parse_args()
     databases = setup_databases(verbosity=0, interactive=False, aliases={"default", "postgresql"})
     try:
