@@ -436,7 +436,9 @@ def _check_contexts() -> Iterator[CheckMessage]:
     for field in encrypted_fields():
         by_context[field.seal_context].append(field)
     for context, fields in by_context.items():
-        if len(fields) > 1:
+        # An unmanaged model, such as a view, needs the context of the column that it shows.
+        managed = [each for each in fields if each.model._meta.managed]
+        if len(managed) > 1 or len({each.model for each in fields}) < len(fields):
             text = (
                 f"{', '.join(map(label_of, fields))} have the same context {context!r}, so a"
                 " value copied from one field could be decrypted in the other."

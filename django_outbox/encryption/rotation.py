@@ -58,6 +58,7 @@ from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
 from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
+from django_outbox.encryption.scanning.views import shows_another_field
 
 # The interface of a source, and the data that it returns.
 
@@ -232,6 +233,8 @@ def reencrypt(
     run: the result lists it in ``failures``, and counts the remaining values in ``left``.
     """
     result = Result()
+    if isinstance(source, FieldSource) and shows_another_field(source.field, task.using):
+        return result
     for _ in range(1 if task.dry_run else _MAX_PASSES):
         moved = 0
         result.failures.clear()

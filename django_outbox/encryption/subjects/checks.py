@@ -98,7 +98,11 @@ def _check_kinds() -> Iterator[CheckMessage]:
                 f"{label_of(column)} generates the ids of persons, but is not unique. A migration"
                 " or a copied row can give several persons the same id."
             )
-            yield _message("W096", text, f"Add unique=True. {_RECIPE}", column)
+            hint = (
+                f"Add unique=True. {_RECIPE} If the rows are versions of a person or only refer to"
+                " one, remove the column's default instead."
+            )
+            yield _message("W096", text, hint, column)
 
 
 def _is_unique(column: Any) -> bool:

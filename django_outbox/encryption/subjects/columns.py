@@ -31,7 +31,8 @@ from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
-from django_outbox.encryption.subjects import Erased, Subject, ids
+from django_outbox.encryption.scanning.views import shows_another_field
+from django_outbox.encryption.subjects import Erased, Subject, history, ids
 from django_outbox.encryption.subjects.fields import subject_named
 from django_outbox.encryption.subjects.ids import subject_column
 from django_outbox.encryption.subjects.keys import database_problem, in_chunks, key_rows, secret_of
@@ -114,7 +115,8 @@ class Columns:
         ``ErasureRefused``, before anything is changed, if it is not certain whose the values are.
         """
         fields = [*_fields_for(person), *_other_fields(person)]
-        found = {each: _values(each, person, lock=not report.dry_run) for each in fields}
+        views = [each for each in fields if shows_another_field(each, person.using)]
+        found = {f: _values(f, person, lock=not report.dry_run) for f in fields if f not in views}
         # Repeating an erasure needs no decision if nothing readable is left.
         if not person.is_erased or any(v.is_readable() for each in found.values() for v in each):
             _refuse_ambiguous_id(person, found, ErasureRefused)
@@ -136,12 +138,15 @@ class Columns:
             if _is_of_kind(field, person):
                 report.not_reached |= _not_reached(field, values, person)
         report.not_reached |= _other_keys(person, found)
+        if not report.dry_run:
+            report.not_reached |= _left_in_views(person, views)
 
     def export(self, person: Person) -> dict[str, list[Any]]:
         """Return the person's rows by model, without the fields that belong to other persons."""
         __traceback_hide__ = True
         found = {each: _values(each, person) for each in _fields_for(person)}
-        _refuse_ambiguous_id(person, found, InvalidSubject)
+        stored = {f: each for f, each in found.items() if not shows_another_field(f, person.using)}
+        _refuse_ambiguous_id(person, stored, InvalidSubject)
         rows: dict[type[Model], dict[Any, set[Any]]] = defaultdict(lambda: defaultdict(set))
         for field, values in found.items():
             for value in _of(values, _Owner.PERSON, _Owner.ORPHAN):
@@ -151,7 +156,8 @@ class Columns:
 
 def refuse_impossible_id(subject: Subject) -> None:
     """Raise ``InvalidSubject`` if fields name this kind of person, but none can have this id."""
-    columns = [subject_column(f) for f in subject_fields() if f.subject[0] == subject.kind]
+    fields = sorted(subject_fields(), key=lambda each: each.original_model is not None)
+    columns = [subject_column(each) for each in fields if each.subject[0] == subject.kind]
     if columns and not any(ids.can_hold(each, subject) for each in columns):
         origin = ids.origin_of(columns[0])
         raise InvalidSubject(
@@ -169,10 +175,10 @@ def _is_of_kind(field: Any, person: Person) -> bool:
 
 def _fields_for(person: Person) -> Iterator[Any]:
     for field in subject_fields():
-        # With a schema for each tenant, a table may exist only in other schemas.
-        if _is_of_kind(field, person) and (
-            detected() is None or has_table(field.model, person.using)
-        ):
+        # With a schema for each tenant, a table may exist only in other schemas. A test database
+        # lacks the tables of unmanaged models.
+        is_expected = field.model._meta.managed and detected() is None
+        if _is_of_kind(field, person) and (is_expected or has_table(field.model, person.using)):
             yield field
 
 
@@ -257,18 +263,27 @@ def _refuse_ambiguous_id(
     fields = [each for each in found if _is_of_kind(each, person)]
     for field, text in ids.conflicts(fields):
         raise error(f"{text} {ids.USE_ONE_ID}", place=label_of(field))
+    for field in filter(history.copies_generated_ids, fields):
+        pks = {each.pk for each in _of(found[field], _Owner.PERSON) if each.is_readable()}
+        if history.includes_others(field, pks, person.subject, person.using):
+            raise error(
+                f"history rows have the id of {person.subject}, but the row that they copy now has"
+                " another id. Give them the id of that row with update(), and run outbox_reencrypt.",
+                place=label_of(subject_column(field)),
+            )
     holders = defaultdict[Any, set[Any]](set)
     for field in filter(ids.generates_ids, fields):
         holders[subject_column(field)] |= {each.pk for each in _of(found[field], _Owner.PERSON)}
-    if any(pks and column.unique for column, pks in holders.items()):
+    if any(pks and ids.is_unique(column) for column, pks in holders.items()):
         return  # This row is the person, so other tables only refer to them.
     for column, pks in holders.items():
         if len(pks) > 1:
             raise error(
                 f"{len(pks):,} rows have the id of {person.subject}, so it may stand for several"
-                " persons. A migration or a copied row can cause this. Give each row its own id,"
-                " run outbox_reencrypt, and add unique=True. If the rows only refer to a person,"
-                " remove the column's default instead.",
+                " persons. If the rows are versions of one person or only refer to them, keep their"
+                " ids and remove this column's default. If they are different persons, as after a"
+                " migration or a copy, give each row its own id, run outbox_reencrypt, and add"
+                " unique=True.",
                 place=label_of(column),
             )
 
@@ -345,12 +360,29 @@ def _not_reached(field: Any, values: list[_Value], person: Person) -> dict[str, 
         notes[label_of(column)] = gettext(
             "This column cannot hold the id. If it has another id of the person, erase that too."
         )
+    if (
+        person.is_current
+        and history.copies_generated_ids(field)
+        and history.has_values_under_other_ids(field, person.subject, person.using)
+    ):
+        notes[label_of(column)] = gettext(
+            "Some history rows of the person's row have another id, and keep their values. If they"
+            " describe this person, give them this id and repeat the erasure."
+        )
     if has_hidden_rows(field.model, person.using):
         notes[field.model._meta.label] = gettext(
             "Row-level security may hide rows. Their blind index tags stay until"
             " outbox_reencrypt runs as a user who sees them."
         )
     return notes
+
+
+def _left_in_views(person: Person, views: list[Any]) -> dict[str, str]:
+    text = gettext(
+        "This view still has values or blind index tags of the person. If it is materialised,"
+        " refresh it."
+    )
+    return {label_of(f): text for f in views if any(each.is_set for each in _values(f, person))}
 
 
 def _other_keys(person: Person, found: _Found) -> dict[str, str]:

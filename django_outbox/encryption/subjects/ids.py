@@ -44,6 +44,12 @@ def generates_ids(field: Any) -> bool:
     return is_generated and not column.is_relation and field.original_model is None
 
 
+def is_unique(column: Any) -> bool:
+    """Return whether the column is unique by itself, through its option or a constraint."""
+    constraints = column.model._meta.total_unique_constraints
+    return bool(column.unique) or any(tuple(each.fields) == (column.name,) for each in constraints)
+
+
 def conflicts(fields: Sequence[Any]) -> Iterator[tuple[Any, str]]:
     """Yield each field whose foreign key holds another id than the other fields of its kind use.
 
@@ -82,15 +88,20 @@ def _conflicting(column: Any, fields: Sequence[Any]) -> Any:
     for model in referred or [column.model]:
         # The model may also name other persons, such as a guardian, so one match is enough.
         own = [f for f in fields if issubclass(f.model, model) or issubclass(model, f.model)]
-        if own and origin not in (origins[each] for each in own):
+        if own and not any(_is_same(origin, origins[each]) for each in own):
             return own[0]
     for field, other in origins.items():
         # Two sequences give the same number to different persons.
         are_sequences = isinstance(origin, AutoField) and isinstance(other, AutoField)
         is_same_table = other.model is origin.model and subject_column(field).is_relation
-        if other != origin and (are_sequences or is_same_table):
+        if not _is_same(origin, other) and (are_sequences or is_same_table):
             return field
     return None
+
+
+def _is_same(one: Any, other: Any) -> bool:
+    """Return whether two fields are one column, which an unmanaged model may declare again."""
+    return (one.model._meta.db_table, one.column) == (other.model._meta.db_table, other.column)
 
 
 def spellings(column: Any, subject: Subject) -> list[Any]:
