@@ -43,7 +43,7 @@ from django_outbox.message_keys import (
 )
 from django_outbox.models import MessageKey, OutboxMessage, Status
 from django_outbox.routing import Kind, Ordering
-from django_outbox.tenants import TENANT_HEADER, own_id, scope_of, sharing_tenant
+from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]
 
@@ -192,7 +192,9 @@ def write_with_key(
     outcome, waiting = _decide(database, stored, key)
     if waiting is not None and outcome is KeyOutcome.DROPPED:
         waiting = _messages(database).select_for_update().get(pk=waiting.pk)
-        if expires_first and expires_first(waiting):
+        if _is_of_other_tenant(waiting):
+            outcome, waiting = KeyOutcome.NEW, None
+        elif expires_first and expires_first(waiting):
             outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
         elif waiting.status == Status.PUBLISHED and lacks_a_delivery(waiting, database.alias):
             # Somebody has subscribed in the meantime, and would get neither message.
@@ -210,6 +212,12 @@ def write_with_key(
         stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome
     return message
+
+
+def _is_of_other_tenant(message: OutboxMessage) -> bool:
+    """Return whether this is a copy that came with a cloned tenant, and so will never be sent."""
+    tenant = current_tenant()
+    return tenant is not None and message.headers.get(TENANT_HEADER, tenant) != tenant
 
 
 def _check_key(database: Database, row: NewMessage, key: object) -> None:

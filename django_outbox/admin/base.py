@@ -21,8 +21,8 @@ from django.views.decorators.debug import sensitive_post_parameters
 from django_outbox.admin.lists import CappedPaginator
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
+from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
-from django_outbox.tenants import confined_tenant
 
 Row = TypeVar("Row", bound=Model)
 

@@ -21,6 +21,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.actions import ReasonForm, chosen_ids
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.inbox import ByMessageId
+from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.exceptions import OutboxError
 from django_outbox.idempotency.calls import idempotency_key, resolve
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
@@ -28,7 +29,6 @@ from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.dead_letters.actions import shortfall
 from django_outbox.operations.dead_letters.calls import requeue_for, resolution
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.tenants import confined_tenant
 
 if TYPE_CHECKING:
     from django.urls import URLPattern

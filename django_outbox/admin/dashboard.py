@@ -23,6 +23,7 @@ from django.utils.translation import gettext as _
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
 from django_outbox.conf import outbox_settings
+from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, diagnose, headline
 from django_outbox.operations.messages.changes import REQUEUE
@@ -38,7 +39,6 @@ from django_outbox.operations.monitoring.stats import (
 )
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.routing import EVERY_TOPIC
-from django_outbox.tenants import confined_tenant
 from django_outbox.times import in_words, local
 
 # Charts are rendered as SVG without scripts or style attributes. Their colours are in admin.css.

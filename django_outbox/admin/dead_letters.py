@@ -34,6 +34,7 @@ from django_outbox.consumers.dead_letters import Decision
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
+from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry
@@ -44,7 +45,6 @@ from django_outbox.operations.dead_letters.actions import FoundLetters, Group, c
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.tenants import confined_tenant
 
 
 @dataclass(frozen=True, slots=True)

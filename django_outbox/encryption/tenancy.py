@@ -187,6 +187,28 @@ def detected() -> Tenants | None:
     return configured() or (DjangoTenants() if apps.is_installed("django_tenants") else None)
 
 
+def operator_tenants() -> frozenset[str] | None:
+    """Return the names in ``OUTBOX_OPERATOR_TENANTS``, or None if it is not a list of names."""
+    names = getattr(settings, "OUTBOX_OPERATOR_TENANTS", ())
+    if isinstance(names, list | tuple | set | frozenset) and all(isinstance(n, str) for n in names):
+        return frozenset(names)
+    return None
+
+
+def confined_tenant(model: type[Model] | None = None) -> str | None:
+    """Return the active tenant if its users must not see or change what belongs to other tenants.
+
+    Return None if no tenant is active, or if ``OUTBOX_OPERATOR_TENANTS`` names the tenant. If
+    ``model`` is given, also return None if the tenant has its own table for that model. The tenants
+    of django-tenants are confined even if ``OUTBOX_TENANTS`` is not set.
+    """
+    hook = detected()
+    name = None if hook is None else hook.current()
+    if hook is None or name is None or str(name) in (operator_tenants() or ()):
+        return None
+    return str(name) if model is None or hook.is_shared(model) else None
+
+
 def _reset(*, setting: str, **kwargs: Any) -> None:
     if setting in ("OUTBOX_TENANTS", "INSTALLED_APPS"):
         configured.cache_clear()

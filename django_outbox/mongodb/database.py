@@ -56,7 +56,7 @@ from django_outbox.databases.claims import (
     Lease,
     Settled,
 )
-from django_outbox.databases.clock import as_aware, as_stored, read_clock
+from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.mongodb import compat
@@ -328,7 +328,7 @@ class MongoDB(Database):
                 pauses = apps.get_model("django_outbox", "Pause").objects.using(self.alias)
                 if pauses.exclude(topics="").exclude(id__in=limits.known_pauses).exists():
                     return []
-            due = self._claimable(limits).filter(available_at__lte=as_aware(now))
+            due = self._due_by(as_aware(now), limits)
             sizes = due.order_by(*limits.order).values_list("id", "size")[: limits.rows]
             ids = _within(limits.bytes, sizes)
             if not ids:
@@ -406,7 +406,7 @@ class MongoDB(Database):
         return max((as_aware(due) - self._now()).total_seconds(), 0.0)
 
     def claimable_ids(self, limits: Limits) -> list[int]:
-        due = self._claimable(limits).filter(available_at__lte=self._now())
+        due = self._due_by(self._now(), limits)
         return list(due.order_by(*limits.order).values_list("id", flat=True)[: limits.rows])
 
     def first_parked(self, row_ids: Sequence[int], unordered: TopicSelection) -> set[int]:
@@ -432,6 +432,9 @@ class MongoDB(Database):
     def _now(self) -> datetime:
         with database_errors():
             return read_clock(self.alias)
+
+    def _due_by(self, now: datetime, limits: Limits) -> Any:
+        return self._claimable(limits).filter(available_at__lte=as_parameter(now, self.connection))
 
     def _claimable(self, limits: Limits) -> Any:
         """Return a queryset of the pending messages that match ``limits`` and are not leased or blocked.

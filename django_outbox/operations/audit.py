@@ -23,12 +23,12 @@ from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.audit import Report, action_starting
 from django_outbox.encryption.scanning.locations import has_table, is_configured
-from django_outbox.encryption.tenancy import configured
+from django_outbox.encryption.tenancy import configured, confined_tenant
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.prune import register_expired
-from django_outbox.tenants import confined_tenant, current_tenant, retirement_of, sharing_tenant
+from django_outbox.tenants import current_tenant, retirement_of, sharing_tenant
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:

@@ -16,6 +16,7 @@ from django.db.models.signals import post_delete, pre_save
 from django_outbox.causes import Cause
 from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
 from django_outbox.consumers.registry import all_consumers
+from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
@@ -160,7 +161,8 @@ def _end_deliveries(alias: str, name: str) -> int:
     deliveries = deliveries.filter(destination__kind__in=DestinationKind.values)
     is_open = Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
     is_blocking = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
-    for rows in _in_chunks(deliveries.filter(is_open | is_blocking), "message_id"):
+    for chunk in _in_chunks(deliveries.filter(is_open | is_blocking), "message_id", "lease_token"):
+        rows = [(pk, m) for pk, m, token in chunk if not (token and _may_be_the_caller(m))]
         messages = OutboxMessage.objects.using(alias).filter(message_id__in={m for _, m in rows})
         own = {
             m
@@ -172,6 +174,18 @@ def _end_deliveries(alias: str, name: str) -> int:
             count += store.mark_dead(chosen, str(TenantRefused(name)), Cause.TENANT_RETIRED)
             store.stop_blocking(chosen)
     return count
+
+
+def _may_be_the_caller(message_id: object) -> bool:
+    """Return whether the calling code may be the handler or the task of this message.
+
+    That handler must keep its lease. Otherwise it would be rolled back together with the deletion,
+    and run again. A batch handler's context names no message.
+    """
+    running = current_context()
+    if running.causation_id:
+        return running.causation_id == str(message_id)
+    return bool(running.consumer)
 
 
 def _in_chunks(rows: QuerySet[Any], *columns: str) -> Iterator[list[Any]]:

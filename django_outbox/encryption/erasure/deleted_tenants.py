@@ -15,6 +15,7 @@ from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption import conf
 from django_outbox.encryption.erasure import (
+    addresses,
     clean,
     destroy,
     journal,
@@ -46,6 +47,9 @@ def retire_keys(name: str) -> int:
     """
     __traceback_hide__ = True
     using = keys_alias()
+    if conf.encryption_settings().erasure_journal and is_configured(using):
+        # The deletion is committed by then, so an error is only logged.
+        transaction.on_commit(lambda: _dismiss_erasures(name, using), using, robust=True)
     if not _has_keys(using):
         return 0
     retired, count = f"{name}{_RETIRED}{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ})", 0
@@ -60,6 +64,24 @@ def retire_keys(name: str) -> int:
             key_rows(using).bulk_update(rows, ["tenant", "digest", "wrapped", "wrapped_by"], 100)
             count += len(rows)
     return count
+
+
+def _dismiss_erasures(name: str, using: str) -> None:
+    """Note in the journal that these erasures were of keys in the deleted tenant's own table.
+
+    Otherwise the empty table of a new tenant with the name would look like a restored backup.
+    """
+    entries = journal.entries_of(name)
+    if not entries:
+        return
+    with in_tenant(None):
+        shared: set[str] = set()
+        for part in in_chunks({each.key_id for each in entries}) if _has_keys(using) else ():
+            shared.update(key_rows(using).filter(pk__in=part).values_list("pk", flat=True))
+        database = addresses.remember(using)
+    for entry in entries:
+        if entry.key_id not in shared and database.label not in entry.dismissed_by:
+            entry.dismiss(database)
 
 
 def _has_keys(using: str) -> bool:

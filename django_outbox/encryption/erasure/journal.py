@@ -102,7 +102,8 @@ class Entry:
     label: str
     #: The files of this entry. There are several if two processes wrote it, or if it was repaired.
     names: list[str] = field(default_factory=list)
-    #: The labels of the databases in which an operator has decided not to apply this entry.
+    #: The labels of the databases in which an operator has decided not to apply this entry, or
+    #: which have retired its tenant.
     dismissed_by: set[str] = field(default_factory=set)
 
     def is_of(self, labels: Collection[str]) -> bool:
@@ -118,7 +119,7 @@ class Entry:
         return self._first(lambda content: str(content["database"])) or "unknown address"
 
     def dismiss(self, database: DatabaseAddress) -> None:
-        """Record in the journal that this entry of another database does not apply to this one."""
+        """Record in the journal that this entry of another database or a deleted tenant does not apply."""
         stem = f"{_directory(self.tenant)}/{self.key_id}_at_{self.label}"
         name = f"{stem}.dismissed-by-{database.label}"
         with _using_storage(f"write {name}") as found:

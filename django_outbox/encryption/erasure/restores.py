@@ -18,7 +18,7 @@ from django_outbox.encryption.erasure.journal import Entry, in_tenant_if_known
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.exceptions import ErasureRefused
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import has_table, is_configured
+from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.encryption.subjects import keys as subject_keys
@@ -67,12 +67,13 @@ def undone(entries: list[Entry], also: Collection[str] = ()) -> tuple[list[Undon
     for entry in entries:
         by_tenant[entry.tenant].append(entry)
     own, foreign = list[Undone](), list[Undone]()
-    for tenant, listed in by_tenant.items():
+    for tenant, recorded in by_tenant.items():
         with in_tenant_if_known(tenant):
             using = keys_alias()
             if not (is_configured(using) and has_table(SubjectKey, using)):
                 continue
-            labels, stored = addresses.labels(using), _families(listed, using)
+            labels, stored = addresses.labels(using), _families(recorded, using)
+        listed = _without_predecessors(recorded, stored, labels) if tenant else recorded
         trusted = {*labels, *also}
         ours = {family_of(entry.key_id) for entry in listed if entry.is_of(trusted)}
         groups = defaultdict[tuple[str, str], list[Entry]](list)
@@ -88,6 +89,24 @@ def undone(entries: list[Entry], also: Collection[str] = ()) -> tuple[list[Undon
                 (foreign if other else own).append(found)
     # Living keys come first. Otherwise a person's earlier key would look like a new use of their id.
     return sorted(own, key=lambda each: not each.is_living), foreign
+
+
+def _without_predecessors(
+    entries: list[Entry], stored: dict[str, list[SubjectKey]], labels: set[str]
+) -> list[Entry]:
+    """Leave out the erasures of a deleted tenant that had the same name and its own table of keys.
+
+    Its retirement has dismissed them. They apply again if a backup brings their keys back.
+    """
+    with in_tenant(None):
+        using = keys_alias()
+        retired_by = labels | addresses.labels(using) if is_configured(using) else labels
+    return [
+        entry
+        for entry in entries
+        if stored[family_of(entry.key_id)]
+        or not (entry.is_of(labels) and entry.dismissed_by & retired_by)
+    ]
 
 
 def _families(entries: Iterable[Entry], using: str) -> dict[str, list[SubjectKey]]:
@@ -136,6 +155,8 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
         report.had_key = any(row.wrapped for row in family.values())
         key_ids = frozenset([*family, *(row.id for row in recorded)])
         clean(Person(subject, tenant, using, key_ids, is_current, is_erased=True), report)
+        # If the tenant is deleted, receivers would take the subject for a person of no tenant.
+        is_in_tenant = tenant == subject_keys.active_tenant()
         if not dry_run:
             is_news = report.had_key or not family
             for row in recorded:
@@ -143,10 +164,10 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
                     _insert(row, others, start, using)
                 _take_over(family.setdefault(row.id, row), row)
             ordered = sorted(family.values(), key=lambda row: row.generation)
-            destroy(ordered, using, announce=is_current and is_news)
+            destroy(ordered, using, announce=is_current and is_news and is_in_tenant)
         # A key from begin_anew() has a higher generation, so this one was created after the restore.
         if any(row.wrapped and row.generation <= start for row in others):
-            if has_uuid(subject) and tenant == subject_keys.active_tenant():
+            if has_uuid(subject) and is_in_tenant:
                 return erase(subject, dry_run=dry_run)
             report.not_reached[ID_IN_USE] = gettext(
                 "Data was stored under this id after the restore. A restore also resets sequences,"

@@ -12,6 +12,7 @@ from django.template.response import TemplateResponse
 
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.tenancy import confined_tenant
 
 
 class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generic in the stubs only
@@ -73,7 +74,12 @@ class KeyFingerprintAdmin(admin.ModelAdmin):  # type: ignore[type-arg]  # generi
         return False
 
     def has_view_permission(self, request: HttpRequest, obj: Any = None) -> bool:
-        """Return whether the user has the permission ``view_keyfingerprint``."""
+        """Return whether the user has the permission ``view_keyfingerprint``.
+
+        The report covers all tenants, so it is refused to the users of a tenant, even to superusers.
+        """
+        if confined_tenant() is not None:
+            return False
         return request.user.has_perm(f"{self.opts.app_label}.view_{self.opts.model_name}")
 
 

@@ -71,6 +71,18 @@ def test_the_whole_outbox_is_operated_without_a_tenant_or_from_a_named_one(owner
     assert Pause.objects.exists()
 
 
+@pytest.mark.parametrize("hook", [HOOK, OWN_TABLES])
+def test_the_report_on_all_tenants_keys_is_for_operators(owner, settings, hook):
+    settings.OUTBOX_TENANTS, settings.OUTBOX_OPERATOR_TENANTS = hook, ["beta"]
+    page = "/admin/django_outbox_encryption/keyfingerprint/"
+
+    with tenant("acme"):
+        assert owner.get(page).status_code == owner.post(page).status_code == 403
+        assert page not in owner.get("/admin/").text
+    with tenant("beta"):
+        assert page in owner.get("/admin/").text
+
+
 def test_a_setting_that_is_not_a_list_names_no_operator(owner, settings):
     settings.OUTBOX_OPERATOR_TENANTS = "acme"
 

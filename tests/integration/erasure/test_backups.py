@@ -12,6 +12,7 @@ from django.db import connection
 
 from django_outbox.encryption import Erased, begin_anew, erase, is_erased, keyring, rotation
 from django_outbox.encryption.crypto import SubjectSecret, open_for_subject, open_stored, parse
+from django_outbox.encryption.erasure import subject_erased
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     KeyDestroyed,
@@ -37,7 +38,7 @@ from tests.integration.erasure.conftest import (
 from tests.integration.erasure.models import Nurse, Patient
 from tests.integration.erasure.test_erasing import under_the_ring
 from tests.support import services
-from tests.support.tenants import HOOK, tenant
+from tests.support.tenants import HOOK, SharedTables, retire, tenant
 
 __all__ = ["destroys_keys"]
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
@@ -257,6 +258,52 @@ def test_the_journal_is_applied_in_every_tenant(settings):
     run("outbox_erase", "--again")
     assert [each.integer for each in Nurse.objects.order_by("pk")] == ["", 7]
     assert problems() == []
+
+
+def test_a_new_tenant_with_its_own_keys_inherits_no_erasure(settings):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        nurse()
+        old = SubjectKey.objects.get()
+        erase("nurse:7")
+
+    def drop_its_tables():
+        Nurse.objects.all().delete()
+        SubjectKey.objects.all()._raw_delete("default")
+
+    drop_its_tables()
+    retire("acme")
+    with tenant("acme"):
+        nurse()
+    assert problems() == []
+    run("outbox_erase", "--again")
+    assert Nurse.objects.get().integer == 7
+
+    drop_its_tables()
+    old.save()  # The deletion was a mistake, and a backup undoes it.
+    assert problems() == ["E086"]
+
+
+def test_a_deleted_tenants_erasure_is_repeated_but_not_announced(settings, monkeypatch):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        nurse()
+        old = SubjectKey.objects.get()
+        erase("nurse:7")
+    old.save()
+    monkeypatch.setattr(SharedTables, "names", lambda self: ["beta"])
+    announced = []
+
+    def receiver(subject, **kwargs):
+        announced.append(subject)
+
+    subject_erased.connect(receiver)
+    try:
+        run("outbox_erase", "--again")
+    finally:
+        subject_erased.disconnect(receiver)
+
+    assert (SubjectKey.objects.get().wrapped, announced) == ("", [])
 
 
 def test_an_erasure_that_missed_the_journal_is_reported_and_added(tmp_path):

@@ -19,7 +19,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import read_clock
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
-from django_outbox.models import OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.messages.changes import requeue
 from django_outbox.publishers import locmem
@@ -28,7 +28,7 @@ from django_outbox.relay.process import stop_on_signals
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.messages import received
-from tests.support.tenants import HOOK, SharedTables, active, retire, tenant
+from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, active, retire, tenant
 
 
 @pytest.fixture(autouse=True)
@@ -49,7 +49,7 @@ def now_in(name, **changes):
 
 @pytest.mark.parametrize(
     ("database", "use_tz"),
-    [*product(WITH_MONGODB, [True]), *product(EVERY_DATABASE, [False])],
+    list(product(WITH_MONGODB, [True, False])),
     indirect=["database"],
 )
 def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz):
@@ -102,6 +102,36 @@ def test_the_identifiers_of_the_old_tenant_are_free_again(rf):
 
     fresh = [Processed.HANDLED, KeyOutcome.NEW, "call", "view"]
     assert effects == [*fresh, *fresh, Processed.DUPLICATE, KeyOutcome.DROPPED]
+
+
+def test_a_copy_in_a_clone_does_not_drop_the_clones_own_message(settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    enqueued("acme", key=Unique("reminder"))
+
+    first, second = (enqueued("beta", key=Unique("reminder")) for _ in "12")
+
+    assert (first.key_outcome, first.headers[TENANT_HEADER]) == (KeyOutcome.NEW, "beta")
+    assert (second.key_outcome, second.pk) == (KeyOutcome.DROPPED, first.pk)
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize("options", [{}, {"batch": 5}])
+def test_a_handler_can_delete_its_own_tenant(settings, options):
+    backend = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}
+    settings.OUTBOX = {"PUBLISHERS": {"default": backend}}
+    calls = []
+
+    @consumer("#", name="close", **options)
+    def close(message):
+        calls.append(message)
+        if len(calls) == 1:  # A repetition must fail the test, and not hang it.
+            retire("acme")
+
+    enqueued("acme")
+    call_command("outbox_consume", "--relay", "--once", stdout=io.StringIO())
+
+    assert (len(calls), Delivery.objects.get().status) == (1, "done")
+    assert entries().filter(action="tenants.retire").exists()
 
 
 def test_the_audit_log_of_the_old_tenant_is_hidden():
