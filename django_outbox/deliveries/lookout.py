@@ -111,13 +111,12 @@ class Lookout:
         finished = [self._finished.popleft() for _ in range(len(self._finished))]
         is_known = self._store.surveys_from_a_time and self._names.issuperset(names)
         try:
-            if not (is_known and self.seconds_to_survey):
-                return self._survey(names)
+            is_partial = is_known and self.seconds_to_survey > 0
             for lane, first_ordered in finished:
                 self._rewind(lane)
                 if first_ordered is not None:
                     self._unblock(lane.destination_id, first_ordered)
-            return self._survey_watched(frozenset(names))
+            return self._survey_watched(frozenset(names)) if is_partial else self._survey(names)
         except BaseException:
             self.forget()
             raise

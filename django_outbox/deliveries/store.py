@@ -116,9 +116,14 @@ class DeliveryStore(Lifecycle):
 
     def destinations(self, kind: str) -> list[tuple[int, list[str]]]:
         """Return the id and the topic patterns of each destination of this kind."""
+        rows = self._read_all(self._sql(_PATTERNS), [str(kind)])
+        return [(row_id, json.loads(patterns)) for row_id, patterns in rows]
+
+    def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
+        """Run a query that reads many rows of a small table."""
         with self.database.connection.cursor() as cursor:
-            cursor.execute(self._sql(_PATTERNS), [str(kind)])
-            return [(row_id, json.loads(patterns)) for row_id, patterns in cursor.fetchall()]
+            cursor.execute(sql, params)
+            return cursor.fetchall()
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         """Find out which of the named destinations have work, without writing anything.

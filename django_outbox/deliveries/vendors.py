@@ -152,6 +152,8 @@ _REPEATABLE: Final = f"{_SETTINGS}, set_config('synchronous_commit', 'off', TRUE
 # takes longer than running it, so the plan is reused, and must stay efficient after a small table
 # has grown. The statement itself resets both settings.
 _BY_ID: Final = ("SET LOCAL enable_seqscan = off", "SET LOCAL plan_cache_mode = force_generic_plan")
+# Without statistics, the planner would follow an index and fetch a page for each row.
+_BY_PAGE: Final = "SELECT set_config('enable_indexscan', 'off', TRUE)"
 _READ_COMMITTED: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
 _ANY_ID: Final = "id = ANY(%s::bigint[])"
 _FIRST_AFTER: Final = f"""LATERAL (
@@ -236,7 +238,7 @@ _ANNOUNCE: Final = f"""
 SELECT pg_notify({_CHANNEL}, CASE WHEN octet_length(text) < 7900 THEN text ELSE '' END) FROM (
     SELECT json_agg(json_build_array(destination_id, name, queue, niceness, since))::text AS text FROM (
         SELECT destination_id, queue, niceness, {MICROSECONDS.format("min(available_at)")} AS since,
-            (SELECT name FROM {{destinations}} WHERE id = destination_id AND kind = 'consumer') AS name
+            (SELECT CASE WHEN kind = 'consumer' THEN name END FROM {{destinations}} WHERE id = destination_id) AS name
         FROM changed WHERE status = 'pending' GROUP BY destination_id, queue, niceness
     ) AS lane WHERE name IS NOT NULL
 ) AS lanes WHERE text IS NOT NULL
@@ -295,6 +297,9 @@ class PostgreSQLStore(DeliveryStore):
         changes = [f"WITH changed AS ({each} RETURNING {_ANNOUNCED}) {then}" for each in changes]
         statements = [self._sql(each) for each in (LOCK_DESTINATIONS, *changes)]
         self.database.retrying(lambda: self._run(statements, params))
+
+    def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
+        return self._run([sql], params, _BY_PAGE)
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         rows = self._run([self._sql(_SURVEY)], [kind, json.dumps(list(names))])
