@@ -14,6 +14,7 @@ from django.db import connection
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
+from django_outbox import Unique
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries import gate, source
@@ -127,3 +128,37 @@ def test_the_model_finds_a_fault_that_is_put_back(fault, violation, monkeypatch)
     fault(monkeypatch)
     with pytest.raises(AssertionError, match=violation):
         explore(2000, shrinks=False)
+
+
+def webhook_is_cancelled_while_it_is_sent(machine):
+    machine.enqueue("order.placed", None, 1)
+    machine.run_until_idle("relay", loops.SUCCEED)
+    machine.step(("sender", 0), loops.SUCCEED, 2)
+    machine.cancel(0)
+
+
+def topic_is_resumed_during_a_request(machine):
+    machine.begin("order.placed", None, {"topic": "order.#"}, ["worker"])
+    machine.begin_request("order.placed", None, Unique, 0)
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.parametrize(
+    ("fault", "sequence", "violation"),
+    [
+        (sender_starts_nothing, webhook_is_cancelled_while_it_is_sent, "was cancelled"),
+        (locked_rows_count_as_restored, topic_is_resumed_during_a_request, "was lost"),
+    ],
+)
+def test_the_reference_notices_a_fault_that_is_put_back(fault, sequence, violation, monkeypatch):
+    def run():
+        machine = Outbox()
+        try:
+            sequence(machine)
+        finally:
+            machine.teardown()
+
+    run()
+    fault(monkeypatch)
+    with pytest.raises(AssertionError, match=violation):
+        run()
