@@ -35,6 +35,7 @@ from django_outbox.consumers.delivery import (
 )
 from django_outbox.consumers.inbox import database_answers, failure_of, inbox_alias
 from django_outbox.consumers.policy import (
+    UNKNOWN_CAUSES,
     Ack,
     Disposition,
     Failed,
@@ -212,7 +213,8 @@ class Handlers:
         queue = self._queue_names.get(item.queue, self._only_queue)
         if isinstance(disposition, Ack):
             self.activity.count(queue, consumer)
-        else:
+        # Waiting for a worker with newer code is not an attempt, and is reported separately.
+        elif not (isinstance(disposition, Postpone) and disposition.cause in UNKNOWN_CAUSES):
             self.activity.count(queue, consumer, disposition.cause, disposition.reason)
 
     def read(self, item: Incoming) -> Fetched:

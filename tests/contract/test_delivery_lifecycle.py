@@ -12,6 +12,7 @@ from django.db.models import F
 
 from django_outbox import Cancellation, KeyOutcome, Unique, cancel
 from django_outbox.consumers import consumer
+from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.registry import all_consumers, isolated_registry
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
@@ -33,6 +34,8 @@ from django_outbox.models import (
 )
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.replay_to_consumer import messages_of
+from django_outbox.operations.messages.states import with_state
+from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
@@ -285,6 +288,18 @@ def test_unknown_work_waits_in_order_without_attempts_until_its_timeout(deploy, 
     consume()
     assert (booked(), states()) == ([2], [("dead", 0), ("done", 1)])
     assert "UNROUTABLE_TIMEOUT" in Delivery.objects.dead().get().last_error
+
+
+@pytest.mark.parametrize("deploy", [unknown_topic, unknown_version])
+def test_waiting_for_newer_code_is_not_shown_as_a_failure(deploy, monkeypatch):
+    counted = []
+    monkeypatch.setattr(Activity, "count", lambda self, *outcome: counted.append(outcome))
+    deploy()
+    consume()
+    assert counted == []
+    story = story_of(with_state(OutboxMessage.objects.all()).get(), "default")
+    consumers = [(each.name, each.progress) for each in story.receivers if each.kind == "consumer"]
+    assert consumers == [("ledger", "postponed")]
 
 
 @on_every_database

@@ -252,9 +252,10 @@ def _consumers(
         if TASK_CONSUMER in declared:
             runs = TaskRun.objects.using(alias_for(ProcessedMessage))
             run = runs.filter(message_id=message.id).defer("return_value").first()
-    names = {*declared, *handled, *failures, *(name for kind, name in known if kind == "consumer")}
-    if NO_CONSUMER in failures and (handled or len(failures) > 1):
-        names.remove(NO_CONSUMER)  # The message has found a consumer since.
+    with_delivery = {name for kind, name in known if kind == "consumer"}
+    names = {*declared, *handled, *failures, *with_delivery}
+    if NO_CONSUMER in failures and (handled or with_delivery or len(failures) > 1):
+        names.remove(NO_CONSUMER)  # The message has found a consumer.
     for name in sorted(names):
         failure = failures.get(name)
         if ("consumer", name) in known:
