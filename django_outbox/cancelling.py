@@ -29,7 +29,7 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked, is_parked_time
-from django_outbox.deliveries.destinations import lacks_a_delivery
+from django_outbox.deliveries.destinations import misses_a_subscriber
 from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import InvalidKey
@@ -196,8 +196,8 @@ def write_with_key(
             outcome, waiting = KeyOutcome.NEW, None
         elif expires_first and expires_first(waiting):
             outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
-        elif waiting.status == Status.PUBLISHED and lacks_a_delivery(waiting, database.alias):
-            # Somebody has subscribed in the meantime, and would get neither message.
+        elif misses_a_subscriber(waiting, database.alias):
+            # That subscriber would otherwise get neither message.
             outcome, waiting = KeyOutcome.TOO_LATE, None
     message = waiting
     if message is None or outcome is not KeyOutcome.DROPPED:

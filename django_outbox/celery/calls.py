@@ -28,7 +28,9 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.base import NewMessage
+from django_outbox.databases.clock import as_utc
 from django_outbox.databases.errors import lost_connection
+from django_outbox.databases.parking import is_parked_time
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
@@ -244,7 +246,10 @@ def _write(
 
 
 def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
-    """Return whether a stored task call expires before ``limit``, which is None for never."""
+    """Return whether a stored task call expires before it is due, or before ``limit``.
+
+    ``limit`` is None for never.
+    """
     __traceback_hide__ = True
     if waiting.kind != Kind.CELERY_TASK:
         return False
@@ -253,7 +258,10 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
         expires = stored_call(message).expires
     except EncryptionError:  # It may never be sent either.
         return True
-    return expires is not None and (limit is None or expires < limit)
+    if expires is None:
+        return False
+    due = as_utc(waiting.available_at)
+    return limit is None or expires < limit or (expires <= due and not is_parked_time(due))
 
 
 @lru_cache(maxsize=1024)

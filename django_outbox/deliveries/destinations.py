@@ -19,7 +19,7 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage
+from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
 from django_outbox.routing import covers, may_subscribe, overlap
 
 DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
@@ -47,17 +47,25 @@ def uses_deliveries(settings: OutboxSettings) -> bool:
     return has_several or bool(delivering_publishers(settings))
 
 
-def lacks_a_delivery(message: OutboxMessage, using: str) -> bool:
-    """Return whether a consumer or an endpoint subscribes to a message but has no delivery of it."""
+def misses_a_subscriber(message: OutboxMessage, using: str) -> bool:
+    """Return whether a consumer or an endpoint would get a new copy of the message, but not this one.
+
+    It may have subscribed after the message's deliveries were created, or belong to the successor
+    of the message's owner.
+    """
     settings = outbox_settings()
     route = settings.routes.route_for(message.topic)
     wanted: set[int] = set()
     for alias in delivering_publishers(settings):
+        if route is None or alias not in route.publishers:
+            continue
         backend = import_string(settings.publishers[alias].backend)
-        if route is not None and alias in route.publishers and hasattr(backend, "destinations_of"):
+        if hasattr(backend, "has_former_owner") and backend.has_former_owner(message, using):
+            return True
+        if message.status == Status.PUBLISHED and hasattr(backend, "destinations_of"):
             wanted.update(backend.destinations_of(message, using))
     deliveries = Delivery.objects.using(using).filter(message_id=message.message_id)
-    return not wanted.issubset(deliveries.values_list("destination_id", flat=True))
+    return bool(wanted) and not wanted.issubset(deliveries.values_list("destination_id", flat=True))
 
 
 def has_deliveries(alias: str) -> bool:

@@ -100,6 +100,15 @@ class WebhookPublisher(InProcessPublisher):
         return [endpoint_id for _, endpoint_id, _ in _receivers([message], using)]
 
     @classmethod
+    def has_former_owner(cls, message: OutboxMessage, using: str) -> bool:
+        """Return whether the message goes to retired endpoints, and so to none of a new owner."""
+        tenant = tenant_of(message) or ""
+        if (owner := owner_of(message, tenant)) is None:
+            return False
+        endpoints = _endpoints_of({(owner, tenant)}, using).get((owner, tenant), [])
+        return any(each.retired_at for each in _of_its_owner(message, endpoints))
+
+    @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
         """Validate the options, and return a ``(problem, hint)`` pair for each error."""
         problems = super().check(alias, options)

@@ -7,7 +7,7 @@ from django.contrib.auth.models import Group, User
 from django.db import connection, transaction
 from django.db.models.deletion import Collector
 
-from django_outbox import enqueue, webhooks
+from django_outbox import Unique, enqueue, webhooks
 from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.relay.loop import Relay
@@ -83,6 +83,20 @@ def test_unpublished_events_do_not_reach_a_successor(endpoint, receiver, model_o
         owner.delete()
     endpoint("/3", owner=user()), place(7, 3)
     assert received(receiver) == [("/1a", 1), ("/1b", 1), ("/2a", 2), ("/2b", 2), ("/3", 3)]
+
+
+@pytest.mark.parametrize("is_published", [False, True])
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_unique_keeps_a_successors_event(endpoint, receiver, model_owners, is_published):
+    endpoint("/old", owner=(first := user()))
+    place(7, 1, key=Unique("k"))
+    if is_published:
+        Relay().drain()
+    first.delete()
+    successor = user()
+    assert place(7, 2, key=Unique("k")) == place(7, 3, key=Unique("k"))
+    endpoint("/new", owner=successor)
+    assert received(receiver) == [("/new", 2), ("/old", 1)]
 
 
 def test_a_tenants_endpoints_are_retired_together(endpoint, receiver, settings):

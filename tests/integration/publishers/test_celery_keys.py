@@ -90,6 +90,13 @@ def test_unique_keeps_the_call_that_expires_last(
     assert [each["id"] for each in sent(add)] == [kept.result.id]
 
 
+def test_unique_replaces_a_call_that_expires_before_it_is_due(add):
+    send_with_key(add.s(1, 1).set(countdown=900, expires=600), Unique("k"))
+    kept = send_with_key(add.s(2, 2).set(expires=300), Unique("k"))
+    assert kept.outcome is KeyOutcome.REPLACED
+    assert [each["id"] for each in sent(add)] == [kept.result.id]
+
+
 def test_a_call_that_replaces_an_expiring_one_is_not_due_later(add):
     send_with_key(add.s(1, 1).set(countdown=30, expires=600), Unique("k"))
     due = OutboxMessage.objects.get().available_at
