@@ -156,6 +156,88 @@ def test_existing_customers_get_a_uuid_and_two_of_them_are_merged(tmp_path, data
     assert "left: [<erased>, 'cem@example.com']" in printed
 
 
+DELETE_CEM = """
+from crm.models import *
+Order.objects.filter(customer=customer).delete()
+customer.delete()
+"""
+ERASE_HISTORY = """
+from crm.models import *
+from django_outbox.encryption import erase
+for each in Customer.history.exclude(id=2):
+    erase(("customer", each.uid))
+print("left:", list(Order.history.order_by("id").values_list("address", flat=True)))
+"""
+
+
+@pytest.mark.thorough
+@on_each_database
+def test_the_history_of_deleted_customers_gets_a_uuid_too(tmp_path, database):
+    migration = "crm/migrations/0002_uid.py"
+    models = "from simple_history.models import HistoricalRecords\n" + EXAMPLES[
+        "crm/models.py"
+    ].replace("(models.Model):\n", "(models.Model):\n    history = HistoricalRecords()\n")
+    before = re.sub(r'subject=\(.*?\)|    uid = .*\n|to_field="uid"', "", models)
+    apps = (
+        '\nINSTALLED_APPS = [*INSTALLED_APPS, "django.contrib.auth", "django.contrib.contenttypes"]'
+    )
+    with small_project(tmp_path, database.connection.vendor, "crm") as project:
+        write_examples(project, apps)
+        project.write("crm/models.py", before)
+        project.write("crm/admin.py", "")
+        project.run("$ makemigrations crm", "$ migrate", THREE_CUSTOMERS + DELETE_CEM)
+        project.write(migration, EXAMPLES[migration] + EXAMPLES[f"{migration}, continued"])
+        project.write("crm/models.py", models)
+        printed = project.run(
+            "$ makemigrations crm --noinput", "$ migrate", "$ outbox_reencrypt", ERASE_HISTORY
+        )
+    assert "left: [<erased>, 'bob', <erased>, <erased>]" in printed
+
+
+ERASE_DURING_A_MERGE = """
+import time
+from concurrent.futures import ThreadPoolExecutor
+from django.db import connection
+from crm.models import *
+from django_outbox.encryption import is_erased
+ada, bob, cem = Customer.objects.order_by("pk")
+
+def erase_bob():
+    try:
+        erase(("customer", bob.uid))
+    finally:
+        connection.close()
+
+def somebody_waits():
+    with connection.cursor() as cursor:
+        cursor.execute(
+            "SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY(pg_blocking_pids(pid))"
+        )
+        return cursor.fetchone()
+
+with ThreadPoolExecutor() as pool, transaction.atomic():
+    merge(ada, bob)
+    erasure = pool.submit(erase_bob)
+    while not (erasure.done() or somebody_waits()):
+        time.sleep(0.05)
+erasure.result()
+print("erased:", [is_erased(("customer", each.uid)) for each in (ada, bob, cem)])
+"""
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_an_erasure_during_a_merge_reaches_the_duplicate(tmp_path, database):
+    with small_project(tmp_path, "postgresql", "crm") as project:
+        write_examples(project)
+        models = EXAMPLES["crm/models.py"] + EXAMPLES["crm/models.py, continued"]
+        project.write("crm/models.py", models)
+        printed = project.run(
+            "$ makemigrations crm", "$ migrate", THREE_CUSTOMERS, ERASE_DURING_A_MERGE
+        )
+    assert "erased: [True, True, False]" in printed
+
+
 @pytest.mark.thorough
 @on_each_database
 def test_a_subject_is_added_to_existing_data(tmp_path, database):

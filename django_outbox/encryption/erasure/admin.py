@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections import Counter
+from collections.abc import Iterable
+from hashlib import sha256
 from typing import Any
 
 from django.contrib import admin, messages
@@ -30,6 +33,11 @@ PERMISSION = "django_outbox_encryption.erase_subject"
 #: The maximum number of rows that can be selected at once, because each erasure scans tables while
 #: the request waits.
 MOST = 20
+
+
+def _digest(subjects: Iterable[Subject]) -> str:
+    """Identify the persons whom a confirmation page names, in text that a form cannot alter."""
+    return sha256(json.dumps(sorted({str(each) for each in subjects})).encode()).hexdigest()
 
 
 class EraseMixin:
@@ -107,6 +115,15 @@ class EraseMixin:
             subjects = {
                 pk: Subject(kind, each) for pk, each in ids.items() if each not in (None, "")
             }
+            # A row may belong to somebody else by now. A project's own form may not send "persons".
+            now = _digest(subjects.values())
+            if is_confirmed and request.POST.get("persons", now) != now:
+                is_confirmed = False
+                text = gettext(
+                    "Nobody was erased, because the selected rows have changed. Check the persons"
+                    " below, and confirm again."
+                )
+                self.message_user(request, text, messages.WARNING)
             recorded = audited(
                 "persons.erase",
                 f"selected persons of the kind {kind}",
@@ -156,5 +173,6 @@ class EraseMixin:
             and not all(each.is_journalled for each in reports),
             "checkbox": ACTION_CHECKBOX_NAME,
             "pks": pks,
+            "persons": _digest(report.subject for report in reports),
         }
         return TemplateResponse(request, "admin/django_outbox_encryption/erase.html", context)

@@ -1,5 +1,7 @@
 """Forms, Django REST framework and the admin with erased values, and the admin's action."""
 
+import re
+
 import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
@@ -148,6 +150,22 @@ def test_the_action_needs_its_own_permission_and_a_confirmation(browse):
     assert client.post(LIST, {**data, "erase": "yes"}).status_code == 200
     assert (is_erased("nurse:7"), is_erased("nurse:8")) == (True, False)
     assert LogEntry.objects.get().object_id == str(chosen.pk)
+
+
+def test_a_confirmation_covers_only_the_persons_that_it_named(browse):
+    def confirm(page):
+        form = re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page)
+        return client.post(LIST, dict(form)).content.decode()
+
+    chosen, client = nurse("7"), browse("erase_subject")
+    asked = client.post(LIST, {"action": "erase_persons", "_selected_action": [chosen.pk]})
+    chosen.number = "8"
+    chosen.save()
+    page = confirm(asked.content.decode())
+    assert (is_erased("nurse:7"), is_erased("nurse:8")) == (False, False)
+    assert all(text in page for text in ("Nobody was erased", "nurse:8"))
+    confirm(page)
+    assert (is_erased("nurse:7"), is_erased("nurse:8")) == (False, True)
 
 
 def test_the_action_refuses_another_id_than_the_fields_use(browse, monkeypatch):
