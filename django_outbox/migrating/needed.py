@@ -93,6 +93,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox_encryption.keyfingerprint",
         "django_outbox_webhooks.attempt",
         "django_outbox_webhooks.declaredevent",
+        "django_outbox_webhooks.ownerdeletion",
         "django_outbox_webhooks.receivedwebhook",
     }
 )

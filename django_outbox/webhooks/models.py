@@ -3,6 +3,19 @@
 from __future__ import annotations
 
 from django_outbox.webhooks.incoming.models import ReceivedWebhook
-from django_outbox.webhooks.outgoing.models import Attempt, DeclaredEvent, Endpoint, EndpointState
+from django_outbox.webhooks.outgoing.models import (
+    Attempt,
+    DeclaredEvent,
+    Endpoint,
+    EndpointState,
+    OwnerDeletion,
+)
 
-__all__ = ["Attempt", "DeclaredEvent", "Endpoint", "EndpointState", "ReceivedWebhook"]
+__all__ = [
+    "Attempt",
+    "DeclaredEvent",
+    "Endpoint",
+    "EndpointState",
+    "OwnerDeletion",
+    "ReceivedWebhook",
+]

@@ -21,6 +21,7 @@ from django_outbox.routing import Kind
 from django_outbox.webhooks.conf import settings_problems, webhook_settings
 from django_outbox.webhooks.outgoing.declarations import (
     TENANT,
+    declaration_of,
     declared_events,
     declared_owners,
     webhook_topics,
@@ -128,6 +129,22 @@ def _versions() -> Iterator[checks.CheckMessage]:
                 " check.",
                 id="django_outbox_webhooks.W007",
             )
+        elif older and _kind_of_owner(each.topic, max(older)) != _kind_of_owner(
+            each.topic, each.version
+        ):
+            yield checks.Warning(
+                f"The owner of the event type {each.topic!r} is {_kind_of_owner(each.topic, max(older))} in"
+                f" version {max(older)}, but {_kind_of_owner(each.topic, each.version)} in version"
+                f" {each.version}. An endpoint gets the events of only one of these versions.",
+                hint="Give both versions the same kind of owner, and update Endpoint.owner_model in a data"
+                " migration. If the versions are meant for different endpoints, silence this check.",
+                id="django_outbox_webhooks.W010",
+            )
+
+
+def _kind_of_owner(topic: str, version: int) -> str:
+    owner, model = declaration_of(topic, version)
+    return "the tenant" if owner is TENANT else model or "a plain id"
 
 
 def _declarations() -> Iterator[checks.CheckMessage]:

@@ -134,6 +134,11 @@ def declared_owners() -> set[Declaration]:
     return set(_declared.values())
 
 
+def declaration_of(topic: str, version: int) -> Declaration:
+    """Return the arguments of the ``@webhook_event`` of one of ``declared_events()``."""
+    return _declared[topic, version]
+
+
 def owner_models() -> list[str]:
     """Return the sorted labels of the models that own events. An empty label stands for plain ids."""
     return sorted({each.owner_model for each in _declared.values() if each.owner is not TENANT})

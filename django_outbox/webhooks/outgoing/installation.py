@@ -3,23 +3,25 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
-from django.db.models import QuerySet
+from django.db import connections
+from django.db.models import Min, QuerySet
 from django.db.models.signals import post_migrate
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import settings_problems
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.deliveries.lifecycle import may_be_pruned
 from django_outbox.deliveries.runners import Runner, register_runner
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.audit import name_actions
 from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prune import register_expired
 from django_outbox.operations.tenants import on_retirement
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events
-from django_outbox.webhooks.outgoing.models import KIND, Attempt
+from django_outbox.webhooks.outgoing.declarations import webhook_topics
+from django_outbox.webhooks.outgoing.models import KIND, Attempt, OwnerDeletion
 from django_outbox.webhooks.outgoing.publisher import store_declarations, webhook_publishers
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant, watch_owners
 from django_outbox.webhooks.outgoing.status import WebhookStatus
@@ -52,6 +54,7 @@ def install(config: AppConfig) -> None:
     register_runner("webhooks", _sender)
     register_expired("webhook_attempts", _expired_attempts)
     register_expired("missed_webhooks", _expired_deliveries)
+    register_expired("deleted_webhook_owners", _expired_deletions)
     name_actions(_ACTIONS)
     add_extension(WebhookStatus())
     if not settings_problems() and webhook_publishers():
@@ -71,6 +74,22 @@ def _expired_attempts(alias: str) -> QuerySet[Attempt] | None:
         return None
     oldest = DatabaseNow() - webhook_settings().attempt_retention
     return Attempt.objects.using(alias).filter(started_at__lt=oldest).order_by("started_at")
+
+
+def _expired_deletions(alias: str) -> QuerySet[OwnerDeletion] | None:
+    """Return the records of deleted owners that no event which may still be published precedes."""
+    if not has_table(OwnerDeletion, alias):
+        return None
+    oldest = DatabaseNow() - webhook_settings().replay_retention
+    rows = OwnerDeletion.objects.using(alias).filter(deleted_at__lt=oldest).order_by("deleted_at")
+    if not rows.exists():
+        return rows
+    unpublished = OutboxMessage.objects.using(alias).filter(
+        status__in=(Status.PENDING, Status.DEAD, Status.DISCARDED), topic__in=webhook_topics()
+    )
+    if first := unpublished.aggregate(first=Min("created_at"))["first"]:
+        return rows.filter(deleted_at__lt=as_parameter(as_utc(first), connections[alias]))
+    return rows
 
 
 def _expired_deliveries(alias: str) -> QuerySet[Delivery] | None:

@@ -105,6 +105,25 @@ class Endpoint(models.Model):
         return sorted(self.secret_headers or ())
 
 
+class OwnerDeletion(models.Model):
+    """A record that an owner was deleted. Endpoints that are created later get none of its events."""
+
+    id = models.BigAutoField(primary_key=True)
+    owner = ExactCharField(_("owner"), max_length=255, blank=True)
+    owner_model = ExactCharField(_("owner model"), max_length=255, blank=True)
+    # NULL if all tenants may share the owner's table.
+    tenant = ExactCharField(_("tenant"), max_length=255, null=True, blank=True)
+    deleted_at = models.DateTimeField(_("deleted at"), db_index=True)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        default_permissions = ()
+        indexes = [models.Index(name="django_outbox_deletion_owner", fields=["owner"])]
+
+    def __str__(self) -> str:
+        return f"{self.owner_model} {self.owner}".strip()
+
+
 class Attempt(models.Model):
     """A log entry for one HTTP request to a webhook endpoint, and its result."""
 

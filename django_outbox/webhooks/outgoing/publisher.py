@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
-from datetime import datetime
+from datetime import UTC, datetime
 from typing import Any, ClassVar, Final, NamedTuple, TypeVar
 from uuid import UUID
 
@@ -26,7 +26,7 @@ from django_outbox.routing import matches
 from django_outbox.tenants import tenant_of
 from django_outbox.webhooks.outgoing.declarations import OwnerKey, declared_events, owner_of
 from django_outbox.webhooks.outgoing.health_events import TOPICS
-from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint
+from django_outbox.webhooks.outgoing.models import DeclaredEvent, Endpoint, OwnerDeletion
 from django_outbox.webhooks.outgoing.schedule import Schedule
 
 BACKEND: Final = "django_outbox.webhooks.WebhookPublisher"
@@ -46,6 +46,7 @@ class _Subscription(NamedTuple):
     endpoint_id: int
     patterns: list[str]
     is_ordered: bool
+    created_at: datetime
     retired_at: datetime | None
 
 
@@ -101,10 +102,15 @@ class WebhookPublisher(InProcessPublisher):
 
     @classmethod
     def has_former_owner(cls, message: OutboxMessage, using: str) -> bool:
-        """Return whether the message goes to retired endpoints, and so to none of a new owner."""
+        """Return whether the message's owner was deleted, so that it goes to no endpoint of a new owner."""
         tenant = tenant_of(message) or ""
         if (owner := owner_of(message, tenant)) is None:
             return False
+        if any(
+            where in (None, tenant) and _enqueued_at(message) <= deleted_at
+            for where, deleted_at in _deletions_of({owner}, using).get(owner, ())
+        ):
+            return True
         endpoints = _endpoints_of({(owner, tenant)}, using).get((owner, tenant), [])
         return any(each.retired_at for each in _of_its_owner(message, endpoints))
 
@@ -157,14 +163,40 @@ def _receivers(messages: Sequence[_M], alias: str) -> list[tuple[_M, int, bool]]
         if (owner := owner_of(message, tenant)) is not None:
             addressed.append((message, (owner, tenant)))
     endpoints = _endpoints_of({audience for _, audience in addressed}, alias)
-    return [
-        (message, endpoint_id, is_ordered)
+    found = [
+        (message, audience, each)
         for message, audience in addressed
-        for endpoint_id, patterns, is_ordered, _ in _of_its_owner(
-            message, endpoints.get(audience, [])
-        )
-        if any(matches(pattern, message.topic) for pattern in patterns)
+        for each in _of_its_owner(message, endpoints.get(audience, []))
+        if any(matches(pattern, message.topic) for pattern in each.patterns)
     ]
+    # Only an endpoint that is newer than the message can be a successor's, so there is rarely a query.
+    deletions = _deletions_of(
+        {key for message, (key, _), each in found if _enqueued_at(message) < each.created_at}, alias
+    )
+    return [
+        (message, each.endpoint_id, each.is_ordered)
+        for message, (key, tenant), each in found
+        if not any(
+            where in (None, tenant) and _enqueued_at(message) <= deleted_at < each.created_at
+            for where, deleted_at in deletions.get(key, ())
+        )
+    ]
+
+
+def _enqueued_at(message: Message | OutboxMessage) -> datetime:
+    """Return when the message was enqueued. One that was never stored counts as newer than everything."""
+    return as_utc(message.created_at) if message.created_at else datetime.max.replace(tzinfo=UTC)
+
+
+def _deletions_of(
+    owners: set[OwnerKey], alias: str
+) -> dict[OwnerKey, list[tuple[str | None, datetime]]]:
+    """Return the tenant and the time of each recorded deletion of an owner with one of these keys."""
+    found = defaultdict(list)
+    for chunk in chunks(sorted({key.owner for key in owners})):
+        for row in OwnerDeletion.objects.using(alias).filter(owner__in=chunk):
+            found[OwnerKey(row.owner_model, row.owner)].append((row.tenant, as_utc(row.deleted_at)))
+    return found
 
 
 def _of_its_owner(
@@ -176,8 +208,8 @@ def _of_its_owner(
     so the first retirement after the message identifies its owner. Without one, it is the current owner.
     """
     ends = (each.retired_at for each in endpoints)
-    enqueued_at = message.created_at and as_utc(message.created_at)
-    end = min((each for each in ends if each and enqueued_at and enqueued_at <= each), default=None)
+    enqueued_at = _enqueued_at(message)
+    end = min((each for each in ends if each and enqueued_at <= each), default=None)
     return [each for each in endpoints if each.retired_at == end]
 
 
@@ -229,10 +261,10 @@ def _endpoints_of(
         owners, tenants = {key.owner for key, _ in chunk}, {tenant for _, tenant in chunk}
         rows = Endpoint.objects.using(alias).filter(owner__in=owners, tenant__in=tenants)
         wanted = set(chunk)
-        for model, owner, tenant, pk, topics, ordered, retired_at in rows.values_list(
-            "owner_model", "owner", "tenant", "pk", "topics", "ordered", "retired_at"
+        for model, owner, tenant, pk, topics, ordered, created_at, retired_at in rows.values_list(
+            "owner_model", "owner", "tenant", "pk", "topics", "ordered", "created_at", "retired_at"
         ):
             if (audience := (OwnerKey(model, owner), tenant)) in wanted:
                 end = retired_at and as_utc(retired_at)
-                found[audience].append(_Subscription(pk, topics, ordered, end))
+                found[audience].append(_Subscription(pk, topics, ordered, as_utc(created_at), end))
     return found

@@ -3,17 +3,20 @@
 A retired endpoint gets only the events that were enqueued up to its ``retired_at``. The deleting
 transaction may enqueue a last event, such as ``account.closed``, after the deletion. Each such event
 moves ``retired_at`` forward in that transaction, so nothing is left to do after the commit.
+
+The owner may have no endpoint to retire, so its deletion is also recorded as an ``OwnerDeletion``, whose
+time moves forward in the same way.
 """
 
 from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from datetime import datetime
 from functools import partial
-from typing import Any
+from typing import Any, Final
 from uuid import UUID
 
 from django.apps import apps
@@ -41,9 +44,11 @@ from django_outbox.webhooks.outgoing.declarations import (
     owner_of,
     webhook_topics,
 )
-from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.models import Endpoint, OwnerDeletion
 from django_outbox.webhooks.outgoing.publisher import create_deliveries, webhook_publishers
 from django_outbox.webhooks.outgoing.validation import owner_key
+
+_LONGEST_OWNER: Final = 255
 
 
 def retire_endpoints(owner: Model | str | int | UUID | Owner) -> int:
@@ -53,13 +58,16 @@ def retire_endpoints(owner: Model | str | int | UUID | Owner) -> int:
     ``owner_model`` retires its endpoints automatically.
 
     The endpoints still get the events that were enqueued earlier or by this transaction, but no
-    later event, and ``endpoints_of()`` omits them. This cannot be undone.
+    later event, and ``endpoints_of()`` omits them. Endpoints that are created afterwards get none of
+    the earlier events. This cannot be undone.
 
     :param owner: The owner, in the form that was passed to ``create_endpoint``.
     :raises ValidationError: If ``owner`` is not a saved model instance, an id or ``TENANT``.
     """
-    owned = _in_service(outbox_alias()).filter(**owner_key(owner)._asdict())
-    return _retire(owned.filter(tenant=current_tenant() or ""))
+    alias, key, tenant = outbox_alias(), owner_key(owner), current_tenant() or ""
+    with transaction.atomic(using=alias):
+        _record_deletion(alias, key, tenant)
+        return _retire(_in_service(alias).filter(**key._asdict(), tenant=tenant))
 
 
 def retire_endpoints_of_tenant(tenant: str, *, using: str | None = None) -> int:
@@ -117,10 +125,13 @@ def begin_succession(owner: OwnerKey, tenant: str | None) -> None:
         for audience in list(retirement.endpoints):
             if audience[0] == owner and tenant in (None, audience[1]):
                 del retirement.endpoints[audience]
+        for key, where in list(retirement.deletions):
+            if key == owner and (where is None or tenant in (None, where)):
+                del retirement.deletions[key, where]
 
 
 class _Retirement:
-    """The ids of the endpoints that an open transaction has retired, by owner and tenant.
+    """The ids of an open transaction's retired endpoints and ``OwnerDeletion`` rows, by owner and tenant.
 
     It is registered with ``on_commit()``, so that Django forgets it when the transaction ends or its
     savepoint is rolled back.
@@ -128,9 +139,12 @@ class _Retirement:
 
     def __init__(self) -> None:
         self.endpoints = defaultdict[tuple[OwnerKey, str], list[int]](list)
+        self.deletions: dict[tuple[OwnerKey, str | None], int] = {}
 
     def __call__(self) -> None:
-        self.endpoints.clear()  # A TestCase calls the callbacks without removing them.
+        # A TestCase calls the callbacks without removing them.
+        self.endpoints.clear()
+        self.deletions.clear()
 
 
 def _uncommitted(alias: str) -> Iterator[_Retirement]:
@@ -154,35 +168,63 @@ def _retire(endpoints: QuerySet[Endpoint]) -> int:
         return 0
     for pk, label, owner, tenant in rows:
         retirement.endpoints[OwnerKey(label, owner), tenant].append(pk)
-    # Not connected earlier, because any receiver makes enqueue() slower.
-    message_enqueued.connect(_include_enqueued)
     with transaction.atomic(using=alias):
-        _set_retired_at(alias, [row[0] for row in rows], read_clock(alias))
-        transaction.on_commit(retirement, using=alias)
+        _end_now(alias, [row[0] for row in rows])
+        _keep_until_commit(alias, retirement)
     return len(rows)
 
 
-def _set_retired_at(alias: str, ids: Sequence[int], now: datetime) -> None:
-    for chunk in chunks(sorted(ids)):
-        rows = Endpoint.objects.using(alias).filter(pk__in=chunk)
-        rows.update(retired_at=as_parameter(now, connections[alias]))
+def _record_deletion(alias: str, owner: OwnerKey, tenant: str | None) -> None:
+    """Record that the owner was deleted in this tenant or, for None, possibly in all tenants."""
+    if len(owner.owner) > _LONGEST_OWNER:  # No endpoint can have this owner.
+        return
+    now, retirement = read_clock(alias), _Retirement()
+    row = OwnerDeletion.objects.using(alias).create(
+        **owner._asdict(), tenant=tenant, deleted_at=as_parameter(now, connections[alias])
+    )
+    retirement.deletions[owner, tenant] = row.pk
+    _keep_until_commit(alias, retirement)
+    _wait_until_after(alias, now)
+
+
+def _keep_until_commit(alias: str, retirement: _Retirement) -> None:
+    # Not connected earlier, because any receiver makes enqueue() slower.
+    message_enqueued.connect(_include_enqueued)
+    transaction.on_commit(retirement, using=alias)
+
+
+def _end_now(alias: str, endpoints: Iterable[int], deletions: Iterable[int] = ()) -> None:
+    """Set the time of these endpoints' retirement and of these deletions to the current time."""
+    now = read_clock(alias)
+    value = as_parameter(now, connections[alias])
+    for chunk in chunks(sorted(endpoints)):
+        Endpoint.objects.using(alias).filter(pk__in=chunk).update(retired_at=value)
+    for chunk in chunks(sorted(deletions)):
+        OwnerDeletion.objects.using(alias).filter(pk__in=chunk).update(deleted_at=value)
+    _wait_until_after(alias, now)
+
+
+def _wait_until_after(alias: str, now: datetime) -> None:
     # SQLite's clock counts milliseconds, and a later event must not get the same timestamp.
     while read_clock(alias) == now:
         pass
 
 
 def _include_enqueued(*, messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
-    """Let the endpoints that this transaction has retired get the events that it has just enqueued."""
+    """Attribute the events that this transaction has just enqueued to the owners that it has deleted."""
     alias = outbox_alias()
     if not (retirements := list(_uncommitted(alias))):
         return
-    ids = set[int]()
+    ids, deletions, audiences = set[int](), set[int](), set[tuple[OwnerKey, str | None]]()
     for message in messages:
         tenant = str(message.headers.get(TENANT_HEADER, "")) if configured() else ""
         if owner := owner_of(message, tenant):
-            ids.update(pk for each in retirements for pk in each.endpoints.get((owner, tenant), ()))
-    if ids:
-        _set_retired_at(alias, list(ids), read_clock(alias))
+            audiences |= {(owner, tenant), (owner, None)}
+    for each in retirements:
+        ids.update(pk for key, pks in each.endpoints.items() if key in audiences for pk in pks)
+        deletions.update(pk for key, pk in each.deletions.items() if key in audiences)
+    if ids or deletions:
+        _end_now(alias, ids, deletions)
 
 
 def _unpublished_events(alias: str, tenant: str) -> Iterator[list[Message]]:
@@ -244,7 +286,9 @@ def _retire_deleted(model: type[Model], owner: OwnerKey, tenant: str | None) -> 
             return
         owned = _in_service(alias).filter(**owner._asdict())
         tenants = {tenant or ""}
-        if hook is not None and hook.is_shared(model):
+        is_shared = hook is not None and hook.is_shared(model)
+        _record_deletion(alias, owner, None if is_shared else tenant or "")
+        if is_shared:
             # is_shared() may be true of a table that is not shared, so each tenant's own view decides.
             others = set(owned.values_list("tenant", flat=True)) - tenants
             tenants |= {t for t in others if _missing_owners(t, owner.owner_model, {owner.owner})}

@@ -115,6 +115,8 @@ def test_a_newer_version_without_the_decorator_gets_a_warning():
     )
     try:
         assert ids(check_sending()) == ["W007"]
+        webhooks.webhook_event(owner="/account", owner_model=User)(definition)
+        assert ids(check_sending()) == ["W010"]
         webhooks.webhook_event(owner="/account")(definition)
         assert check_sending() == []
     finally:

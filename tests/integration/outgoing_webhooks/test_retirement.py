@@ -9,9 +9,10 @@ from django.db.models.deletion import Collector
 
 from django_outbox import Unique, enqueue, webhooks
 from django_outbox.models import AuditEntry, Delivery, OutboxMessage
+from django_outbox.operations.prune import prune
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.relay.loop import Relay
-from django_outbox.webhooks.models import Endpoint
+from django_outbox.webhooks.models import Endpoint, OwnerDeletion
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
 from tests.conftest import EVERY_DATABASE
@@ -97,6 +98,71 @@ def test_unique_keeps_a_successors_event(endpoint, receiver, model_owners, is_pu
     assert place(7, 2, key=Unique("k")) == place(7, 3, key=Unique("k"))
     endpoint("/new", owner=successor)
     assert received(receiver) == [("/new", 2), ("/old", 1)]
+
+
+def test_unique_keeps_a_successors_event_if_there_was_no_endpoint(endpoint, receiver):
+    place(n=1, key=Unique("k")), webhooks.retire_endpoints("a"), endpoint()
+    assert place(n=2, key=Unique("k")) == place(n=3, key=Unique("k"))
+    assert received(receiver) == [("/", 2)]
+
+
+@pytest.mark.parametrize("use_tz", [True, False])
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_an_owner_without_endpoints_leaves_nothing_to_a_successor(
+    endpoint, receiver, model_owners, settings, use_tz
+):
+    settings.USE_TZ = use_tz
+    user(), place(7, "earlier")
+    with transaction.atomic():
+        User.objects.all().delete()
+        place(7, "closed")
+        successor = user()
+        place(7, "second"), endpoint("/second", owner=successor)
+    successor.delete()
+    successor = user()
+    place(7, "third"), endpoint("/third", owner=successor)
+    assert received(receiver) == [("/second", "second"), ("/third", "third")]
+
+
+def test_deleting_a_retired_endpoint_leaves_nothing_to_a_successor(endpoint, receiver):
+    old, _ = endpoint("/old"), place(n="earlier")
+    webhooks.retire_endpoints("a"), webhooks.delete_endpoint(old)
+    endpoint("/new"), place(n="later")
+    assert received(receiver) == [("/new", "later")]
+
+
+def test_a_deletion_concerns_only_its_own_model_and_tenant(endpoint, receiver, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    for name in ("acme", "beta"):
+        with tenant(name):
+            place("7", name)
+    with tenant("acme"):
+        webhooks.retire_endpoints("7"), endpoint("/acme", owner="7")
+    with tenant("beta"):
+        webhooks.retire_endpoints(User(pk=7)), endpoint("/beta", owner="7")
+    assert received(receiver) == [("/beta", "beta")]
+
+
+def test_a_shared_owner_leaves_nothing_in_any_tenant(endpoint, receiver, model_owners, settings):
+    settings.OUTBOX_TENANTS, owner = HOOK, user()
+    with transaction.atomic():
+        owner.delete()
+        with tenant("acme"):
+            place(7, "closed")
+    with tenant("acme"):
+        endpoint(owner=user()), place(7, "later")
+    assert received(receiver) == [("/", "later")]
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_a_deletion_is_remembered_while_an_older_event_waits(database, settings):
+    place(), webhooks.retire_endpoints("a")
+    Relay().drain(), prune()
+    assert OwnerDeletion.objects.count() == 1
+    place(delay=timedelta(days=90)), webhooks.retire_endpoints("b")
+    settings.OUTBOX_WEBHOOKS = {"REPLAY_RETENTION": timedelta(microseconds=1)}
+    prune()
+    assert OwnerDeletion.objects.get().owner == "b"
 
 
 def test_a_tenants_endpoints_are_retired_together(endpoint, receiver, settings):
