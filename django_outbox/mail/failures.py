@@ -61,6 +61,8 @@ _PERMANENT_ERRORS: Final = frozenset(
     {"AnymailInvalidAddress", "AnymailRecipientsRefused"}
     | {"AnymailSerializationError", "AnymailUnsupportedFeature"}
 )
+#: The causes of Anymail's error if an answer is not JSON, or is JSON of another shape.
+_UNREADABLE: Final = frozenset({"JSONDecodeError", "KeyError", "TypeError"})
 
 
 def is_permanent(answer: Answer) -> bool:
@@ -143,14 +145,17 @@ def _receipt_without_answer(message_id: UUID, error: Exception) -> Receipt:
         if _class_names(cause) & _ACCOUNT_ERRORS or _failed_to_connect(cause):
             reason = f"the mail service is unavailable ({class_name(cause)})"
             return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
-    if status := next(filter(None, map(http_status, _chain(error))), None):
-        if 200 <= status < 300 and any("JSONDecodeError" in _class_names(e) for e in _chain(error)):
-            # Each retry would probably send the mail again, but the answer may also be a proxy's.
-            reason = (
-                f"the mail service answered {status} with an unreadable body, so the mail may have"
-                " been sent: look for it in the service's log before you requeue it"
-            )
-            return Receipt(message_id, Outcome.REJECTED, reason, is_permanent=True)
+    status = next(filter(None, map(http_status, _chain(error))), None)
+    # The error of Amazon SES has no status, but Anymail parses its answer only after a success.
+    succeeded = 200 <= status < 300 if status else "parse_recipient_status" in _functions(error)
+    if succeeded and any(_class_names(each) & _UNREADABLE for each in _chain(error)):
+        # Each retry would probably send the mail again, but the answer may also be a proxy's.
+        reason = (
+            f"the mail service answered {status or '2xx'} with an unreadable body, so the mail may"
+            " have been sent: look for it in the service's log before you requeue it"
+        )
+        return Receipt(message_id, Outcome.REJECTED, reason, is_permanent=True)
+    if status:
         return receipt_for_status(message_id, status, getattr(error, "response", None))
     return Receipt(message_id, Outcome.FAILED, reason)
 
@@ -170,9 +175,9 @@ def _failed_to_connect(error: BaseException) -> bool:
 
     Only the traceback tells a timeout of the TLS handshake from one after the mail was sent.
     """
-    functions = {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
     return isinstance(error, ssl.SSLCertVerificationError) or (
-        isinstance(error, OSError) and bool(functions & {"create_connection", "do_handshake"})
+        isinstance(error, OSError)
+        and bool(_functions(error) & {"create_connection", "do_handshake"})
     )
 
 
@@ -204,3 +209,8 @@ def _chain(error: BaseException) -> Iterator[BaseException]:
 
 def _class_names(error: BaseException) -> set[str]:
     return {each.__name__ for each in type(error).__mro__}
+
+
+def _functions(error: BaseException) -> set[str]:
+    """Return the names of the functions in the error's traceback."""
+    return {frame.f_code.co_name for frame, _ in walk_tb(error.__traceback__)}
