@@ -1,12 +1,13 @@
 """Call a handler so that nothing it does can spoil the next one.
 
 The handler gets its time limit. Afterwards, the transactions that it has left open are rolled back,
-and autocommit, the language and the time zone are restored.
+and autocommit, the language, the time zone and the handlers of the stop signals are restored.
 """
 
 from __future__ import annotations
 
 import os
+import signal
 import sys
 import threading
 import traceback
@@ -22,11 +23,16 @@ from django.utils import timezone, translation
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
-from django_outbox.consumers.time_limits import Call, running_in
+from django_outbox.consumers.time_limits import Call, Interrupted, is_worker_process, running_in
 from django_outbox.databases import compat
 from django_outbox.databases.errors import lost_connection
 from django_outbox.databases.interrupting import has_open_transaction, is_autocommit_off
-from django_outbox.exceptions import PostponeMessage, RejectMessage, TransactionMisused
+from django_outbox.exceptions import (
+    PostponeMessage,
+    RejectMessage,
+    TransactionMisused,
+    is_interrupt,
+)
 from django_outbox.messages import Message
 
 T = TypeVar("T")
@@ -67,6 +73,7 @@ def guarded(
     depths = {each: compat.transaction_depth(each) for each in known}
     call = Call(consumer.name, messages, time_limit(consumer), known)
     call.is_committed = is_committed
+    signals = _stop_handlers()
     try:
         returned = call.run(handler, *arguments)
     except BaseException as error:
@@ -74,10 +81,15 @@ def guarded(
             _exit_child(error)
         closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
         _clean_up(call, depths, language, zone)
+        if is_interrupt(error) and is_worker_process():
+            # The worker handles Ctrl-C itself, so this is a failure of the handler.
+            raise Interrupted().with_traceback(error.__traceback__) from error
         is_symptom = isinstance(error, DatabaseError) or lost_connection(error)
         if closed and is_symptom and not isinstance(error, RejectMessage | PostponeMessage):
             raise TransactionMisused(_CLOSED.format(closed[0].alias)) from error
         raise
+    finally:
+        _restore_handlers(signals)
     if os.getpid() != pid:
         _exit_child(SystemExit(0))
     closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
@@ -87,6 +99,20 @@ def guarded(
     if left_open:
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
     return returned
+
+
+def _stop_handlers() -> dict[signal.Signals, Any]:
+    """Return the handlers of the signals that stop a worker, if this thread can change them."""
+    if threading.current_thread() is not threading.main_thread():
+        return {}
+    return {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
+
+
+def _restore_handlers(handlers: dict[signal.Signals, Any]) -> None:
+    for number, handler in handlers.items():
+        # None stands for a handler that was not installed from Python.
+        if handler is not None and signal.getsignal(number) is not handler:
+            signal.signal(number, handler)
 
 
 def _clean_up(

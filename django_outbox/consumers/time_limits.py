@@ -181,6 +181,11 @@ def running_calls() -> list[Call]:
     return list(_watch.calls.values())
 
 
+def is_worker_process() -> bool:
+    """Return whether ``outbox_consume`` is running its workers in this process."""
+    return _watch.may_exit
+
+
 @contextmanager
 def exiting_when_frozen() -> Iterator[None]:
     """In the block, end the process if a handler is past its limit and lets no other thread run.

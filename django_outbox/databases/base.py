@@ -662,7 +662,7 @@ class Database(ABC):
 
         :raises NotSupportedError: If the database or its driver has no notifications.
         """
-        raise NotSupportedError(f"{self.vendor} does not support LISTEN and NOTIFY.")
+        raise NotSupportedError(f"{self.vendor} does not support LISTEN and NOTIFY")
 
     def problems(self) -> list[tuple[str, str]]:
         """Check this database's Django settings, and return a (problem, hint) pair for each

@@ -730,9 +730,7 @@ class PostgreSQL(Database):
 
     def listener(self) -> WorkListener:
         if not self.supports_notify:
-            raise NotSupportedError(
-                "Waiting for NOTIFY requires psycopg 3, but psycopg2 is in use."
-            )
+            raise NotSupportedError("Waiting for NOTIFY requires psycopg 3, but psycopg2 is in use")
         return PostgreSQLListener(self.alias, self.table)
 
     @property

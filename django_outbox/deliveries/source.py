@@ -155,6 +155,8 @@ class DatabaseSource(Source):
         """The identifier of the thread that calls the handlers."""
         self._overdue: Call | None = None
         self._has_worked = False
+        self._is_session_used = False
+        """Whether a handler has run since the last error, and may have changed the session's settings."""
         self._has_suspect_turn = False
         self._settles_with_effect = False
         self._keeper: threading.Thread | None = None
@@ -289,7 +291,7 @@ class DatabaseSource(Source):
                 )
             with self._lock:
                 self._lose([each for each in new if each.delivery not in started])
-        self._called = now
+        self._called, self._is_session_used = now, True
         for each in held:
             if each.state is not _State.LOST:
                 each.state, each.delivery.may_have_run = _State.RUNNING, True
@@ -555,11 +557,15 @@ class DatabaseSource(Source):
         try:
             yield
         except DatabaseError as error:
-            if is_unmigrated(error):
+            # After a handler's SET search_path or SET ROLE, only a new connection tells the truth.
+            may_be_spoiled = self._is_session_used and self._thread == threading.get_ident()
+            if may_be_spoiled:
+                self._is_session_used = False
+            elif is_unmigrated(error):
                 raise SourceMisconfigured(
                     f"The tables for deliveries do not exist in {self.name}. Run migrate."
                 ) from error
-            if not is_transient(error):
+            elif not is_transient(error):
                 raise
             # Not is_in_transaction, which can also be true for a connection that is merely broken.
             if not compat.in_atomic_block(self._database.connection):

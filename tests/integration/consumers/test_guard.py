@@ -3,6 +3,7 @@
 import multiprocessing
 import os
 import re
+import signal
 import socket
 import sys
 import time
@@ -208,6 +209,14 @@ def test_the_language_and_the_time_zone_are_restored():
     with translation.override("fr"), timezone.override("Europe/Paris"):
         run(*steps, lambda: 1 / 0)
         assert state() == ("fr", "Europe/Paris")
+
+
+@pytest.mark.parametrize("then", [lambda: None, lambda: 1 / 0])
+def test_the_worker_still_stops_after_a_handler_has_replaced_its_signal_handler(then):
+    with stop_on_signals() as stop:
+        run(lambda: signal.signal(signal.SIGTERM, signal.SIG_IGN), then)
+        signal.raise_signal(signal.SIGTERM)
+        assert stop.reason == "SIGTERM"
 
 
 @on_all

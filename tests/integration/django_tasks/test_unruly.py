@@ -34,3 +34,19 @@ def test_each_attempt_counts_and_stores_its_error(project, outbox_settings, unru
     result.refresh()
     assert result.status == FAILED
     assert [each.exception_class.__name__ for each in result.errors] == [error] * 2
+
+
+@task
+def interrupt():
+    raise KeyboardInterrupt
+
+
+def test_a_keyboard_interrupt_from_a_task_is_a_failed_attempt(project, outbox_settings):
+    outbox_settings(**SETTINGS, CONSUMERS={"MAX_ATTEMPTS": 1})
+    result = interrupt.enqueue()
+    try:
+        consume()
+    except KeyboardInterrupt:
+        pytest.fail("The task stopped the worker.")
+    result.refresh()
+    assert result.status == FAILED
