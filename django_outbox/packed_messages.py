@@ -25,7 +25,7 @@ from django_outbox.messages import HeaderValue, Message
 from django_outbox.observers import carried_headers
 from django_outbox.producer import insert, uuid7
 from django_outbox.routing import Kind
-from django_outbox.tenants import TENANT_HEADER, current_tenant
+from django_outbox.tenants import TENANT_HEADER, enqueuing_tenant
 from django_outbox.validation import byte_length, headers_of
 
 _POINTER: Final = f"/{CONTENT}"
@@ -70,7 +70,7 @@ def write_document(
     payload = {**public, CONTENT: stored}
     text = json.dumps(payload)
     _refuse_unstorable(database, topic, text)
-    tenant = current_tenant()
+    tenant = enqueuing_tenant()
     given: dict[str, HeaderValue] = {} if tenant is None else {TENANT_HEADER: tenant}
     headers, headers_text = headers_of(topic, carried_headers(topic, identity, given))
     context = current_context()

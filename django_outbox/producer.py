@@ -57,7 +57,7 @@ from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
 from django_outbox.signals import message_enqueued
 from django_outbox.tenants import (
     TENANT_HEADER,
-    current_tenant,
+    enqueuing_tenant,
     own_id,
     scoped_name,
     sharing_tenant,
@@ -571,7 +571,7 @@ def _prepared(
         check_class(topic, schema_version, type(payload))
     identity = uuid7() if message_id is None else message_id_of(topic, message_id)
     aggregate_type, aggregate_id = aggregate_of(topic, aggregate)
-    if (tenant := current_tenant()) is not None:
+    if (tenant := enqueuing_tenant()) is not None:
         headers = {**headers_of(topic, headers)[0], TENANT_HEADER: tenant}
         if message_id is not None:
             identity = stored_message_id(identity)

@@ -17,6 +17,7 @@ from datetime import timedelta
 from django.dispatch import Signal
 
 from django_outbox.batches import Claimed, Dead, Retry
+from django_outbox.causes import Cause
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, messages_in_words
 from django_outbox.messages import Message
@@ -64,6 +65,9 @@ webhooks_attempted = Signal()
 
 #: The maximum number of message ids in one log record.
 _NAMED = 5
+#: A message that is dead for one of these causes would be refused again.
+_FINAL_CAUSES = (Cause.TENANT_RETIRED, Cause.OTHER_TENANT)
+_ONLY_DISCARD = "Such a message is always refused, so discard it."
 
 
 def notify(signal: Signal, sender: object = None, **arguments: object) -> None:
@@ -123,13 +127,14 @@ def send_message_dead(
 
     ``commands`` names the management commands that the log record tells the operator to run.
     """
+    final = {each.reason for _, each in dead if each.last_cause in _FINAL_CAUSES}
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
-            "Marked %s as dead: %s (%s). Fix the cause, then run %s.",
+            "Marked %s as dead: %s (%s). %s",
             messages_in_words(len(messages)),
             reason,
             _named(messages),
-            commands,
+            _ONLY_DISCARD if reason in final else f"Fix the cause, then run {commands}.",
             extra={"event": "message_dead", **fields},
         )
     for claimed, settlement in dead:

@@ -221,6 +221,42 @@ def retirement_rows() -> QuerySet[Any] | None:
     return QuerySet(model, using=alias)
 
 
+# Work that outlasts its tenant.
+
+#: The tenant in which the running work began, and the retirement of its name at that time.
+_began_in: ContextVar[tuple[str, _Retired | None] | None] = ContextVar(
+    "django_outbox_began_in", default=None
+)
+
+
+@contextmanager
+def bound_to_tenant() -> Iterator[None]:
+    """Keep the block from enqueuing in a later tenant that has the active tenant's name.
+
+    Use it around long work that is not rolled back when its tenant is deleted.
+    """
+    name = current_tenant()
+    token = _began_in.set(None if name is None else (name, retirement_of(name)))
+    try:
+        yield
+    finally:
+        _began_in.reset(token)
+
+
+def enqueuing_tenant() -> str | None:
+    """Return the tenant for a new message's header. Inside ``bound_to_tenant()``, this takes a query.
+
+    :raises TenantRefused: If the name has passed to a new tenant since that block began.
+    """
+    name, began = current_tenant(), _began_in.get()
+    if name is None or began is None or began[0] != name or retirement_of(name) == began[1]:
+        return name
+    # Until the name is reused, a task that has deleted its own tenant may still announce that.
+    if (hook := configured()) and name in map(str, hook.names()):
+        raise TenantRefused(name)
+    return name
+
+
 # Serving the outbox that one tenant has for itself.
 
 

@@ -166,7 +166,7 @@ def store_destinations(
                 merged = sorted({*each.patterns, *patterns[each.name]})
                 if merged != each.patterns:
                     each.patterns = merged
-                    each.save(update_fields=["patterns"])
+                    each.save(using=database.alias, update_fields=["patterns"])
             return list(rows.order_by("name"))
 
     return database.retrying(store)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
+from contextlib import ExitStack
 from contextvars import copy_context
 from functools import partial
 from math import inf
@@ -19,7 +19,7 @@ from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
-from django_outbox.encryption.tenancy import configured
+from django_outbox.encryption.tenancy import UnknownTenant, configured
 
 if TYPE_CHECKING:
     from django_outbox.relay.process import Stop
@@ -132,15 +132,20 @@ def _join(threads: Sequence[threading.Thread], seconds: float) -> None:
 def start_thread(work: Callable[[], object], name: str) -> threading.Thread:
     """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
 
-    The thread bypasses Django's connection pool, and closes its connections when it ends. Return
-    the thread.
+    The thread bypasses Django's connection pool, and closes its connections when it ends. It does
+    nothing if the tenant has been deleted. Return the thread.
     """
     hook = configured()
     tenant = None if hook is None else hook.current()
 
     def run() -> None:
         try:
-            with without_pools(), nullcontext() if hook is None else hook.activate(tenant):
+            with without_pools(), ExitStack() as stack:
+                try:
+                    if hook is not None:
+                        stack.enter_context(hook.activate(tenant))
+                except UnknownTenant:
+                    return  # The caller serves the same tenant, and reports its deletion.
                 database_for(outbox_alias()).notice_lost_server()
                 work()
         finally:

@@ -491,8 +491,10 @@ class DatabaseSource(Source):
             self._dispatcher.ring()
 
     def _start_keeper(self) -> None:
+        # The thread ends at once if it cannot activate the tenant.
+        is_running = self._keeper is not None and self._keeper.is_alive()
         # Another thread could not see the rows of an open transaction, such as that of a test.
-        if self._keeper is None and not self._database.is_in_transaction:
+        if not is_running and not self._database.is_in_transaction:
             self._keeper = start_thread(self._keep_leases, "outbox lease")
 
     def _keep_leases(self) -> None:

@@ -89,6 +89,7 @@ from django_outbox.signals import notify
 from django_outbox.tenants import (
     TENANT_HEADER,
     UnknownTenant,
+    bound_to_tenant,
     current_tenant,
     in_tenant_of,
     is_of_predecessor,
@@ -591,7 +592,8 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
 
 def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[..., Any]) -> None:
     __traceback_hide__ = True
-    returned = call_for(_IN_TRANSACTION, [message], _call, result)
+    with bound_to_tenant():
+        returned = call_for(_IN_TRANSACTION, [message], _call, result)
     try:
         record_success(_alias(), lambda: _succeed(message, run, returned))
     except DatabaseError:

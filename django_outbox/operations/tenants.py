@@ -83,6 +83,8 @@ def retire_tenant(name: str) -> Retirement:
         raise OutboxError("This project has no tenants. Set OUTBOX_TENANTS.")
     if not (isinstance(name, str) and 0 < len(name) <= _LONGEST_NAME and name.isprintable()):
         raise OutboxError(f"A tenant's name must be a text of 1 to {_LONGEST_NAME} characters.")
+    if _is_public_schema(name):
+        raise OutboxError(f"{name!r} is the public schema, which cannot be retired.")
     if name in map(str, hook.names()):
         raise OutboxError(f"The tenant {name!r} still exists. Delete it first, and then retire it.")
     return _retire(name, with_keys=True)
@@ -232,7 +234,7 @@ def watch_tenants() -> None:
 
 def _deleted(instance: Any, using: str, **kwargs: Any) -> None:
     utils, name = import_module("django_tenants.utils"), instance.schema_name
-    if not _is_followed() or name == utils.get_public_schema_name():
+    if not _is_followed() or _is_public_schema(name):
         return
     # A schema that is kept comes back with its name, and its data needs the persons' keys.
     is_dropped = instance.auto_drop_schema or not utils.schema_exists(name)
@@ -250,6 +252,10 @@ def _saving(sender: type[Model], instance: Any, raw: bool, using: str, **kwargs:
         return
     if not QuerySet[Any](sender, using=using).filter(schema_name=name).exists():
         _retire(name, with_keys=not import_module("django_tenants.utils").schema_exists(name))
+
+
+def _is_public_schema(name: str) -> bool:
+    return _is_followed() and name == import_module("django_tenants.utils").get_public_schema_name()
 
 
 def _is_followed() -> bool:

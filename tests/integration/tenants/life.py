@@ -197,6 +197,9 @@ def live():
         assert notes_when_idle("acme") == second
         assert notes_when_idle("beta") == first
         assert of_acme.poll() is of_beta.poll() is None
+    if HAS_SCHEMAS:
+        with pytest.raises(CommandError, match="public schema"):
+            run("outbox_tenant", "--retire", "public")
     persons()
     if IS_SHARED:
         kept_schema()

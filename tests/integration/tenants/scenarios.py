@@ -145,6 +145,12 @@ def database_transport():
                 model.objects.all().delete()
 
 
+def stored_topics():
+    destinations = apps.get_model("django_outbox", "Destination").objects
+    for alias in ("default", "beta"):
+        assert destinations.using(alias).get(name="notes").patterns == ["order.placed"]
+
+
 def story():
     """Two tenants send the same id. Each message has its own story, whichever tenant is active."""
 

@@ -43,6 +43,8 @@ if django.VERSION >= (6, 0):
 """
 DATABASES = """
 INSTALLED_APPS = ["django_outbox", *INSTALLED_APPS]
+# Otherwise a transaction that reads before it writes fails at once if a worker is writing.
+DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 60}
 for alias in ("acme", "beta"):
     DATABASES[alias] = {**DATABASES["default"], "NAME": f"{alias}.sqlite3"}
 """
@@ -231,6 +233,14 @@ def test_the_life_of_tenants_with_a_schema_each(schemas, outbox_in):
     if outbox_in == "TENANT_APPS":
         settings += "SHARED_APPS.remove('django_outbox')\n"
     live(schemas, settings, "$ makemigrations customers shop", "$ migrate_schemas")
+
+
+@pytest.mark.thorough
+def test_migrate_stores_the_consumers_topics_in_the_tenants_database(databases):
+    settings = DATABASES + EXAMPLES["settings.py, with a database for each tenant"]
+    backend = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}
+    write_shop(databases, f"{settings}OUTBOX = {{'PUBLISHERS': {{'default': {backend}}}}}\n")
+    databases.run(*MIGRATE, *scenarios("stored_topics"))
 
 
 @pytest.mark.thorough

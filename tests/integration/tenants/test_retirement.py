@@ -3,6 +3,7 @@
 import io
 import os
 import signal
+import threading
 from itertools import product
 from uuid import uuid4
 
@@ -17,6 +18,7 @@ from django_outbox.consumers.policy import GiveUp, Processed
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import read_clock
+from django_outbox.deliveries.runners import start_thread
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import Delivery, OutboxMessage
@@ -52,7 +54,7 @@ def now_in(name, **changes):
     list(product(WITH_MONGODB, [True, False])),
     indirect=["database"],
 )
-def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz):
+def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz, caplog):
     settings.USE_TZ, settings.TIME_ZONE = use_tz, "Asia/Tokyo"
     backend = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
     settings.OUTBOX = {"PUBLISHERS": {"default": backend}, "ROUTES": [("#", {"on_dead": "block"})]}
@@ -67,6 +69,8 @@ def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz):
 
     assert [each.id for each in locmem.outbox] == [other.message_id, new.message_id]
     assert OutboxMessage.objects.dead().get(last_cause="tenant_retired").pk == old.pk
+    assert "discard it" in caplog.text
+    assert "outbox_requeue" not in caplog.text
 
 
 def test_a_message_on_a_broker_is_dead_lettered_without_an_attempt():
@@ -132,6 +136,17 @@ def test_a_handler_can_delete_its_own_tenant(settings, options):
 
     assert (len(calls), Delivery.objects.get().status) == (1, "done")
     assert entries().filter(action="tenants.retire").exists()
+
+
+def test_a_thread_ends_quietly_if_its_tenant_was_deleted(monkeypatch):
+    seen = []
+    monkeypatch.setattr(threading, "excepthook", seen.append)
+
+    with tenant("acme"):
+        monkeypatch.setattr(SharedTables, "names", lambda self: [])
+        start_thread(lambda: seen.append("work"), "outbox lease").join()
+
+    assert seen == []
 
 
 def test_the_audit_log_of_the_old_tenant_is_hidden():
