@@ -14,7 +14,7 @@ from datetime import UTC, datetime
 from hashlib import sha256
 from math import inf
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, Protocol
 from uuid import UUID
 
 from django.apps import apps
@@ -38,8 +38,6 @@ from django_outbox.messages import Message
 
 if TYPE_CHECKING:
     from django.db.models import Model
-
-    from django_outbox.models import OutboxMessage
 
 __all__ = ["TENANT_HEADER", "DjangoTenants", "Tenants", "UnknownTenant", "current_tenant"]
 
@@ -87,7 +85,14 @@ def current_tenant() -> str | None:
     return None if name is None else str(name)
 
 
-def tenant_of(message: Message | OutboxMessage) -> str | None:
+class _HasHeaders(Protocol):
+    """A ``Message``, or a row of the outbox."""
+
+    @property
+    def headers(self) -> Any: ...
+
+
+def tenant_of(message: _HasHeaders) -> str | None:
     """Return the tenant's name from the message's header.
 
     Return None if the message has no such header, or if ``OUTBOX_TENANTS`` is not set.
