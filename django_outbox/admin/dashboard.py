@@ -146,7 +146,9 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "diagnoses": diagnoses,
         "problems": [(each, _url(admin, request, each.button)) for each in diagnoses],
         "outbox": _outbox_row(stats),
-        "outbox_level": _worst(diagnoses, lambda each: each.code in _OF_THE_OUTBOX),
+        "outbox_level": _worst(
+            diagnoses, lambda each: each.code in _OF_THE_OUTBOX and not each.subject
+        ),
         "relay_level": _worst(diagnoses, lambda each: each.code in _OF_THE_RELAYS),
         "brokers": _brokers(stats),
         "flow": [(row, _level_of(row, diagnoses)) for row in stats.flow],

@@ -3,7 +3,8 @@
 A batch is split by publisher, so a slow broker delays only its own messages. Each part is published
 in sub-batches, and a sub-batch starts when the previous one has its receipts. A message is not sent
 if half of the lease has passed, the broker is down, the relay is stopping, or an earlier message of
-its aggregate has failed. An unroutable message blocks only later messages with the same topic.
+its aggregate has failed. An unroutable message blocks only later messages with the same topic, unless
+it is a delivery that the relay forwards.
 
 Some publishers, such as the one that calls consumers, run in the relay's own thread. Nothing can be
 settled during that time. A background thread therefore extends the leases of the batches in flight,
@@ -76,6 +77,8 @@ class InFlightBatch:
     released: int = 0
     """How many of the batch's rows were given back to other relays because the publisher was slow.
     """
+    is_forwarded: bool = False
+    """Whether the rows are deliveries. An unfinished delivery always blocks its whole aggregate."""
 
 
 class InFlightBatches:
@@ -138,7 +141,9 @@ class InFlightBatches:
             route = self._routes.route_for(each.message.topic)
             parts.setdefault(publisher or (route.target if route else None), []).append(each)
         for alias, claimed in parts.items():
-            part = InFlightBatch(alias, replace(batch, claimed=tuple(claimed)))
+            part = InFlightBatch(
+                alias, replace(batch, claimed=tuple(claimed)), is_forwarded=publisher is not None
+            )
             self._in_flight.append(part)
             for each in claimed if refused else ():
                 if why := refused.get(each.message.id):
@@ -316,7 +321,8 @@ class InFlightBatches:
                     if receipt.outcome is Outcome.CONFIRMED:
                         continue
                     if key := ordering_key(each, self._ordering_of):
-                        blocked.add((key, each.message.topic if receipt.is_unroutable else ""))
+                        may_be_passed = receipt.is_unroutable and not part.is_forwarded
+                        blocked.add((key, each.message.topic if may_be_passed else ""))
 
     @contextmanager
     def _prolonging_leases(self, batch: Batch) -> Iterator[None]:

@@ -13,6 +13,8 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
@@ -161,6 +163,30 @@ def test_a_message_without_a_queue_waits_for_the_unroutable_timeout(brokers):
     assert drain_later().dead == 1
     store_for().requeue(to("a"))
     assert Relay().drain().retried == 1
+
+
+def test_a_message_without_a_queue_blocks_the_other_topics_of_its_aggregate(brokers):
+    a, b = brokers
+    a.answers = {1: {"outcome": Outcome.REJECTED, "is_unroutable": True}}
+    put(1, aggregate="x")
+    put(2, aggregate="x", topic="order.paid")
+    Relay().drain()
+    drain_later()
+    assert (a.confirmed, b.confirmed) == ([], [1, 2])
+    a.answers = {}
+    drain_later()
+    assert a.confirmed == [1, 2]
+
+
+@pytest.mark.parametrize("is_unroutable", [True, False])
+def test_a_message_that_a_publisher_refuses_is_reported(brokers, is_unroutable):
+    brokers[0].answers = {1: {"outcome": Outcome.REJECTED, "is_unroutable": is_unroutable}}
+    put(1)
+    Relay().drain()
+    status = collect_status()
+    retrying = {row.name: row.retrying.number for row in status.flow if row.kind == "publisher"}
+    assert retrying == {"a": 1, "b": 0}
+    assert [each.subject for each in diagnose(status) if each.code == "retrying"] == ["a"]
 
 
 def test_after_a_crash_the_deliveries_are_sent_one_by_one(brokers):

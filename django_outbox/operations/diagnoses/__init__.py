@@ -40,6 +40,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.dead,
     consuming.dead_letters,
     publishing.retrying,
+    consuming.forwarding_fails,
     publishing.blocked,
     vacuum.vacuum_blocked,
     pauses.paused,

@@ -178,6 +178,31 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
 
 
+def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each publisher of a route with several whose deliveries wait for another attempt."""
+    for row in _with_backlog(stats):
+        if row.kind == PUBLISHER and (count := row.retrying) and count.number:
+            summary = ngettext(
+                "%(number)s message has failed at the publisher '%(name)s' and is being tried again.",
+                "%(number)s messages have failed at the publisher '%(name)s' and are being tried again.",
+                count.number,
+            )
+            advice = _(
+                "Later messages of the same aggregate wait at this publisher. The relay's log has the"
+                " error, such as a missing queue binding. Fix its cause. To skip the messages instead,"
+                " run manage.py outbox_discard --consumer publisher:%s --status pending with a filter"
+                " such as --topic."
+            )
+            yield Diagnosis(
+                "retrying",
+                Level.WARNING,
+                row.name,
+                summary % {"name": row.name, "number": count},
+                advice % row.name,
+                _processes(),
+            )
+
+
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each queue, consumer or publisher that is slow or stuck although a process serves it.
 

@@ -74,7 +74,8 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
     for pk, kind, name in destinations:
         is_capped = sum(group.number for group in pending[pk]) > figures.COUNTED
         groups = [
-            _Pending(State(each.key[1]), each.key[2], each.key[3], each) for each in pending[pk]
+            _Pending(kind, State(each.key[1]), each.key[2], each.key[3], each)
+            for each in pending[pk]
         ]
         due = [each.group for each in groups if each.state in (State.DUE, State.CLAIMED)]
         retrying = [each.group for each in groups if each.is_retrying]
@@ -101,6 +102,7 @@ def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
 class _Pending(NamedTuple):
     """The pending deliveries of one destination that have the same state."""
 
+    kind: str
     state: State
     was_tried: bool
     is_unknown: bool
@@ -109,7 +111,9 @@ class _Pending(NamedTuple):
     @property
     def is_retrying(self) -> bool:
         """Return whether they count as retrying, which they do also once the retry is due."""
-        return self.was_tried and self.state is not State.PAUSED
+        # A message for which the broker has no queue has failed, although it has used no attempt.
+        has_failed = self.was_tried or (self.is_unknown and self.kind == PUBLISHER)
+        return has_failed and self.state is not State.PAUSED
 
     @property
     def is_backlog(self) -> bool:
