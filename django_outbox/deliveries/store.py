@@ -123,7 +123,7 @@ class DeliveryStore(Lifecycle):
         """Run a query that reads many rows of a small table."""
         with self.database.connection.cursor() as cursor:
             cursor.execute(sql, params)
-            return cursor.fetchall()
+            return list(cursor.fetchall())
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:
         """Find out which of the named destinations have work, without writing anything.

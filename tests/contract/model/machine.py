@@ -135,9 +135,13 @@ class Outbox(RuleBasedStateMachine):
         return sorted(self.ids)[-1 - back % len(self.ids)] if self.ids else None
 
     @initialize(
-        topic=topics, aggregate=aggregates, pausing=st.none() | pauses, runs=st.lists(names)
+        topic=topics,
+        aggregate=aggregates,
+        pausing=st.none() | pauses,
+        runs=st.lists(names),
+        holds=st.booleans(),
     )
-    def begin(self, topic, aggregate, pausing, runs):
+    def begin(self, topic, aggregate, pausing, runs, holds):
         """Begin where features meet, because few random sequences would get there."""
         self.enqueue_keyed(topic, aggregate, Unique)
         self.run_until_idle("relay", SUCCEED)
@@ -145,6 +149,8 @@ class Outbox(RuleBasedStateMachine):
             self.pause(pausing)
         for name in dict.fromkeys(runs):
             self.run_until_idle(name, SUCCEED)
+        if holds and connection.vendor != "sqlite":
+            self.begin_request(topic, aggregate, Unique, 0)
 
     @unlocked
     @rule(topic=topics, aggregate=aggregates, times=st.integers(1, 3))

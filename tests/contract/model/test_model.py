@@ -14,7 +14,6 @@ from django.db import connection
 from hypothesis import HealthCheck, Phase, seed, settings
 from hypothesis.stateful import run_state_machine_as_test
 
-from django_outbox import Unique
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries import gate, source
@@ -138,8 +137,7 @@ def webhook_is_cancelled_while_it_is_sent(machine):
 
 
 def topic_is_resumed_during_a_request(machine):
-    machine.begin("order.placed", None, {"topic": "order.#"}, ["worker"])
-    machine.begin_request("order.placed", None, Unique, 0)
+    machine.begin("order.placed", None, {"topic": "order.#"}, ["worker"], holds=True)
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
