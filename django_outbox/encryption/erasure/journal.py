@@ -88,7 +88,8 @@ def record(row: SubjectKey, database: DatabaseAddress) -> None:
         "database": database.address,
     }
     with _using_storage(f"write {name}") as found:
-        if not (found.exists(name) and Entry(row.id, row.tenant, database.label, [name]).read()):
+        existing = Entry(row.id, row.tenant, database.label, [name])
+        if not (found.exists(name) and existing.read(row.subject)):
             found.save(name, ContentFile(json.dumps(entry).encode()))
 
 
@@ -110,9 +111,13 @@ class Entry:
         """Return whether the entry applies to a database that has had these labels."""
         return not self.label or self.label in labels
 
-    def read(self) -> SubjectKey | None:
-        """Return the erased key as an unsaved ``SubjectKey``, or None if no file is readable."""
-        return self._first(self._row)
+    def read(self, owner: str | None = None) -> SubjectKey | None:
+        """Return the erased key as an unsaved ``SubjectKey``, or None if no file is readable.
+
+        ``owner`` is the key's subject, if the database knows it. A file that names somebody else
+        is damaged.
+        """
+        return self._first(lambda content: self._row(content, owner))
 
     def address(self) -> str:
         """Return the address of the database that wrote the entry, if it can be read."""
@@ -136,8 +141,10 @@ class Entry:
                 return convert(json.loads(file.read()))
         return None
 
-    def _row(self, content: Any) -> SubjectKey:
+    def _row(self, content: Any, owner: str | None) -> SubjectKey:
         subject = Subject.of(content["subject"])
+        if owner is not None and subject != Subject.of(owner):
+            raise JournalError("The entry names a person to whom its key does not belong.")
         erased_at = datetime.fromisoformat(content["erased_at"])
         if settings.USE_TZ and timezone.is_naive(erased_at):
             erased_at = timezone.make_aware(erased_at)

@@ -54,7 +54,8 @@ class Undone:
 
         If the files are damaged, their names and the database's rows are enough.
         """
-        recorded = {row.id: row for entry in self.entries if (row := entry.read())}
+        owner = _owner(self.stored)
+        recorded = {row.id: row for entry in self.entries if (row := entry.read(owner))}
         return list(recorded.values()) or [row for row in self.stored if row.wrapped]
 
 
@@ -119,6 +120,10 @@ def _families(entries: Iterable[Entry], using: str) -> dict[str, list[SubjectKey
     for row in rows.values():
         families[family_of(row.id)].append(row)
     return families
+
+
+def _owner(family: list[SubjectKey]) -> str | None:
+    return family[0].subject if family else None
 
 
 def dismiss(erasure: Undone) -> None:
@@ -199,15 +204,18 @@ def complete_journal(entries: list[Entry], *, dry_run: bool) -> tuple[set[str], 
 
     Return the ids of those keys, and the damaged entries that no readable one makes up for.
     """
-    is_readable: dict[str, bool] = {}
+    is_readable: dict[tuple[str, str | None], bool] = {}
     added, damaged = set[str](), dict[str, Entry]()
     for location in locations_of(SubjectKey):
         with location.entered():
             own = journal.own(entries, location.alias)
+            stored, readable = _families(own, location.alias), dict[str, Entry]()
             for entry in own:
-                if entry.names[0] not in is_readable:
-                    is_readable[entry.names[0]] = entry.read() is not None
-            readable = {entry.key_id: entry for entry in own if is_readable[entry.names[0]]}
+                name, owner = entry.names[0], _owner(stored[family_of(entry.key_id)])
+                if (name, owner) not in is_readable:
+                    is_readable[name, owner] = entry.read(owner) is not None
+                if is_readable[name, owner]:
+                    readable[entry.key_id] = entry
             damaged |= {entry.key_id: entry for entry in own if entry.key_id not in readable}
             missing = journal.unrecorded(location.alias, readable.values())
             added.update(row.id for row in missing)

@@ -54,6 +54,7 @@ def database_errors_in_words() -> Iterator[None]:
         reason = str(error).partition("\n")[0]
         raise CommandError(
             f"The database is unreachable, is read-only, or has not been migrated: {reason}"
+            "\nIf this is a conflict with another transaction, run the command again."
         ) from error
 
 

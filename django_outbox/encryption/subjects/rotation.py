@@ -392,7 +392,11 @@ def pending_erasures(ring: Keyring) -> Iterator[PendingErasure]:
             for (name, kid), row in known.items()
             if name == ring.name and row.destroyed_at is not None and kid not in ring.keys
         }
-        for erased in rows:
-            kids = erased.wrapped_by.split()
+        families: dict[str, list[SubjectKey]] = {}
+        for row in rows:
+            families.setdefault(subject_keys.family_of(row.id), []).append(row)
+        for family in families.values():
+            erased = family[0]
+            kids = dict.fromkeys(kid for row in family for kid in row.wrapped_by.split())
             if waits := [k for k in kids if k not in gone and not _is_destroyed(ring, k)]:
                 yield PendingErasure(erased.subject, erased.tenant, erased.erased_at, waits)

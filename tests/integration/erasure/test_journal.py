@@ -7,12 +7,14 @@ from io import StringIO
 import pytest
 from django.core import checks
 from django.core.management import CommandError, call_command
-from django.db import connection, transaction
+from django.db import OperationalError, connection, transaction
 
 from django_outbox.encryption import begin_anew, erase, erasure, is_erased
+from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure import addresses
 from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
+from django_outbox.encryption.subjects.rotation import pending_erasures
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry
@@ -145,6 +147,39 @@ def test_damaged_files_do_not_stop_the_other_erasures(tmp_path, content):
     assert run("outbox_erase", "--again").count("damaged") == 2
     assert names() == ["", "", "Dan"]
     assert run("outbox_erase", "--again").count("damaged") == 1  # The other one is repaired.
+
+
+def test_an_entry_with_an_altered_id_does_not_erase_that_person(tmp_path):
+    ada, bob = patient("Ada"), patient("Bob")
+    restore = backup()
+    erase(subject(ada))
+    (file,) = tmp_path.rglob("*.json")
+    file.write_text(file.read_text().replace(subject(ada), subject(bob)))
+    restore()
+    assert "damaged" in run("outbox_erase", "--again")
+    assert names() == ["", "Bob"]
+    restore()
+    assert "damaged" not in run("outbox_erase", "--again")
+    assert names() == ["", "Bob"]
+
+
+def test_an_erasure_of_several_keys_is_pending_once(rings):
+    ada = patient()
+    rings(entry("s2"), entry("s1", "retired"))
+    run("outbox_reencrypt", "--new-keys", "django_outbox_encryption")
+    erase(subject(ada))
+    assert [set(each.waits_for) for each in pending_erasures(keyring("subjects"))] == [{"s1", "s2"}]
+
+
+def test_a_command_that_meets_a_conflict_says_to_run_it_again():
+    def locked(execute, sql, *args):
+        if sql.startswith("UPDATE"):
+            raise OperationalError("database is locked")
+        return execute(sql, *args)
+
+    ada = patient()
+    with connection.execute_wrapper(locked), pytest.raises(CommandError, match="command again"):
+        run("outbox_erase", subject(ada), "--noinput")
 
 
 def test_a_missing_journal_is_reported(tmp_path):
