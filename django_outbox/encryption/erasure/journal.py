@@ -35,10 +35,11 @@ _T = TypeVar("_T")
 _ROOT, _TENANT = "erasures", "tenant-"
 _LABEL = rf"[0-9a-f]{{{addresses.LABEL_LENGTH}}}"
 #: Matches the name of a journal file. Earlier versions wrote no label. A storage adds a suffix to
-#: the name if the file exists.
+#: the name if the file exists. Any extension counts, so that a file which somebody has renamed or
+#: compressed is applied or reported as damaged.
 _FILE = re.compile(
     rf"(?P<id>[0-9a-f]{{{crypto.KEY_ID_LENGTH}}})(?:_at_(?P<label>{_LABEL}))?\w*"
-    rf"\.(?:json|dismissed-by-(?P<by>{_LABEL}))"
+    rf"\.(?:dismissed-by-(?P<by>{_LABEL})|.+)"
 )
 
 

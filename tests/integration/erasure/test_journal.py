@@ -163,6 +163,17 @@ def test_an_entry_with_an_altered_id_does_not_erase_that_person(tmp_path):
     assert names() == ["", "Bob"]
 
 
+def test_a_file_with_another_extension_is_still_an_entry(tmp_path):
+    ada = patient("Ada")
+    restore = backup()
+    erase(subject(ada))
+    (file,) = tmp_path.rglob("*.json")
+    file.rename(f"{file}.bak")
+    restore()
+    run("outbox_erase", "--again")
+    assert names() == [""]
+
+
 def test_an_erasure_of_several_keys_is_pending_once(rings):
     ada = patient()
     rings(entry("s2"), entry("s1", "retired"))
