@@ -21,7 +21,7 @@ from django_outbox.webhooks.outgoing.attempts import AttemptRecord, log_attempts
 from django_outbox.webhooks.outgoing.declarations import OwnerKey
 from django_outbox.webhooks.outgoing.health_events import announce
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
-from django_outbox.webhooks.outgoing.policy import Health, Result, health_after, next_delay
+from django_outbox.webhooks.outgoing.policy import GONE, Health, Result, health_after, next_delay
 from django_outbox.webhooks.outgoing.schedule import pending_deliveries
 from django_outbox.webhooks.outgoing.targets import Target
 
@@ -120,11 +120,12 @@ def _settle_failure(store: DeliveryStore, sent: Sent, revision: int | None) -> N
     target, delivery, result = sent
     attempts, jitter = delivery.failures + 1, random.random()  # noqa: S311 - spreads load
     delay = next_delay(attempts, result, webhook_settings().retry_delays, jitter)
+    # If the endpoint was changed during the request, its URL may have been corrected.
+    if revision != target.revision and (delay is not None or result.status == GONE):
+        delay = timedelta(0)
     if delay is None:
         store.end(delivery, DeliveryStatus.DEAD, attempts, result.summary)
     else:
-        # If the endpoint was changed during the request, its URL may have been corrected.
-        delay = delay if revision == target.revision else timedelta(0)
         store.retry(delivery, delay, attempts, result.summary)
 
 

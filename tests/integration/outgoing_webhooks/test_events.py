@@ -77,6 +77,22 @@ def test_a_higher_rate_limit_ends_the_wait(endpoint, limit, sent):
     assert send() == sent
 
 
+def test_a_410_from_the_previous_url_does_not_end_the_event(endpoint, receiver):
+    def answer(request, out):
+        receiver.hang(request, out)
+        return 410
+
+    made, receiver.answers["/"] = endpoint(), answer
+    place(), Relay().drain()
+    with senders():
+        wait_until(lambda: receiver.requests, "the request has started")
+        webhooks.update_endpoint(made, url=receiver.url("/right"))
+        receiver.released.set()
+        ended = webhooks.events_of(made).filter(status__in=["delivered", "missed"])
+        wait_until(ended.exists, "the event has ended")
+    assert listed(made) == [("delivered", 2, "")]
+
+
 @pytest.mark.parametrize("corrects_url", [False, True])
 def test_a_change_during_a_request_ends_the_wait_too(endpoint, receiver, corrects_url):
     def answer(request, out):
