@@ -44,7 +44,7 @@ from django_outbox.webhooks.outgoing.declarations import Owner
 from django_outbox.webhooks.outgoing.headers import keeps_headers
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import new_delivery
-from django_outbox.webhooks.outgoing.retirement import begin_succession
+from django_outbox.webhooks.outgoing.retirement import begin_succession, is_deleted
 from django_outbox.webhooks.outgoing.schedule import Schedule
 from django_outbox.webhooks.outgoing.validation import cleaned, owner_key
 from django_outbox.webhooks.signing import new_secret
@@ -102,7 +102,12 @@ def create_endpoint(
     _refuse_unknown(options, Options)
     secret = new_secret() if secret is None else secret
     values = cleaned({"owner": owner, "url": url, "topics": topics, "secret": secret, **options})
-    begin_succession(owner_key(owner), current_tenant() or "")
+    if is_deleted(
+        key := owner_key(owner)
+    ):  # The next owner with this key would inherit the endpoint.
+        problem = gettext("The owner has been deleted.")
+        raise ValidationError({"owner": ValidationError(problem, code="deleted_owner")})
+    begin_succession(key, current_tenant() or "")
     database = store_for().database
     with database.transaction():
         destination = Destination.objects.using(database.alias).create(kind=KIND, name=uuid4().hex)

@@ -12,8 +12,14 @@ from django.utils.html import escape
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.tenants import current_tenant
-from django_outbox.webhooks.outgoing.declarations import TENANT, owner_models, webhook_topics
+from django_outbox.webhooks.outgoing.declarations import (
+    TENANT,
+    OwnerKey,
+    owner_models,
+    webhook_topics,
+)
 from django_outbox.webhooks.outgoing.models import Endpoint
+from django_outbox.webhooks.outgoing.retirement import is_deleted
 from django_outbox.webhooks.outgoing.validation import cleaned
 
 _ModelForm = forms.ModelForm[Endpoint] if TYPE_CHECKING else forms.ModelForm
@@ -116,7 +122,9 @@ class EndpointForm(_ModelForm):  # type: ignore[misc,valid-type]  # generic only
         if not owner and current_tenant() is None:
             raise ValidationError(forms.Field.default_error_messages["required"], "required")
         if owner and (label := self.cleaned_data.get("owner_model")):
-            return str(apps.get_model(label)._meta.pk.to_python(owner))
+            owner = str(apps.get_model(label)._meta.pk.to_python(owner))
+            if is_deleted(OwnerKey(label, owner)):
+                raise ValidationError(_("The owner has been deleted."), "deleted_owner")
         return owner
 
     def clean(self) -> None:

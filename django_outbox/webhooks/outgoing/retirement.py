@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -114,6 +114,16 @@ def watch_owners() -> None:
     on_owner_model(_watch_all)
     class_prepared.connect(_watch)
     _watch_all()
+
+
+def is_deleted(owner: OwnerKey) -> bool:
+    """Return whether the owner is a model instance that was deleted, and whose key is not in use again."""
+    deletions = OwnerDeletion.objects.using(outbox_alias()).filter(
+        Q(tenant=None) | Q(tenant=current_tenant() or ""), **owner._asdict()
+    )
+    if not (owner.owner_model and deletions.exists()):
+        return False
+    return not _existing(owner.owner_model, {owner.owner})
 
 
 def begin_succession(owner: OwnerKey, tenant: str | None) -> None:
@@ -272,11 +282,23 @@ def _watch(sender: type[Model], **kwargs: Any) -> None:
 def _owner_deleted(sender: type[Model], instance: Model, using: str, **kwargs: Any) -> None:
     if (label := model_label(sender)) is None or label not in owner_models():
         return
-    retire = partial(_retire_deleted, sender, OwnerKey(label, str(instance.pk)), current_tenant())
-    if using == outbox_alias():
-        retire()
-    else:  # The deletion may still be rolled back, and the outbox's database would not be.
-        transaction.on_commit(retire, using=using)
+    for key in _spellings(instance):
+        retire = partial(_retire_deleted, sender, OwnerKey(label, key), current_tenant())
+        if using == outbox_alias():
+            retire()
+        else:  # The deletion may still be rolled back, and the outbox's database would not be.
+            transaction.on_commit(retire, using=using)
+
+
+def _spellings(instance: Model) -> set[str]:
+    """Return the instance's primary key as it was assigned, and as an instance from the database has it.
+
+    They differ, for example, if a UUID was given without hyphens.
+    """
+    keys = {str(instance.pk)}
+    with suppress(ValidationError):
+        keys.add(str(instance._meta.pk.to_python(instance.pk)))
+    return keys
 
 
 def _retire_deleted(model: type[Model], owner: OwnerKey, tenant: str | None) -> None:
@@ -299,7 +321,8 @@ def _owner_saved(sender: type[Model], instance: Model, created: bool, **kwargs: 
     if created and (label := model_label(sender)):
         hook = configured()
         tenant = None if hook is None or hook.is_shared(sender) else current_tenant()
-        begin_succession(OwnerKey(label, str(instance.pk)), tenant)
+        for key in _spellings(instance):
+            begin_succession(OwnerKey(label, key), tenant)
 
 
 def _activated(tenant: str | None) -> AbstractContextManager[object]:

@@ -67,6 +67,13 @@ def test_the_model_of_the_owner_is_chosen_once(database, receiver, model_owners)
     assert "auth.user" in client.get(page("endpoint_changelist")).text
 
 
+def test_a_deleted_owner_is_refused(database, receiver, model_owners):
+    client, form = staff(), {**FORM, "url": receiver.url(), "owner_model": "auth.user"}
+    User.objects.create(pk=7000, username="deleted").delete()
+    answer = client.post(page("endpoint_add"), {**form, "owner": "7000"})
+    assert answer.context["adminform"].form.has_error("owner", "deleted_owner")
+
+
 def test_the_form_names_every_invalid_field(database):
     wrong = {"owner": "", "url": "ftp://127.0.0.1/", "topics": "<b>", "max_concurrency": "0"}
     answer = staff().post(page("endpoint_add"), {**wrong, "personal_fields": "email"})

@@ -4,6 +4,7 @@ from datetime import timedelta
 
 import pytest
 from django.contrib.auth.models import Group, User
+from django.core.exceptions import ValidationError
 from django.db import connection, transaction
 from django.db.models.deletion import Collector
 
@@ -62,6 +63,23 @@ def test_a_deletion_that_is_rolled_back_retires_nothing(endpoint, receiver, mode
         place(7, 1)
     place(7, 2)
     assert received(receiver) == [("/", 1), ("/", 2)]
+
+
+def test_a_deleted_owner_gets_no_new_endpoint(endpoint, model_owners):
+    stale = user()
+    User.objects.all().delete()
+    with pytest.raises(ValidationError) as refused:
+        endpoint(owner=stale)
+    assert refused.value.error_dict["owner"][0].code == "deleted_owner"
+    assert not webhooks.endpoints_of(user()).exists()
+
+
+def test_the_spelling_of_a_deleted_key_does_not_matter(endpoint, receiver, model_owners):
+    endpoint(owner=user())
+    with transaction.atomic():
+        User(pk="007").delete()
+        place(7, "closed"), user("07"), place(7, "opened")
+    assert received(receiver) == [("/", "closed")]
 
 
 def test_other_models_keep_their_fast_deletes(model_owners):
