@@ -131,6 +131,7 @@ class SubjectFieldSource(FieldSource):
             keys.update(key_rows(task.using).in_bulk(part))
         newest = subject_keys.newest_rows({key.digest for key in keys.values()}, task.using)
         is_shared, tenant = may_be_of_other_tenant(self.field.model), subject_keys.active_tenant()
+        owner = "" if is_shared else tenant
         for pk, raw, identifier in batch:
             subject, key = (
                 named_subject(self.field, identifier),
@@ -142,6 +143,9 @@ class SubjectFieldSource(FieldSource):
                 # No person is known for this value, so it stays encrypted with the default keyring.
                 if not self._is_current_under_ring(raw, task):
                     yield _Outdated(pk, raw, None, None)
+            elif key.wrapped and subject is not None and owner and key.tenant not in ("", owner):
+                # A clone's copy of a value must not depend on the key of the original's person.
+                yield _Outdated(pk, raw, key, (tenant, subject))
             elif key.wrapped and subject is not None and str(subject) != key.subject:
                 yield _Outdated(pk, raw, key, (key.tenant, subject))
             elif key.wrapped and (last := newest.get(key.digest, key)).wrapped and last != key:

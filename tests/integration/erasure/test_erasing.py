@@ -32,6 +32,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.jwe import exported_jwk
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import Task, reencrypt
+from django_outbox.encryption.subjects.rotation import SubjectFieldSource
 from django_outbox.event_types import event_type
 from django_outbox.event_types.reading import read_message
 from django_outbox.event_types.registry import forget_event_type
@@ -56,7 +57,7 @@ from tests.integration.erasure.conftest import (
     subject,
 )
 from tests.integration.erasure.models import Nurse, Patient, Visit
-from tests.support.tenants import HOOK, tenant
+from tests.support.tenants import HOOK, OWN_TABLES, tenant
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
 
@@ -333,6 +334,20 @@ def test_the_same_id_is_another_person_in_another_tenant(settings):
     assert stored(nurses["beta"], "text").startswith("ob1.g.")
     assert Patient.objects.get().name == "Ada"
     assert SubjectKey.objects.filter(wrapped="").count() == 2
+
+
+def test_reencryption_gives_the_persons_of_a_clone_their_own_keys(settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    with tenant("acme"):
+        copied = nurse()
+    text = Nurse.objects.get().text
+
+    with tenant("beta"):  # The table now stands for beta's copy.
+        assert reencrypt(SubjectFieldSource(Nurse._meta.get_field("text")), Task()).left == 0
+
+    key = SubjectKey.objects.get(tenant="beta")
+    assert key.id in stored(copied, "text")
+    assert Nurse.objects.get().text == text
 
 
 @on_every_database
