@@ -4,12 +4,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 
 from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage, Error
+from django.core.exceptions import ImproperlyConfigured
 from django.db import Error as DatabaseError
 from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -18,6 +20,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.vacuum import vacuum_holders
+from django_outbox.encryption.tenancy import detected
 from django_outbox.models import OutboxMessage, RelayProcess
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.stats import collect_stats
@@ -45,7 +48,7 @@ def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
     if connection.vendor == "mongodb" and not apps.is_installed("django_outbox.mongodb"):
         yield no_mongodb_app(alias)
         return
-    if not router.allow_migrate_model(alias, OutboxMessage):
+    if not _allows_tables(alias):
         yield tables_not_allowed(alias)
     if outbox_settings().wakeup == "notify" and not database_for(alias).supports_notify:
         yield notify_without_postgresql(alias, connection.vendor)
@@ -206,6 +209,17 @@ def autocommit_off(alias: str) -> Error:
         "own transaction can call set_autocommit(False) instead.",
         id="django_outbox.E016",
     )
+
+
+def _allows_tables(alias: str) -> bool:
+    """Return whether the routers allow the outbox's tables for the active tenant, or shared ones."""
+    if router.allow_migrate_model(alias, OutboxMessage):
+        return True
+    with suppress(ImproperlyConfigured):  # Another check reports a wrong OUTBOX_TENANTS.
+        if (hook := detected()) and hook.current() is not None and hook.is_shared(OutboxMessage):
+            with hook.activate(None):
+                return router.allow_migrate_model(alias, OutboxMessage)
+    return False
 
 
 def business_elsewhere(alias: str, other: str, labels: Sequence[str]) -> checks.Warning:

@@ -20,7 +20,7 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.logs import class_name
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import ProcessCommand
-from django_outbox.operations.tenants import retire_tenant
+from django_outbox.operations.tenants import Retirement, retire_tenant
 
 
 class Command(BaseCommand):
@@ -92,6 +92,14 @@ class Command(BaseCommand):
             done = retire_tenant(name)
         except (OutboxError, EncryptionError) as error:
             raise CommandError(str(error)) from error
+        if done == Retirement():
+            # This is no error, because a deleted tenant may have left nothing but broker messages.
+            self.stdout.write(
+                f"No waiting work and no persons' keys were found for {name!r}. Check the spelling."
+                " If a tenant had this name, it is now retired.",
+                style_func=self.style.WARNING,
+            )
+            return
         self.stdout.write(
             f"The tenant {name} is retired. Messages marked as dead: {done.messages:,}. Deliveries"
             f" marked as dead: {done.deliveries:,}. Persons' keys that are kept: {done.keys:,}."

@@ -28,7 +28,7 @@ from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
-from django_outbox.encryption.tenancy import configured
+from django_outbox.encryption.tenancy import configured, confined_tenant
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
@@ -172,6 +172,7 @@ def _readable_url(endpoint: Endpoint) -> str:
 
 def delete_endpoint(endpoint: Endpoint) -> None:
     """Delete the endpoint and then, after the commit, its deliveries and its logged attempts."""
+    refuse_other_tenant(endpoint)
     alias = outbox_alias()
     with database_for(alias).transaction():
         Endpoint.objects.using(alias).filter(pk=endpoint.pk).only("pk").delete()
@@ -338,6 +339,17 @@ def replaying_to(endpoint: Endpoint) -> AbstractContextManager[None]:
     return _sending_to(endpoint, EndpointState.ACTIVE, EndpointState.PAUSED)
 
 
+def refuse_other_tenant(endpoint: Endpoint) -> None:
+    """Raise ``ValidationError`` if the endpoint is in a shared table and not the active tenant's."""
+    tenant = confined_tenant(Endpoint) if configured() else None
+    if tenant is not None and endpoint.tenant != tenant:
+        raise ValidationError(
+            gettext("Endpoint %(id)s does not belong to the active tenant."),
+            code="tenant",
+            params={"id": endpoint.pk},
+        )
+
+
 def _deliveries(endpoint: Endpoint) -> DeliveryQuerySet:
     """Return the endpoint's deliveries whose message is still in the outbox."""
     is_stored = Exists(OutboxMessage.objects.filter(message_id=OuterRef("message_id")))
@@ -353,6 +365,7 @@ def _sending_to(
     :raises ValidationError: If the endpoint is not in one of ``states``. The block then does not
         run.
     """
+    refuse_other_tenant(endpoint)
     rows = Endpoint.objects.using(outbox_alias())
     if database_for(rows.db).is_in_transaction:
         # If it were disabled or deleted now, a sender would wait for the deliveries that the block locks.
@@ -406,6 +419,7 @@ def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]
     ``row`` has the current ``state``, ``revision`` and ``rate_limit``. ``save(**values)`` writes these values and
     the next revision to the database, and sets them on ``endpoint`` too.
     """
+    refuse_other_tenant(endpoint)
     alias = outbox_alias()
     rows = Endpoint.objects.using(alias).filter(pk=endpoint.pk)
     with database_for(alias).transaction():

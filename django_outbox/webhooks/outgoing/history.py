@@ -12,6 +12,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.parking import is_parked
 from django_outbox.models import Delivery, DeliveryStatus
+from django_outbox.webhooks.outgoing.endpoints import refuse_other_tenant
 from django_outbox.webhooks.outgoing.models import Attempt, Endpoint
 
 
@@ -48,6 +49,7 @@ def events_of(endpoint: Endpoint) -> QuerySet[Any, Any]:
     ``message_id``, ``topic``, ``created_at``, ``status``, ``attempts``, ``error``, ``next_attempt_at`` and
     ``finished_at``. ``status`` is ``waiting``, ``retrying``, ``delivered``, ``missed`` or ``cancelled``.
     """
+    refuse_other_tenant(endpoint)
     stored = ("message_id", "topic", "created_at", "attempts", "finished_at")
     due = Greatest("available_at", Coalesce("destination__not_before", "available_at"))
     next_attempt = Case(When(_HAS_FAILED & ~is_parked(), then=due))

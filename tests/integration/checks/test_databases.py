@@ -7,6 +7,7 @@ from django_outbox.checks.databases import check_server
 from tests.support import services
 from tests.support.aliases import set_up
 from tests.support.isolation import isolation_option
+from tests.support.tenants import HOOK, OWN_TABLES, active, tenant
 
 
 class BusinessElsewhere:
@@ -99,6 +100,19 @@ def test_models_that_lie_elsewhere_are_named(route, run_checks):
 def test_routers_that_keep_the_tables_out_are_reported_and_stop_no_migration(route, ids):
     route(NoTables)
     assert ids() == ["django_outbox.W015"]
+
+
+class NoTablesInTenants:
+    def allow_migrate(self, db, app_label, **hints):
+        return active.get() is None
+
+
+@pytest.mark.parametrize(("hook", "is_reported"), [(HOOK, False), (OWN_TABLES, True)])
+def test_a_tenant_needs_no_tables_if_the_outbox_is_shared(route, ids, settings, hook, is_reported):
+    settings.OUTBOX_TENANTS = hook
+    route(NoTablesInTenants)
+    with tenant("acme"):
+        assert ("django_outbox.W015" in ids()) is is_reported
 
 
 def test_an_alias_without_autocommit_is_an_error(add_database, write_to, ids):

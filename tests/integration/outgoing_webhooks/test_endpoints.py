@@ -233,6 +233,26 @@ def test_tenants_that_share_the_tables_never_share_events(endpoint, receiver, se
     assert disabled.headers == {"outbox-tenant": "beta"}
 
 
+def test_a_tenant_cannot_use_the_endpoint_of_another(endpoint, settings):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("acme"):
+        theirs = endpoint()
+    calls = [
+        *(webhooks.send_test_event, webhooks.retry_now, webhooks.replay_events, webhooks.events_of),
+        *(webhooks.pause_endpoint, webhooks.disable_endpoint, webhooks.resume_endpoint),
+        *(webhooks.rotate_secret, webhooks.delete_endpoint),
+        lambda each: webhooks.update_endpoint(each, description="changed"),
+        lambda each: webhooks.resend_event(each, "0" * 32),
+    ]
+    for call in calls:
+        with tenant("beta"), pytest.raises(ValidationError, match="active tenant"):
+            call(theirs)
+    assert webhooks.pause_endpoint(theirs)
+    settings.OUTBOX_OPERATOR_TENANTS = ["beta"]
+    with tenant("beta"):
+        assert webhooks.resume_endpoint(theirs)
+
+
 @pytest.mark.parametrize("owner", ["account", "/missing", "/email", "", None])
 def test_the_owner_of_an_event_type_must_be_a_plaintext_field(owner):
     with pytest.raises(InvalidEventType):

@@ -177,6 +177,14 @@ def test_the_command_retires_a_tenant(monkeypatch):
     assert OutboxMessage.objects.dead().exists()
 
 
+def test_the_command_says_if_it_finds_nothing_under_a_name():
+    output = io.StringIO()
+
+    call_command("outbox_tenant", "--retire", "acmee", stdout=output)
+
+    assert "Check the spelling" in output.getvalue()
+
+
 def test_a_handler_that_leaves_its_tenant_is_recorded_in_it():
     consumer("#", name="notes", mode="seen")(lambda message: active.set(None))
     message = now_in("acme")
