@@ -47,7 +47,6 @@ def outside_transactions(view: View) -> View:
 #: With these libpq options, a statement fails after 10 seconds if the server's machine stops
 #: responding. Without them, a relay would hang for about 15 minutes.
 _NOTICE_LOST_SERVER = {
-    "connect_timeout": 10,
     "keepalives_idle": 10,
     "keepalives_interval": 3,
     "keepalives_count": 3,

@@ -38,6 +38,8 @@ _TICK: Final = 0.25
 _SHORTEST: Final = 1.0
 #: The shortest and the longest timeout for connecting, in seconds.
 _CONNECT_TIMEOUTS: Final = (3, 10)
+#: After connecting has taken this long and failed, it fails at once for ``_SHORTEST`` seconds.
+_SLOW_FAILURE: Final = 1.5
 #: The watchdog's thread ends when no statement has been waiting at this many looks in a row.
 _IDLE_TICKS: Final = 40
 #: For this many seconds, a thread tries to reach the server in order to end an abandoned session.
@@ -113,6 +115,8 @@ class _Watch:
         shortest, longest = _CONNECT_TIMEOUTS
         self._connect_timeout = min(max(ceil(self._patience), shortest), longest)
         self._link: _Link | None = None
+        self._failure: tuple[float, Callable[[], Exception]] | None = None
+        """Until when connecting fails at once, and a function that returns the error."""
         compat.wrap_method(connection, "get_new_connection", self._connect)
         compat.wrap_method(connection, "init_connection_state", self._identify)
         compat.wrap_round_trips(connection, self._waiting)
@@ -123,7 +127,17 @@ class _Watch:
         _watchdog.waits.pop(self, None)  # An interrupted handler may have left one behind.
         if not is_watched(self._connection):
             return connect(params)
-        self._link = self._open(connect, params)
+        # Cleaning up after a lost connection takes several steps, each of which connects. They must
+        # not all wait for the timeout, or a process that is stopping would take minutes.
+        began = monotonic()
+        if self._failure and began < self._failure[0]:
+            raise self._failure[1]()
+        try:
+            self._link = self._open(connect, params)
+        except self._error as error:
+            if monotonic() > began + _SLOW_FAILURE:
+                self._failure = monotonic() + _SHORTEST, partial(type(error), *error.args)
+            raise
         return self._link.driver
 
     def _open(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> _Link:

@@ -206,6 +206,7 @@ class Command(ProcessCommand):
 
     def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
         workers.owns_process = True
+        database_for(alias).notice_lost_server()
         with _relay(alias, wanted=options["relay"]) as relay:
             others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
             if relay and isinstance(workers, DeliveryWorkers):
@@ -214,7 +215,6 @@ class Command(ProcessCommand):
                 others += movers()
             others += pruners(options)
             if options["once"]:
-                database_for(alias).notice_lost_server()
                 self._drain(workers, others, relay, stop)
             else:
                 run_together([workers, *others], stop)

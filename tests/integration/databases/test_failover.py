@@ -6,13 +6,14 @@ import time
 from contextlib import ExitStack, closing
 
 import pytest
+from django.core.management import call_command
 from django.db import Error as DatabaseError
-from django.db import InterfaceError, connection, transaction
+from django.db import InterfaceError, connection, connections, transaction
 
 from django_outbox import progress
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.databases import watchdog
+from django_outbox.databases import compat, watchdog
 from django_outbox.databases.errors import ReadOnlyServer, is_disconnect
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.deliveries.destinations import store_consumers
@@ -115,6 +116,43 @@ def test_connecting_fails_if_the_server_never_greets(database):
             execute("SELECT 1")
 
     assert is_disconnect(raised.value)
+
+
+@pytest.mark.thorough
+@servers
+def test_the_steps_after_a_timeout_do_not_each_wait_for_another(database, monkeypatch):
+    timeouts, connect = [], compat.connect_in_time
+
+    def recording(connection, call, params):
+        timeouts.append(params["connect_timeout"])
+        return connect(connection, call, params)
+
+    monkeypatch.setattr(compat, "connect_in_time", recording)
+    monkeypatch.setattr(watchdog, "_SHORTEST", 3.0)
+    with socket.create_server(("127.0.0.1", 0)) as mute, set_up(PORT=mute.getsockname()[1]):
+        database.notice_lost_server()
+        for _ in range(3):
+            with pytest.raises(DatabaseError) as raised:
+                execute("SELECT 1")
+            assert is_disconnect(raised.value)
+
+    assert timeouts == [3]  # A short lease shortens the timeout.
+
+
+@postgresql
+def test_outbox_consume_watches_its_connection_from_the_first_statement(database, monkeypatch):
+    watched, store = [], Dispatcher.store_consumers
+
+    def recording(self):
+        watched.append(watchdog.is_watched(connections[database.alias]))
+        store(self)
+
+    monkeypatch.setattr(Dispatcher, "store_consumers", recording)
+    consumer("order.placed", name="ledger")(book)
+    with set_up():
+        call_command("outbox_consume", "--relay", "--once")
+
+    assert watched[0] is True
 
 
 @pytest.mark.thorough
