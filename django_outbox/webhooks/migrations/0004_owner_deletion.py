@@ -27,7 +27,7 @@ class Migration(migrations.Migration):
                 ),
                 (
                     "tenant",
-                    django_outbox.databases.columns.ExactCharField(
+                    django_outbox.databases.columns.ExactCharField(  # type: ignore[misc]  # typed as NOT NULL
                         blank=True, max_length=255, null=True, verbose_name="tenant"
                     ),
                 ),

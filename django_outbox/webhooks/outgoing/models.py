@@ -112,7 +112,7 @@ class OwnerDeletion(models.Model):
     owner = ExactCharField(_("owner"), max_length=255, blank=True)
     owner_model = ExactCharField(_("owner model"), max_length=255, blank=True)
     # NULL if all tenants may share the owner's table.
-    tenant = ExactCharField(_("tenant"), max_length=255, null=True, blank=True)
+    tenant = ExactCharField(_("tenant"), max_length=255, null=True, blank=True)  # type: ignore[misc]  # the class is typed as NOT NULL
     deleted_at = models.DateTimeField(_("deleted at"), db_index=True)
 
     class Meta:

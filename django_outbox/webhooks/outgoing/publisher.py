@@ -192,7 +192,7 @@ def _deletions_of(
     owners: set[OwnerKey], alias: str
 ) -> dict[OwnerKey, list[tuple[str | None, datetime]]]:
     """Return the tenant and the time of each recorded deletion of an owner with one of these keys."""
-    found = defaultdict(list)
+    found: dict[OwnerKey, list[tuple[str | None, datetime]]] = defaultdict(list)
     for chunk in chunks(sorted({key.owner for key in owners})):
         for row in OwnerDeletion.objects.using(alias).filter(owner__in=chunk):
             found[OwnerKey(row.owner_model, row.owner)].append((row.tenant, as_utc(row.deleted_at)))

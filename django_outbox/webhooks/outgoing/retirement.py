@@ -189,7 +189,7 @@ def _record_deletion(alias: str, owner: OwnerKey, tenant: str | None) -> None:
     if len(owner.owner) > _LONGEST_OWNER:  # No endpoint can have this owner.
         return
     now, retirement = read_clock(alias), _Retirement()
-    row = OwnerDeletion.objects.using(alias).create(
+    row = OwnerDeletion.objects.using(alias).create(  # type: ignore[misc]  # the column allows NULL
         **owner._asdict(), tenant=tenant, deleted_at=as_parameter(now, connections[alias])
     )
     retirement.deletions[owner, tenant] = row.pk
