@@ -9,6 +9,7 @@ skipped. It may be redelivered, and the inbox detects that.
 from __future__ import annotations
 
 import logging
+import threading
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import suppress
@@ -59,6 +60,8 @@ _POLL_INTERVAL: Final = 5.0
 _ANSWER_TIMEOUT: Final = 10.0
 #: Seconds to wait for a connectivity probe. This is short because messages may be waiting.
 _PROBE_TIMEOUT: Final = 2.0
+#: The longest wait, in seconds, for a client to leave its group. Kafka removes it later otherwise.
+_CLOSE_TIMEOUT: Final = 20.0
 #: Errors that an operator must fix: a missing topic, or no permission to read it or join the group.
 _SETUP_ERRORS: Final = UNROUTABLE | {"GROUP_AUTHORIZATION_FAILED"}
 
@@ -420,7 +423,10 @@ class KafkaSource(Source):
         self._forget(self._partitions.values())
         self._polled.clear()
         if client is not None:
-            client.close()
+            # librdkafka can wait forever if it gets an assignment while it leaves the group.
+            closing = threading.Thread(target=client.close, name="outbox kafka close", daemon=True)
+            closing.start()
+            closing.join(_CLOSE_TIMEOUT)
 
     def _close_producer(self) -> None:
         if self._producer is not None:
@@ -480,6 +486,8 @@ class KafkaSource(Source):
     # Callbacks that the client calls during a poll.
 
     def _on_assign(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
+        if client is not self._client:  # It is being closed.
+            return
         for each in partitions:
             found = AssignedPartition(each.topic, each.partition)
             self._partitions[each.topic, each.partition] = found
@@ -490,6 +498,8 @@ class KafkaSource(Source):
         self._log_assignment()
 
     def _on_revoke(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
+        if client is not self._client:
+            return
         keys = [(each.topic, each.partition) for each in partitions]
         self._forget([self._partitions[key] for key in keys if key in self._partitions])
         # Only the classic protocol follows every revocation with an assignment, even an empty one.
@@ -498,6 +508,8 @@ class KafkaSource(Source):
         self._log_assignment()
 
     def _on_lost(self, client: KafkaClient, partitions: Sequence[TopicPartition]) -> None:
+        if client is not self._client:
+            return
         self._on_revoke(client, partitions)
         self._joining_since = monotonic()
 

@@ -1,7 +1,9 @@
 """A Kafka consumer that cannot join its group reports an outage."""
 
+import threading
 from contextlib import closing, suppress
 from dataclasses import replace
+from types import SimpleNamespace
 
 import pytest
 
@@ -49,6 +51,15 @@ def test_a_group_without_a_coordinator_is_an_outage_until_it_has_one(group, conf
         assert not source.is_drained()
         group.broker.stop_failing("coordinator")
         wait_until(lambda: joins(source), "it has joined")
+
+
+def test_a_client_that_hangs_while_it_closes_is_left_behind(group, monkeypatch):
+    monkeypatch.setattr("django_outbox.kafka.source._CLOSE_TIMEOUT", 0.01)
+    released = threading.Event()
+    with source_of(group, {}) as source:
+        source._client = SimpleNamespace(close=released.wait)
+    assert source._client is None
+    released.set()
 
 
 @pytest.mark.thorough
