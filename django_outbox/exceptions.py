@@ -252,13 +252,6 @@ class TimeLimitExceeded(OutboxError):
     """
 
 
-class TransactionMisused(OutboxError):
-    """A handler left a transaction open, closed the connection inside one, or let one time out.
-
-    The transaction was rolled back, and the attempt counts as a failure.
-    """
-
-
 class EffectUndone(OutboxError):
     """A handler, view or signal receiver returned, but its transaction cannot be committed.
 
@@ -270,6 +263,16 @@ class EffectUndone(OutboxError):
             f"An error on the database {alias!r} was caught, but it aborted the whole transaction."
             " Wrap the statement that may fail in its own transaction.atomic() inside the try block."
         )
+
+
+class TransactionMisused(EffectUndone):
+    """A handler left a transaction open, closed the connection inside one, or let one time out.
+
+    The transaction was rolled back, and the attempt counts as a failure.
+    """
+
+    def __init__(self, reason: str) -> None:
+        OutboxError.__init__(self, reason)
 
 
 class UnsendableMessage(OutboxError):

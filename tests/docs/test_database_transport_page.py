@@ -31,6 +31,7 @@ def notes(count):
 @pytest.mark.thorough
 def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tmp_path):
     lines = re.findall(r"^\$ python manage.py (outbox_.+)$", PAGE, re.MULTILINE)
+    lines = [re.sub(r" --processes \d+", "", line) for line in lines]  # It excludes --once.
     together, *separate = [f"$ {line} --once" for line in lines if "--tasks" not in line]
     with small_project(tmp_path, "sqlite", "django_outbox", "shop") as project:
         project.write("settings.py", SETTINGS + EXAMPLES["settings.py"])

@@ -379,7 +379,7 @@ def dead_letters():
                 StoredDeadLetter.objects.bulk_create([of_beta])
                 with pytest.raises(CommandError, match="another tenant"):
                     run("outbox_dead_letters", "--requeue", "--all")
-    assert plant.broker.count(plant.queue) == 1
+    assert (count := plant.broker.count(plant.queue)) == 1, count
     plant.remove()
     plant.broker.disconnect()
 
