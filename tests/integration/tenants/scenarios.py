@@ -378,7 +378,8 @@ def dead_letters():
                 StoredDeadLetter.objects.all().delete()
                 StoredDeadLetter.objects.bulk_create([of_beta])
                 with pytest.raises(CommandError, match="another tenant"):
-                    run("outbox_dead_letters", "--requeue", "--all")
+                    # Not --all, because the unknown tenant's letter may still be on the broker.
+                    run("outbox_dead_letters", "--requeue", "--id", str(ids["beta"]))
     assert (count := plant.broker.count(plant.queue)) == 1, count
     plant.remove()
     plant.broker.disconnect()
