@@ -21,6 +21,9 @@ from django_outbox.databases import compat
 EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND = timedelta(microseconds=1)
 
+#: Converts a timestamp of PostgreSQL to an integer, because the drivers are slow at parsing timestamps.
+MICROSECONDS = "(extract(epoch FROM {}) * 1000000)::bigint"
+
 
 class DatabaseNow(Now):
     """The database's current time. It is like Django's ``Now()``, but in UTC on MySQL and MariaDB.

@@ -39,7 +39,7 @@ from django_outbox.databases.base import (
 )
 from django_outbox.databases.bounded import ScalarQuery, scalars_sql
 from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
-from django_outbox.databases.clock import as_model_value, as_stored
+from django_outbox.databases.clock import MICROSECONDS, as_model_value, as_stored
 from django_outbox.databases.connecting import (
     leads_to_server,
     own_connection,
@@ -190,8 +190,6 @@ _CAPTURED = f"{NOW}, 'published', {NOW}"
 _SCHEDULED = f"GREATEST(%s, {NOW})"
 
 
-#: Converts a timestamp to an integer, because the drivers are slow at parsing timestamps.
-MICROSECONDS = "(extract(epoch FROM {}) * 1000000)::bigint"
 #: The current time for a claim, which may have waited for another claim since it was sent. The
 #: subquery makes PostgreSQL evaluate it once, so that it can be used to search an index.
 _CLAIM_NOW = "(SELECT clock_timestamp())"

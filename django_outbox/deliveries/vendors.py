@@ -19,10 +19,10 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
+from django_outbox.databases.clock import MICROSECONDS
 from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
-from django_outbox.databases.postgresql import MICROSECONDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.deliveries.lifecycle import (
     FINISH,

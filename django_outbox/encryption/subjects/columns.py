@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.contrib.auth import get_user_model
 from django.db import connections, router, transaction
-from django.db.models import Model, Q
+from django.db.models import F, Model, Q
 from django.db.models.lookups import Contains
 from django.utils.translation import gettext, gettext_noop
 
@@ -212,7 +212,7 @@ def _values(field: Any, person: Person, *, lock: bool = False) -> list[_Value]:
         if person.is_current:
             condition |= Q(**{f"{name}__in": ids.spellings(column, person.subject)})
     rows = all_rows(field.model, person.using).filter(condition).order_by("pk")
-    selected = ("pk", stored_text(field), name)
+    selected = ("pk", stored_text(field), F(name))  # Django 5.2 would drop a repeated "pk".
     if lock:
         # Wait for transactions that are moving a row to somebody else, and read what they wrote.
         # The scan itself takes no locks, because MySQL would lock every row that it reads.

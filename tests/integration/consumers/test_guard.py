@@ -9,6 +9,7 @@ import sys
 import time
 from contextlib import suppress
 from datetime import timedelta
+from importlib.metadata import version
 
 import pytest
 from django.db import close_old_connections, connection, transaction
@@ -228,6 +229,9 @@ def test_closing_the_connection_counts_as_an_attempt():
 
 
 @on_postgresql
+@pytest.mark.skipif(
+    version("psycopg").startswith("3.2."), reason="psycopg 3.2 may drop the server's last error"
+)
 @pytest.mark.parametrize("then", [book, lambda: None])
 def test_idling_out_counts_as_an_attempt(then):
     impatient = "SET LOCAL idle_in_transaction_session_timeout = 50"
@@ -236,10 +240,13 @@ def test_idling_out_counts_as_an_attempt(then):
     assert_only_the_next_one_succeeds()
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_servers
 def test_idling_out_is_recognised_if_the_server_gives_no_reason(monkeypatch):
-    options = connection.settings_dict["OPTIONS"]
-    monkeypatch.setitem(options, "init_command", "SET SESSION wait_timeout = 1")
+    options = connection.settings_dict.setdefault("OPTIONS", {})
+    if connection.vendor == "mysql":
+        monkeypatch.setitem(options, "init_command", "SET SESSION wait_timeout = 1")
+    else:
+        monkeypatch.setitem(options, "options", "-c idle_in_transaction_session_timeout=1s")
     connection.close()
     disposition = run(book, lambda: time.sleep(2), book)
     connection.close()

@@ -25,6 +25,7 @@ if django.VERSION < (6, 0):
         "test_outages.py",
         "test_results.py",
         "test_tasks.py",
+        "test_unruly.py",
     ]
 
 
