@@ -83,12 +83,12 @@ def commands(heading):
 def release(tmp_path):
     """A directory with the package as it was released."""
     if not shutil.which("git"):
-        pytest.skip("git is not installed")
+        services.do_without("git is not installed")
     archive = subprocess.run(
         ["git", "archive", RELEASE, "django_outbox"], cwd=ROOT, capture_output=True
     )
     if archive.returncode:
-        pytest.skip(f"this checkout does not have the commit {RELEASE}")
+        services.do_without(f"this checkout does not have the commit {RELEASE}")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(tmp_path / "release")
