@@ -121,6 +121,8 @@ def point_default_at(alias: str, found: dict[str, Any] | None = None) -> None:
     connections["default"].close()
     del connections["default"]
     connections.settings["default"] = {**(found or connections.settings[alias])}
+    # Django caches content types by alias, and each database has given them other ids.
+    apps.get_model("contenttypes", "ContentType").objects.clear_cache()
 
 
 def empty_tables() -> None:
