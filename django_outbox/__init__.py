@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_outbox.messages import Message, TypedMessage
     from django_outbox.producer import Event, enqueue, enqueue_many
 
-__version__ = "0.1.0"
+__version__ = "0.2.0"
 
 _HOMES = {
     "Cancellation": "django_outbox.message_keys",
