@@ -85,33 +85,51 @@ def grouped(
     """
     sql, params = compat.sql_of(rows)
     statement = _GROUPED.format(rows=sql, by=", ".join(by), oldest=oldest, most=most)
-    return _groups(connection, statement, params)
-
-
-def grouped_parts(
-    connection: BaseDatabaseWrapper,
-    parts: Sequence[QuerySet[Any, Any]],
-    by: Sequence[str],
-    oldest: str,
-) -> list[Group]:
-    """Group the rows of several sliced querysets together by the columns in ``by``.
-
-    Return all groups, largest first. Each includes its minimum value of the column ``oldest``. The
-    querysets must select the same columns.
-    """
-    compiled = [compat.sql_of(part) for part in parts]
-    rows = " UNION ALL ".join(f"SELECT * FROM ({sql}) AS part" for sql, _ in compiled)
-    statement = _GROUPED.format(rows=rows, by=", ".join(by), oldest=oldest, most=2**31 - 1)
-    return _groups(connection, statement, [each for _, params in compiled for each in params])
-
-
-def _groups(connection: BaseDatabaseWrapper, statement: str, params: Sequence[Any]) -> list[Group]:
     with connection.cursor() as cursor:
         cursor.execute(statement, params)
         return [
             Group(tuple(key), number, first, total)
             for *key, number, first, total in cursor.fetchall()
         ]
+
+
+_FIRST_OF_GROUPS = """
+SELECT {by}, members, {oldest}, id FROM (
+    SELECT {by}, {oldest}, id, count(*) OVER (PARTITION BY {by}) AS members,
+        row_number() OVER (PARTITION BY {by} ORDER BY {oldest}, id) AS place
+    FROM ({rows}) AS grouped
+) AS ranked WHERE place = 1
+"""
+#: The maximum number of SELECT statements in one UNION. SQLite allows 500.
+_UNION_PARTS = 400
+
+
+def oldest_of_groups(
+    connection: BaseDatabaseWrapper,
+    parts: Sequence[QuerySet[Any, Any]],
+    by: Sequence[str],
+    oldest: str,
+) -> list[tuple[Any, ...]]:
+    """Group the rows of several querysets together by the columns in ``by``, in one statement.
+
+    Return a tuple for each group: its values of those columns, its number of rows, its minimum of
+    the column ``oldest``, and the id of the row with that minimum. The querysets must select the
+    same columns, including ``id``.
+    """
+
+    def union(selects: Sequence[str]) -> str:
+        return " UNION ALL ".join(f"SELECT * FROM ({sql}) AS part" for sql in selects)
+
+    compiled = [compat.sql_of(part) for part in parts]
+    selects = [sql for sql, _ in compiled]
+    starts = range(0, len(selects), _UNION_PARTS)
+    rows = union([union(selects[start : start + _UNION_PARTS]) for start in starts])
+    with connection.cursor() as cursor:
+        cursor.execute(
+            _FIRST_OF_GROUPS.format(rows=rows, by=", ".join(by), oldest=oldest),
+            [each for _, params in compiled for each in params],
+        )
+        return list(cursor.fetchall())
 
 
 def search(

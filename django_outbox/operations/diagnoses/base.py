@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum, auto
 from typing import Any, TypeAlias
+from uuid import UUID
 
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.stats import Stats
@@ -58,6 +59,14 @@ class Diagnosis:
     button: Button | None = None
     details: str = ""
     """Further information that is not public, such as host names and error texts."""
+    consumer: str = field(default="", kw_only=True)
+    """The consumer whose deliveries have the problem, or an empty string."""
+    task: str = field(default="", kw_only=True)
+    """The Django task whose deliveries have the problem. The consumer is then ``django-tasks``."""
+    state: str = field(default="", kw_only=True)
+    """The state of those deliveries, which is one of ``tallies.STATES``, or an empty string."""
+    message: UUID | None = field(default=None, kw_only=True)
+    """The id of the message to look at first. It is not public."""
 
     def as_json(self) -> dict[str, str]:
         """Return the diagnosis, without its button, as a JSON-serialisable dictionary."""

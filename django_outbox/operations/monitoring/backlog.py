@@ -5,160 +5,69 @@ from __future__ import annotations
 import atexit
 import os
 import threading
-from collections import Counter, defaultdict
+from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
 from dataclasses import dataclass, field
-from datetime import datetime, timedelta
+from datetime import timedelta
 from importlib.util import find_spec
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
 
 from django.core.signals import setting_changed
-from django.db import connections
-from django.db.models import BooleanField, Case, Q, QuerySet, When
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for
-from django_outbox.databases.bounded import Group, grouped_parts
-from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
-from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind
-from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count
-from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
+from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.own_transports import OwnMonitor
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.routing import CELERY_TASKS
 
-# Deliveries. Four statements read a limited number of rows for each destination.
-
-#: The maximum number of destinations that are shown. SQLite allows 500 parts in one UNION.
-_DESTINATIONS: Final = 400
-#: The maximum number of blocked deliveries that are counted, for all destinations together.
-_BLOCKED: Final = 20_000
-#: The number of dead deliveries of each destination from which the most frequent cause is taken.
-_CAUSES: Final = 100
+# Deliveries.
 
 
-def delivery_rows(stats: Stats, alias: str) -> list[FlowRow]:
-    """Return the delivery counts of each consumer and publisher, as one ``FlowRow`` for each.
-
-    This covers those that have a ``Destination`` row in the database ``alias``, even if they
-    currently have no deliveries.
-    """
-    if database_for(alias).vendor == "mongodb":
-        return []
-    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
-    stored = Destination.objects.using(alias).filter(kind__in=kinds).order_by("kind", "name")
-    destinations = list(stored.values_list("id", "kind", "name")[:_DESTINATIONS])
-    if not destinations:
-        return []
-    deliveries = Delivery.objects.using(alias)
-    own = [deliveries.filter(destination_id=pk) for pk, _, _ in destinations]
-    pending = _by_destination(
-        [_pending(each) for each in own], ("state", "was_tried", "is_unknown"), "available_at"
-    )
-    # The index alone answers the count. The causes need the rows, so only the latest are read.
-    dead = _by_destination([_dead(each, figures.COUNTED + 1) for each in own], (), "id")
-    latest = [_dead(each, _CAUSES, "last_cause") for each in own]
-    causes = _by_destination(latest, ("last_cause",), "id")
-    # No index lists the blocked deliveries of one destination.
-    every_blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
-    blocked = _by_destination([every_blocked.values("destination_id", "id")[:_BLOCKED]], (), "id")
-    is_cut = sum(group.number for groups in blocked.values() for group in groups) >= _BLOCKED
-    rows = []
-    for pk, kind, name in destinations:
-        is_capped = sum(group.number for group in pending[pk]) > figures.COUNTED
-        groups = [
-            _Pending(kind, State(each.key[1]), each.key[2], each.key[3], each)
-            for each in pending[pk]
-        ]
-        due = [each.group for each in groups if each.state in (State.DUE, State.CLAIMED)]
-        retrying = [each.group for each in groups if each.is_retrying]
-        waiting = [*(each.group for each in groups if each.is_backlog), *blocked[pk]]
-        unknown = [each.group for each in groups if each.is_unknown and kind == CONSUMER]
-        dead_number = sum(group.number for group in dead[pk])
-        rows.append(
-            FlowRow(
-                kind=kind,
-                name=name,
-                transport="database",
-                backlog=_count(waiting, is_capped or (is_cut and bool(pending[pk] or dead[pk]))),
-                oldest=_age(due, stats.taken_at, alias),
-                retrying=_count(retrying, is_capped),
-                unknown_to_workers=_count(unknown, is_capped) if unknown else None,
-                dead=_count(dead[pk], dead_number > figures.COUNTED),
-                dead_cause=causes[pk][0].key[1] if causes[pk] else "",
-                attached=len(stats.relays_alive) if kind == PUBLISHER else None,
-            )
-        )
-    return rows
+def delivery_rows(stats: Stats) -> list[FlowRow]:
+    """Sum up the tallies of each stored consumer and publisher as one ``FlowRow``."""
+    relays = len(stats.relays_alive)
+    return [_delivery_row(each, relays) for each in stats.tallies.values() if each.kind != TASK]
 
 
-class _Pending(NamedTuple):
-    """The pending deliveries of one destination that have the same state."""
+def _delivery_row(tallies: Tallies, relays: int) -> FlowRow:
+    is_publisher, is_capped = tallies.kind == PUBLISHER, "due" in tallies.capped
+    waiting = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
 
-    kind: str
-    state: State
-    was_tried: bool
-    is_unknown: bool
-    group: Group
-
-    @property
-    def is_retrying(self) -> bool:
-        """Return whether they count as retrying, which they do also once the retry is due."""
+    def is_retrying(each: Cohort) -> bool:
         # A message for which the broker has no queue has failed, although it has used no attempt.
-        has_failed = self.was_tried or (self.is_unknown and self.kind == PUBLISHER)
-        return has_failed and self.state is not State.PAUSED
+        return each.state in waiting and (each.was_tried or (each.is_unknown and is_publisher))
 
-    @property
-    def is_backlog(self) -> bool:
-        """Return whether they count as backlog, which those that are not due yet do not."""
-        return not self.is_retrying and self.state is not State.POSTPONED
+    def is_backlog(each: Cohort) -> bool:
+        states = (State.DUE, State.CLAIMED, State.BLOCKED, State.PAUSED)
+        return each.state in states and not is_retrying(each)
 
-
-def _pending(deliveries: QuerySet[Any]) -> QuerySet[Any, Any]:
-    def flag(condition: Q) -> Case:
-        return Case(When(condition, then=True), default=False, output_field=BooleanField())
-
-    # A delivery whose handler is running no longer waits. One that a worker has only prefetched does.
-    rows = deliveries.filter(~State.STARTED.condition, status=DeliveryStatus.PENDING)
-    states = (State.DUE, State.CLAIMED, State.PAUSED, State.RETRYING)
-    rows = rows.order_by("queue", "niceness", "available_at").annotate(
-        state=State.among(*states, default=State.POSTPONED),
-        was_tried=flag(Q(attempts__gt=0)),
-        is_unknown=flag(Q(unroutable_since__isnull=False)),
+    due = tallies.tally(lambda each: each.state in (State.DUE, State.CLAIMED))
+    unknown = tallies.tally(
+        lambda each: each.is_unknown and each.state in waiting and not is_publisher,
+        is_estimate=is_capped,
     )
-    columns = ("destination_id", "available_at", "state", "was_tried", "is_unknown")
-    first: QuerySet[Any, Any] = rows.values(*columns)[: figures.COUNTED + 1]
-    return first
-
-
-def _dead(deliveries: QuerySet[Any], most: int, *columns: str) -> QuerySet[Any, Any]:
-    rows = deliveries.filter(status=DeliveryStatus.DEAD).order_by("-id")
-    return rows.values("destination_id", "id", *columns)[:most]
-
-
-def _by_destination(
-    parts: Sequence[QuerySet[Any, Any]], by: Sequence[str], oldest: str
-) -> dict[int, list[Group]]:
-    found: dict[int, list[Group]] = defaultdict(list)
-    for group in grouped_parts(connections[parts[0].db], parts, ("destination_id", *by), oldest):
-        found[group.key[0]].append(group)
-    return found
-
-
-def _count(groups: Sequence[Group], is_estimate: bool) -> Count:
-    return Count(sum(group.number for group in groups), is_estimate)
-
-
-def _age(groups: Sequence[Group], now: datetime, alias: str) -> timedelta:
-    oldest = min((as_moment(group.oldest, connections[alias]) for group in groups), default=now)
-    return max(now - oldest, timedelta(0))
+    return FlowRow(
+        kind=tallies.kind,
+        name=tallies.name,
+        transport="database",
+        backlog=tallies.tally(
+            is_backlog, is_estimate=is_capped or "blocked" in tallies.capped
+        ).count,
+        oldest=due.oldest or timedelta(0),
+        retrying=tallies.tally(is_retrying, is_estimate=is_capped).count,
+        unknown_to_workers=unknown.count if unknown.count.number else None,
+        dead=tallies["dead"].count,
+        dead_cause=tallies.cause_of(State.DEAD),
+        attached=relays if is_publisher else None,
+    )
 
 
 # Brokers. Each process keeps one connection to each broker that has queues.

@@ -40,6 +40,7 @@ from django_outbox.operations.monitoring.figures import (
     missing_processes,
 )
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
+from django_outbox.operations.monitoring.tallies import Tallies
 from django_outbox.pauses.messages import held_back, rows_of
 from django_outbox.routing import Kind, TopicSelection
 
@@ -435,6 +436,8 @@ class Stats:
     """The consumer processes that were seen within the last day, with the most recently seen first."""
     flow: tuple[FlowRow, ...] = ()
     """The backlog, rates and failures of each queue, consumer and other destination."""
+    tallies: Mapping[tuple[str, str], Tallies] = field(default_factory=dict, kw_only=True)
+    """The stored deliveries of each consumer, task and publisher by state. The keys are ``(kind, name)``."""
     connector: ConnectorState | None = field(default=None, kw_only=True)
     """The state of the Debezium connector, or None if no route uses Debezium."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)

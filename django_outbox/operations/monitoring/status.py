@@ -21,6 +21,7 @@ from django_outbox.operations.monitoring.flow import (
     with_reports,
 )
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
+from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.pauses.targets import broker_queues
 from django_outbox.routing import Kind
 
@@ -37,7 +38,8 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     """
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), consumers=consumer_processes(alias))
-    deliveries = delivery_rows(stats, alias)
+    stats = replace(stats, tallies=count_deliveries(database=alias))
+    deliveries = delivery_rows(stats)
     reported = reported_queues(stats.consumers, stats.taken_at)
     brokers = read_brokers(reported) if with_brokers else BrokerReadings()
     stats = replace(stats, pauses=tuple(map(_with_queues, stats.pauses)))

@@ -1,0 +1,326 @@
+"""Count the stored deliveries of each consumer, task and publisher by their state.
+
+The figures come from the table alone, so they survive a restart of every process. The number of
+queries depends neither on the number of deliveries nor on the number of consumers.
+"""
+
+from __future__ import annotations
+
+from collections import Counter, defaultdict
+from collections.abc import Callable, Collection, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Any, Final, TypeAlias
+
+from django.db import connections
+from django.db.models import BooleanField, Case, CharField, F, OuterRef, Q, QuerySet, Value, When
+from django.db.models.functions import Coalesce, Concat
+from django.utils.functional import Promise
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.bounded import oldest_of_groups
+from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.models import (
+    Delivery,
+    DeliveryStatus,
+    Destination,
+    DestinationKind,
+    Pause,
+    PauseKind,
+)
+from django_outbox.operations.monitoring import figures
+from django_outbox.operations.monitoring.figures import Count, in_seconds
+from django_outbox.routing import DJANGO_TASKS
+
+#: The states that operators see, by the names that URLs, JSON and metrics use.
+STATES: Final = {
+    "due": State.DUE,
+    "running": State.STARTED,
+    "blocked": State.BLOCKED,
+    "retrying": State.RETRYING,
+    "postponed": State.POSTPONED,
+    "paused": State.PAUSED,
+    "dead": State.DEAD,
+}
+LABELS: Final[dict[str, Promise]] = {
+    "due": _("due"),
+    "running": _("running"),
+    "blocked": _("blocked"),
+    "retrying": _("retrying"),
+    "postponed": _("postponed"),
+    "paused": _("paused"),
+    "dead": _("dead"),
+}
+#: The ``kind`` of the tallies of a Django task.
+TASK: Final = "task"
+
+#: The maximum number of blocked deliveries that are counted, for all destinations together.
+_BLOCKED: Final = 20_000
+_KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
+_Rows: TypeAlias = QuerySet[Any, Any]
+
+
+@dataclass(frozen=True, slots=True)
+class Cohort:
+    """The deliveries of one destination and task that have the same state and a similar past."""
+
+    state: State
+    was_tried: bool
+    """Whether they have used an attempt."""
+    was_started: bool
+    """Whether a handler or publisher has ever been given them."""
+    was_interrupted: bool
+    """Whether an attempt has no result, because its process died or lost the lease."""
+    is_unknown: bool
+    """Whether a worker or broker did not know what to do with them."""
+    cause: str
+    number: int
+    age: timedelta
+    oldest_id: int
+
+
+@dataclass(frozen=True, slots=True)
+class Tally:
+    """The number of deliveries in one state, and the oldest of them."""
+
+    count: Count
+    oldest: timedelta | None = None
+    """The age of the oldest delivery, or None if there is none.
+
+    It is measured from the due time for due and blocked deliveries, from the start of the attempt
+    for running ones, from the first attempt for retrying and postponed ones, from the creation for
+    paused ones, and from the last failure for dead ones.
+    """
+    oldest_id: int | None = None
+    """The primary key of that delivery."""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the count and the age as a JSON-serialisable dictionary."""
+        return {**self.count.as_json(), "oldest_seconds": in_seconds(self.oldest)}
+
+
+@dataclass(frozen=True, slots=True)
+class Tallies:
+    """The unfinished and dead deliveries of one consumer, task or publisher.
+
+    ``tallies["due"]`` is the ``Tally`` of one of the ``STATES``.
+    """
+
+    kind: str
+    """``consumer``, ``publisher`` or ``task``."""
+    name: str
+    cohorts: tuple[Cohort, ...] = ()
+    is_paused: bool = False
+    """Whether the consumer is paused. Its due deliveries then count as paused."""
+    capped: frozenset[str] = frozenset()
+    """The states whose counts are lower bounds, because counting stopped at a limit."""
+
+    def __getitem__(self, state: str) -> Tally:
+        states = _states_of(state, is_paused=self.is_paused)
+        return self.tally(lambda each: each.state in states, is_estimate=state in self.capped)
+
+    def tally(self, matches: Callable[[Cohort], object], *, is_estimate: bool = False) -> Tally:
+        """Return the tally of the cohorts for which ``matches`` returns true."""
+        found = [each for each in self.cohorts if matches(each)]
+        count = Count(sum(each.number for each in found), is_estimate)
+        if not found:
+            return Tally(count)
+        first = max(found, key=lambda each: (each.age, -each.oldest_id))
+        return Tally(count, first.age, first.oldest_id)
+
+    def cause_of(self, *states: State) -> str:
+        """Return the most frequent ``Cause`` of the deliveries in these states, or an empty string."""
+        causes = Counter[str]()
+        for each in self.cohorts:
+            if each.state in states:
+                causes[each.cause] += each.number
+        return max(sorted(causes), key=causes.__getitem__, default="")
+
+    def items(self) -> list[tuple[str, Tally]]:
+        """Return the name and the tally of each of the ``STATES``."""
+        return [(state, self[state]) for state in STATES]
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the tally of each state as a JSON-serialisable dictionary."""
+        return {state: tally.as_json() for state, tally in self.items()}
+
+
+def _states_of(state: str, *, is_paused: bool) -> tuple[State, ...]:
+    # A delivery that a worker has only prefetched still waits.
+    waiting = (State.DUE, State.CLAIMED)
+    if state == "due":
+        return () if is_paused else waiting
+    return (STATES[state], *(waiting if is_paused and state == "paused" else ()))
+
+
+def deliveries_of(
+    kind: str, name: str, state: str | None = None, *, database: str | None = None
+) -> QuerySet[Delivery]:
+    """Return the deliveries that a tally counts.
+
+    :param kind: ``consumer``, ``publisher`` or ``task``.
+    :param name: The name of the consumer, publisher or task.
+    :param state: One of the ``STATES``. The default is every delivery, including finished ones.
+    :param database: The database alias. The default is the outbox's database.
+    """
+    alias = database or outbox_alias()
+    rows: QuerySet[Delivery] = Delivery.objects.using(alias)
+    if kind == TASK:
+        topic = Concat(
+            Value(f"{DJANGO_TASKS}."), "queue", Value(f".{name}"), output_field=CharField()
+        )
+        rows = rows.filter(Q(topic=topic) | Q(topic=name))
+        kind, name = DestinationKind.CONSUMER, TASK_CONSUMER
+    stored = Destination.objects.using(alias).filter(kind=kind, name=name)
+    rows = rows.filter(destination_id__in=list(stored.values_list("id", flat=True)))
+    if state is None:
+        return rows
+    pause = _consumer_pauses(alias).filter(name=name)
+    is_paused = kind == DestinationKind.CONSUMER and state in ("due", "paused") and pause.exists()
+    conditions = [each.condition for each in _states_of(state, is_paused=is_paused)]
+    return rows.filter(Q(*conditions, _connector=Q.OR)) if conditions else rows.none()
+
+
+def task_name(topic: str, queue: str) -> str:
+    """Return the name of the task that a delivery with this topic and task queue runs."""
+    return topic.removeprefix(f"{DJANGO_TASKS}.{queue}.")
+
+
+def _consumer_pauses(alias: str) -> QuerySet[Pause]:
+    return Pause.objects.using(alias).active().filter(kind=PauseKind.CONSUMER)
+
+
+def count_deliveries(
+    *, database: str | None = None, consumer: str | None = None
+) -> dict[tuple[str, str], Tallies]:
+    """Return the tallies of each stored consumer and publisher, and of each task that has deliveries.
+
+    The keys are ``(kind, name)``, in sorted order. The deliveries of tasks are counted twice: under
+    the name of their task, and under the consumer ``django-tasks``. Up to ``COUNTED`` pending and as
+    many dead deliveries are counted for each destination.
+
+    :param database: The database alias. The default is the outbox's database.
+    :param consumer: Count only the deliveries of this consumer.
+    """
+    alias = database or outbox_alias()
+    if connections[alias].vendor == "mongodb":
+        return {}
+    stored = Destination.objects.using(alias).filter(kind__in=_KINDS)
+    if consumer is not None:
+        stored = stored.filter(kind=DestinationKind.CONSUMER, name=consumer)
+    destinations = list(_with_sizes(stored))
+    if not destinations:
+        return {}
+    paused = set(_consumer_pauses(alias).values_list("name", flat=True))
+    cohorts, blocked = _cohorts(alias, destinations, is_one=consumer is not None)
+    found = {}
+    for each in destinations:
+        capped = {"dead"} if each.many_dead else set()
+        if each.many_pending:
+            capped |= STATES.keys() - {"blocked", "dead"}
+        if blocked >= _BLOCKED and (each.any_pending or each.any_dead):
+            capped.add("blocked")
+        is_paused = each.kind == DestinationKind.CONSUMER and each.name in paused
+        by_task = cohorts[each.id]
+        groups = {(TASK, task): own for task, own in by_task.items() if task}
+        groups[each.kind, each.name] = [cohort for own in by_task.values() for cohort in own]
+        for key, own in groups.items():
+            found[key] = Tallies(*key, tuple(own), is_paused, frozenset(capped))
+    return dict(sorted(found.items()))
+
+
+def _in_index_order(deliveries: _Rows, status: str) -> _Rows:
+    order = ("id",) if status == DeliveryStatus.DEAD else ("queue", "niceness", "available_at")
+    return deliveries.filter(status=status).order_by(*order)
+
+
+def _with_sizes(destinations: QuerySet[Destination]) -> _Rows:
+    """Annotate whether each destination has any pending or dead deliveries, and too many to count."""
+    own = Delivery.objects.filter(destination_id=OuterRef("id"))
+    sizes = {}
+    for status in (DeliveryStatus.PENDING.value, DeliveryStatus.DEAD.value):
+        rows = _in_index_order(own, status).values("id")
+        sizes[f"any_{status}"] = rows[:1]
+        sizes[f"many_{status}"] = rows[figures.COUNTED : figures.COUNTED + 1]
+    found: _Rows = destinations.annotate(**sizes, now=DatabaseNow())
+    return found.values_list("id", "kind", "name", "now", *sizes, named=True)
+
+
+def _parts(alias: str, destinations: Sequence[Any], *, is_one: bool) -> Iterator[_Rows]:
+    """Yield querysets that together select the deliveries to count, each from one index."""
+    tasks = [each.id for each in destinations if each.name == TASK_CONSUMER]
+    deliveries = _described(Delivery.objects.using(alias), tasks)
+    for status in (DeliveryStatus.PENDING.value, DeliveryStatus.DEAD.value):
+        few = []
+        for each in destinations:
+            if getattr(each, f"many_{status}"):
+                own = deliveries.filter(destination_id=each.id)
+                yield _in_index_order(own, status)[: figures.COUNTED]
+            elif getattr(each, f"any_{status}"):
+                few.append(each.id)
+        if few:
+            yield deliveries.filter(status=status, destination_id__in=few)
+    # No index lists the blocked deliveries of one destination.
+    blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
+    yield (blocked.filter(destination_id=destinations[0].id) if is_one else blocked)[:_BLOCKED]
+
+
+_KEY: Final = (
+    *("owner", "task_topic", "task_queue", "is_blocked", "state"),
+    *("was_tried", "was_started", "is_interrupted", "is_unknown", "cause"),
+)
+
+
+def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
+    def flag(condition: Q) -> Case:
+        return Case(When(condition, then=True), default=False, output_field=BooleanField())
+
+    def of_task(column: str) -> Case:
+        is_task = Q(destination_id__in=task_destinations or [0])
+        return Case(When(is_task, then=F(column)), default=Value(""), output_field=CharField())
+
+    is_started = State.STARTED.condition
+    states = (State.DEAD, State.DUE, State.STARTED, State.CLAIMED, State.BLOCKED, State.PAUSED)
+    rows: _Rows = deliveries.annotate(
+        owner=F("destination_id"),
+        task_topic=of_task("topic"),
+        task_queue=of_task("queue"),
+        is_blocked=flag(Q(status=DeliveryStatus.BLOCKED)),
+        state=State.among(*states, State.RETRYING, default=State.POSTPONED),
+        was_tried=flag(Q(attempts__gt=0)),
+        was_started=flag(Q(started_at__isnull=False)),
+        is_interrupted=flag(Q(was_interrupted=True) | Q(~is_started, is_running=True)),
+        is_unknown=flag(Q(unroutable_since__isnull=False)),
+        cause=F("last_cause"),
+        since=Case(
+            When(State.DEAD.condition, then=Coalesce("finished_at", "created_at")),
+            When(is_started, then=Coalesce("last_attempted_at", "created_at")),
+            When(State.PAUSED.condition, then="created_at"),
+            When(available_at__lte=DatabaseNow(), then="available_at"),
+            default=Coalesce("started_at", "created_at"),
+        ),
+    )
+    return rows.values("id", *_KEY, "since")
+
+
+def _cohorts(
+    alias: str, destinations: Sequence[Any], *, is_one: bool
+) -> tuple[dict[int, dict[str, list[Cohort]]], int]:
+    """Return the cohorts by destination and task name, and the number of blocked rows that were read."""
+    connection = connections[alias]
+    now: datetime = as_moment(destinations[0].now, connection)
+    parts = list(_parts(alias, destinations, is_one=is_one))
+    found: dict[int, dict[str, list[Cohort]]] = defaultdict(lambda: defaultdict(list))
+    blocked = 0
+    for row in oldest_of_groups(connection, parts, _KEY, "since"):
+        owner, topic, queue, is_blocked, state, *flags, cause, number, since, oldest_id = row
+        was_tried, was_started, was_interrupted, is_unknown = map(bool, flags)
+        age = max(now - as_moment(since, connection), timedelta(0))
+        past = (was_tried, was_started, was_interrupted, is_unknown, cause)
+        cohort = Cohort(State(state), *past, number, age, oldest_id)
+        found[owner][task_name(topic, queue)].append(cohort)
+        blocked += number if is_blocked else 0
+    return found, blocked
