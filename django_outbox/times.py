@@ -45,7 +45,7 @@ def as_element(moment: datetime | None) -> SafeString | str:
     """Return an HTML ``<time>`` element with the exact timestamp, or a dash for None."""
     if moment is None:
         return "-"
-    return format_html('<time datetime="{}">{}</time>', moment.isoformat(), shown(moment))
+    return format_html('<time datetime="{}">{}</time>', moment.isoformat(), with_zone(moment))
 
 
 def in_words(duration: timedelta) -> str:

@@ -14,6 +14,7 @@ from django.contrib.contenttypes.models import ContentType
 from django.db import router
 
 from django_outbox.models import ExternalCall, OutboxMessage
+from django_outbox.text import printable
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
@@ -62,7 +63,7 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
         user_id=_user_id(request),
         content_type=ContentType.objects.get_for_model(OutboxMessage),
         object_id=None,
-        object_repr=which[:_OBJECT_NAME_LENGTH],
+        object_repr=printable(which)[:_OBJECT_NAME_LENGTH],
         action_flag=CHANGE,
         # If the filter is too long for object_repr, store it here in full.
         change_message=_entry(what, reason)

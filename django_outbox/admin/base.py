@@ -18,6 +18,7 @@ from django.urls import path, reverse
 from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
+from django_outbox.admin.display import keeping_direction, with_times
 from django_outbox.admin.lists import CappedPaginator
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
@@ -54,20 +55,45 @@ class ThemedActionForm(ActionForm):
         self.fields["action"].widget.attrs |= {"x-model": "action", "class": "outbox-action"}
 
 
-class ReadOnlyAdmin(_ModelAdmin[Row], Generic[Row]):
+class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
+    """An admin whose pages cannot be reordered by stored text, and that use one format for times."""
+
+    action_form = ThemedActionForm
+    show_facets = admin.ShowFacets.NEVER  # facets count the table
+
+    class Media:
+        css = {"all": ["django_outbox/admin.css"]}
+
+    @property
+    def urls(self) -> list[URLPattern]:
+        """Return the patterns of ``get_urls()``, with each view wrapped in ``keeping_direction()``."""
+        patterns = self.get_urls()
+        for each in patterns:
+            if each.callback is not None:  # An include() has none.
+                each.callback = keeping_direction(each.callback)
+        return patterns
+
+    def get_list_display(self, request: HttpRequest) -> Any:
+        """Return the list's columns."""
+        return with_times(self.model, super().get_list_display(request))
+
+
+class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
     """A read-only admin. Viewing its pages requires the model's ``view`` permission."""
 
     sortable_by = ()  # no other order has an index
-    action_form = ThemedActionForm
     paginator = CappedPaginator
     show_full_result_count = False
-    show_facets = admin.ShowFacets.NEVER  # facets count the table
     actions: tuple[str, ...] = ()
     #: Whether ``get_queryset()`` leaves out the rows of other tenants.
     filters_by_tenant = False
 
-    class Media:
-        css = {"all": ["django_outbox/admin.css"]}
+    def get_fieldsets(self, request: HttpRequest, obj: Row | None = None) -> Any:
+        """Return the groups of fields on a row's page."""
+        return [
+            (name, {**group, "fields": with_times(self.model, group["fields"])})
+            for name, group in super().get_fieldsets(request, obj)
+        ]
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Row]:
         """Return the rows from the primary database, because a replica could be out of date."""

@@ -22,6 +22,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import query_string
+from django_outbox.admin.menu import other_pages
 from django_outbox.conf import outbox_settings
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.operations.advice import advice_for
@@ -105,7 +106,11 @@ _PROCESSES = 20
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     """Render the dashboard."""
-    context = {"title": _("Outbox dashboard"), "panel_seconds": SECONDS}
+    context = {
+        "title": _("Outbox dashboard"),
+        "panel_seconds": SECONDS,
+        "other_pages": other_pages(admin.admin_site, request),
+    }
     return _respond(admin, request, "dashboard.html", context | _figures(admin, request))
 
 

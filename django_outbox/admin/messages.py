@@ -27,7 +27,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 from django.views.decorators.debug import sensitive_variables
 
-from django_outbox.admin import actions, bulk, dashboard, dead_letters
+from django_outbox.admin import actions, bulk, dashboard, dead_letters, menu
 from django_outbox.admin.actions import ACTIONS, MessageAction
 from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.admin.base import MessagesAdmin
@@ -418,6 +418,10 @@ class OutboxMessageAdmin(MessagesAdmin):
     class Media:
         css = {"all": ["django_outbox/admin.css"]}
         js = ["django_outbox/dashboard.js"]
+
+    def __init__(self, model: type[OutboxMessage], admin_site: admin.AdminSite) -> None:
+        super().__init__(model, admin_site)
+        menu.install(admin_site)
 
     # Views.
 

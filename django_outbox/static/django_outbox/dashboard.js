@@ -2,10 +2,17 @@
    refresh link. Nothing is fetched while the page is hidden. */
 "use strict";
 (() => {
+  // Figures are marked as out of date after this many milliseconds, whatever has kept them from refreshing.
+  const STALE_AFTER = 15000;
+  // A request is abandoned after this many milliseconds, so that the next one can start.
+  const TIMEOUT = 30000;
+
   const start = (panel) => {
     const figures = panel.querySelector("[data-outbox-figures]");
     const stale = panel.querySelector(".outbox-stale");
+    const interval = Number(panel.dataset.outboxSeconds) * 1000;
     let isBusy = false;
+    let refreshedAt = Date.now();
 
     const isSeen = () => document.visibilityState === "visible";
 
@@ -30,23 +37,31 @@
     };
 
     const refresh = async () => {
-      if (isBusy || !isSeen() || isInUse()) return;
+      if (!isSeen()) return;
+      if (Date.now() - refreshedAt > STALE_AFTER) stale.hidden = false;
+      if (isBusy || isInUse()) return;
       isBusy = true;
+      const request = new AbortController();
+      const timer = setTimeout(() => request.abort(), TIMEOUT);
       try {
-        const answer = await fetch(panel.dataset.outboxPanel, { credentials: "same-origin", cache: "no-store" });
+        const options = { credentials: "same-origin", cache: "no-store", signal: request.signal };
+        const answer = await fetch(panel.dataset.outboxPanel, options);
         // A logged-out user is redirected to the login page, which must not be shown as the panel.
         if (!answer.ok || answer.redirected) throw new Error(String(answer.status));
         const html = await answer.text();
-        if (!isInUse()) replace(html);
+        if (isInUse()) return;
+        replace(html);
+        refreshedAt = Date.now();
         stale.hidden = true;
       } catch {
         stale.hidden = false;
       } finally {
+        clearTimeout(timer);
         isBusy = false;
       }
     };
 
-    setInterval(refresh, Number(panel.dataset.outboxSeconds) * 1000);
+    setInterval(refresh, interval);
     document.addEventListener("visibilitychange", refresh);
     if ("outboxEmpty" in panel.dataset) refresh();
   };

@@ -26,8 +26,9 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 from django.views.decorators.debug import sensitive_post_parameters, sensitive_variables
 
-from django_outbox.admin.base import ReadOnlyAdmin, ThemedActionForm
+from django_outbox.admin.base import OutboxAdmin, ReadOnlyAdmin
 from django_outbox.admin.bulk import progress_page
+from django_outbox.admin.display import with_times
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import configured, confined_tenant
@@ -44,10 +45,6 @@ from django_outbox.webhooks.outgoing.policy import ErrorClass
 
 if TYPE_CHECKING:
     from django.urls import URLPattern
-
-    _ModelAdmin = admin.ModelAdmin[Endpoint]
-else:
-    _ModelAdmin = admin.ModelAdmin
 
 _APP: Final = "django_outbox_webhooks"
 #: The number at which an endpoint's page stops counting its waiting and missed events.
@@ -189,7 +186,7 @@ _OPERATIONS: Final = {
 }
 
 
-class EndpointAdmin(_ModelAdmin):
+class EndpointAdmin(OutboxAdmin[Endpoint]):
     """The admin for endpoints.
 
     A user needs the permission ``reveal_endpoint`` to see or rotate an endpoint's secret, and
@@ -199,17 +196,12 @@ class EndpointAdmin(_ModelAdmin):
     """
 
     form = EndpointForm
-    action_form = ThemedActionForm
     list_display = ("__str__", "owner", "description", "state", "failing_since", "last_error")
     list_filter = ("state", "is_failing", ("retired_at", admin.EmptyFieldListFilter))
     search_fields = ("owner__exact", "description")
     search_help_text = _("Search by owner or description.")
     ordering = ("-pk",)
     actions = ("pause", "resume", "send_test_event")
-    show_facets = admin.ShowFacets.NEVER
-
-    class Media:
-        css = {"all": ["django_outbox/admin.css"]}
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Endpoint]:
         """Return the active tenant's endpoints, or all endpoints if no tenant is active.
@@ -234,7 +226,7 @@ class EndpointAdmin(_ModelAdmin):
         return (
             *self.list_display[:1],
             *["owner_model"] * any(owner_models()),
-            *self.list_display[1:],
+            *super().get_list_display(request)[1:],
             *["tenant"] * (configured() is not None and not _only_tenant()),
         )
 
@@ -251,7 +243,11 @@ class EndpointAdmin(_ModelAdmin):
         headers += ["delete_headers"] * bool(obj and sees_url)
         return [
             (None, {"fields": (*model, *main)}),
-            *([(_("Status"), {"fields": (*retired, *status)})] if obj else []),
+            *(
+                [(_("Status"), {"fields": with_times(Endpoint, (*retired, *status))})]
+                if obj
+                else []
+            ),
             (_("Headers"), {"fields": headers}),
             (_("Order and limits"), {"fields": ("ordered", "max_concurrency", "rate_limit")}),
         ]
@@ -262,10 +258,9 @@ class EndpointAdmin(_ModelAdmin):
             *(
                 "host",
                 "header_names",
-                "retired_at",
+                *with_times(Endpoint, ("retired_at", "failing_since")),
                 "state",
                 "disabled_reason",
-                "failing_since",
                 "last_error",
                 "waiting",
                 "missed",
