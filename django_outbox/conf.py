@@ -198,7 +198,7 @@ def _is_task_backend(path: object) -> bool:
         bases = getattr(import_string(str(path)), "__mro__", ())
     except ImportError:  # Django reports a backend that cannot be imported.
         return False
-    # Compared by name, because the class itself cannot be imported before Django 6.0.
+    # Compared by name, because the class itself needs a tasks framework, which may be missing.
     return any(f"{base.__module__}.{base.__qualname__}" == TASK_BACKEND for base in bases)
 
 

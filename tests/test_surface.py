@@ -128,14 +128,8 @@ MODULES = {
     "django_outbox.webhooks.models": "",
     "django_outbox.webhooks.outgoing.attempts": "AttemptRecord",
     "django_outbox.webhooks.outgoing.capture": "CapturedWebhook",
+    "django_outbox.django_tasks": "",
 }
-
-
-#: This module needs Django 6.0. Everything else is checked on every supported Django.
-TASKS = "django_outbox.django_tasks"
-HAS_TASKS = django.VERSION >= (6, 0)
-if HAS_TASKS:
-    MODULES[TASKS] = ""
 
 
 def surface() -> set[str]:
@@ -249,7 +243,7 @@ def _documented() -> Iterator[str]:
 
 def recorded() -> set[str]:
     lines = RECORDED.read_text(encoding="utf-8").splitlines()
-    return {line for line in lines if HAS_TASKS or f" {TASKS}." not in line}
+    return set(lines)
 
 
 @pytest.fixture(scope="module")

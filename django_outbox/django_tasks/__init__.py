@@ -8,26 +8,24 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta
-from typing import Any, ParamSpec, TypeVar
-
-import django
-
-if django.VERSION < (6, 0):
-    raise ImportError(
-        "django_outbox.django_tasks requires Django 6.0 or later, but Django"
-        f" {django.get_version()} is installed."
-    )
-
-from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.backends.dummy import DummyBackend
-from django.tasks.backends.immediate import ImmediateBackend
-from django.tasks.base import DEFAULT_TASK_QUEUE_NAME, Task, TaskResult
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_options
+from django_outbox.django_tasks.compat import (
+    default_framework,
+    framework_of,
+    framework_of_backend,
+)
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.installation import check_app_is_installed
 from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
 from django_outbox.routing import DJANGO_TASKS, Kind, fitting_topic
+
+if TYPE_CHECKING:
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.base import Task, TaskResult
+else:
+    BaseTaskBackend = default_framework().backend_class
 
 __all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic"]
 
@@ -43,6 +41,25 @@ P = ParamSpec("P")
 R = TypeVar("R")
 
 
+class _TaskClass:
+    """The attribute ``task_class``: the class of the framework whose ``@task`` is asking."""
+
+    def __get__(self, backend: OutboxBackend | None, owner: type) -> Any:
+        return framework_of_backend(backend).task_class
+
+
+class _AcceptingPriorities:
+    """A view of a backend for which the framework's validation accepts a priority."""
+
+    supports_priority = True
+
+    def __init__(self, backend: OutboxBackend) -> None:
+        self._backend = backend
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._backend, name)
+
+
 class OutboxBackend(BaseTaskBackend):
     """A backend for Django's tasks that enqueues each task in the current transaction.
 
@@ -52,17 +69,19 @@ class OutboxBackend(BaseTaskBackend):
 
     supports_defer = True
     supports_async_task = True
+    task_class: Any = _TaskClass()
 
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
+        self.options = params.get("OPTIONS", {})  # The backport sets it only since version 0.9.
         self.seal, self._problems = task_options(alias, self.options)
 
     @property
     def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
-        """Return whether this backend accepts tasks that have a priority.
+        """Return whether this backend runs tasks in the order of their priority.
 
         It does if at least one task queue is routed to the local or the database publisher. Brokers
-        ignore priorities.
+        ignore priorities, but a task that has one is still accepted.
         """
         try:
             settings = outbox_settings()
@@ -70,7 +89,7 @@ class OutboxBackend(BaseTaskBackend):
             return True  # A system check reports the error after the task modules are loaded.
         routes = (
             settings.routes.route_for(fitting_topic(DJANGO_TASKS, queue, "task"))
-            for queue in self.queues or [DEFAULT_TASK_QUEUE_NAME]
+            for queue in self.queues or ["default"]
         )
         return any(
             route.kind is Kind.EVENT and settings.publishers[alias].backend in _NO_BROKER
@@ -82,6 +101,14 @@ class OutboxBackend(BaseTaskBackend):
     def supports_get_result(self) -> bool:  # type: ignore[override] # an attribute elsewhere
         """Return whether ``get_result()`` works, which is true unless published messages are not kept."""
         return outbox_settings().retention.published != timedelta(0)
+
+    def validate_task(self, task: Task[..., Any]) -> None:
+        """Check the task as its framework does, but accept a priority that has no effect.
+
+        Tasks are validated when they are declared. If a priority were refused, changing a route
+        would make the task's module fail to import, in workers too.
+        """
+        framework_of(task).backend_class.validate_task(_AcceptingPriorities(self), task)
 
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]
@@ -121,7 +148,14 @@ class OutboxBackend(BaseTaskBackend):
         """
         from django_outbox.django_tasks.calls import find_result
 
-        return find_result(result_id)
+        return find_result(result_id, framework_of_backend(self))
+
+    def save_metadata(self, result_id: str, metadata: dict[str, Any]) -> None:
+        """Refuse to store metadata, which only versions 0.10 and 0.11 of the backport have."""
+        raise NotImplementedError(
+            "OutboxBackend does not store the metadata of tasks, because Django's tasks have none."
+            " Store it in a model of your own."
+        )
 
 
 def enqueue_with_key(
@@ -147,7 +181,7 @@ def enqueue_with_key(
     backend = task.get_backend()
     if isinstance(backend, OutboxBackend):
         return backend._enqueue(task, args, kwargs, key)
-    if isinstance(backend, ImmediateBackend | DummyBackend):
+    if framework_of(task).is_for_tests(backend):
         return KeyedResult(task.enqueue(*args, **kwargs), KeyOutcome.NEW)
     raise ImproperlyConfiguredOutbox(
         f"The task {task.module_path} cannot have a key, because TASKS[{backend.alias!r}] is not"

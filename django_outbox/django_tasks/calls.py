@@ -17,17 +17,12 @@ from datetime import UTC, datetime
 from functools import lru_cache
 from importlib import import_module
 from time import monotonic
-from typing import Any, Final, ParamSpec, TypeVar
+from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 from uuid import UUID
 
 from django.db import Error as DatabaseError
 from django.db import IntegrityError
-from django.tasks import signals, task_backends
-from django.tasks.backends.base import BaseTaskBackend
-from django.tasks.base import Task, TaskContext, TaskError, TaskResult, TaskResultStatus
-from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import timezone
-from django.utils.json import normalize_json
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
@@ -56,6 +51,16 @@ from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.source import running_delivery
+from django_outbox.django_tasks.compat import (
+    FAILED,
+    READY,
+    RUNNING,
+    SUCCESSFUL,
+    Framework,
+    default_framework,
+    framework_of,
+    is_task,
+)
 from django_outbox.django_tasks.deliveries import (
     UNKNOWN_WORKER,
     delivery_of,
@@ -98,6 +103,10 @@ from django_outbox.tenants import (
 )
 from django_outbox.validation import json_text, refuse_oversized
 
+if TYPE_CHECKING:
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.base import Task, TaskResult
+
 P = ParamSpec("P")
 R = TypeVar("R")
 
@@ -125,7 +134,8 @@ def enqueue_task(
     # The id that enqueue will store, to which encrypted arguments are bound.
     message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))
     refuse_oversized(topic, [args, kwargs])
-    arguments = normalize_json({"args": args, "kwargs": kwargs})
+    framework = framework_of(task)
+    arguments = framework.normalize_json({"args": args, "kwargs": kwargs})
     database = database_for(outbox_alias())
     with nullcontext() if database.is_in_transaction else database.atomic():
         if seal:
@@ -149,36 +159,38 @@ def enqueue_task(
             )
             return KeyedResult(waiting, KeyOutcome.DROPPED)
     result: TaskResult[P, R] = _result(message_id, topic, payload, message.created_at)
-    signals.task_enqueued.send_robust(type(backend), task_result=result)
+    framework.signals.task_enqueued.send_robust(type(backend), task_result=result)
     return KeyedResult(result, message.key_outcome or KeyOutcome.NEW)
 
 
-def find_result(result_id: str) -> TaskResult[..., Any]:
+def find_result(result_id: str, framework: Framework) -> TaskResult[..., Any]:
     """Return the current result of the task with this id, or raise ``TaskResultDoesNotExist``."""
     try:
         message_id = UUID(str(result_id))
     except ValueError:
-        raise TaskResultDoesNotExist(result_id) from None
+        raise framework.no_result(result_id) from None
     messages = OutboxMessage.objects.using(outbox_alias())
     message = messages.filter(message_id=message_id, topic__startswith=f"{DJANGO_TASKS}.").first()
     tenant = current_tenant()
     # A tenant must not read another tenant's arguments and results from a shared outbox.
     if message is None or (tenant and message.headers.get(TENANT_HEADER, tenant) != tenant):
-        raise TaskResultDoesNotExist(result_id)
+        raise framework.no_result(result_id)
     if is_of_predecessor(sharing_tenant(OutboxMessage), message.created_at):
-        raise TaskResultDoesNotExist(result_id)
+        raise framework.no_result(result_id)
     # The delivery is read first. If the task ends between the two queries, the TaskRun row then has
     # the result.
     delivery = delivery_of(message_id)
     run = TaskRun.objects.using(_alias()).filter(message_id=message_id).first()
     status = _status(message, run, getattr(delivery, "task_status", None))
     run = run or first_run(delivery, message_id)
-    result = _result(message_id, message.topic, message.payload, message.created_at, run, status)
-    has_said_why = run is not None and run.status != TaskResultStatus.RUNNING
+    errors = run.errors if run else []
+    has_said_why = run is not None and run.status != RUNNING
     reason = (delivery and delivery.last_error) or message.last_error
-    if status == TaskResultStatus.FAILED and reason and not has_said_why:
-        result.errors.append(TaskError(**_given_up(reason)))
-    return result
+    if status == FAILED and reason and not has_said_why:
+        errors = [*errors, _given_up(reason)]
+    return _result(
+        message_id, message.topic, message.payload, message.created_at, run, status, errors
+    )
 
 
 def _alias() -> str:
@@ -186,9 +198,7 @@ def _alias() -> str:
     return alias_for(ProcessedMessage)
 
 
-def _status(
-    message: OutboxMessage, run: TaskRun | None, of_delivery: str | None
-) -> TaskResultStatus:
+def _status(message: OutboxMessage, run: TaskRun | None, of_delivery: str | None) -> str:
     """Return the task's status, based on its message, its ``TaskRun`` and its delivery.
 
     ``of_delivery`` is the ``task_status`` from ``delivery_of()``, or None. If a relay runs the
@@ -196,14 +206,14 @@ def _status(
     the failure is recorded on the ``TaskRun``.
     """
     # A return value is stored only in the commit of a task that succeeded, so it outranks the status column.
-    if run and (run.status == TaskResultStatus.SUCCESSFUL or run.return_value is not None):
-        return TaskResultStatus.SUCCESSFUL
+    if run and (run.status == SUCCESSFUL or run.return_value is not None):
+        return SUCCESSFUL
     if message.status in (Status.DEAD, Status.DISCARDED):
-        return TaskResultStatus.FAILED
+        return FAILED
     if of_delivery:
-        return TaskResultStatus(of_delivery)
-    is_requeued = message.status == Status.PENDING and run and run.status == TaskResultStatus.FAILED
-    return TaskResultStatus.READY if run is None or is_requeued else TaskResultStatus(run.status)
+        return of_delivery
+    is_requeued = message.status == Status.PENDING and run and run.status == FAILED
+    return READY if run is None or is_requeued else run.status
 
 
 def _result(
@@ -212,12 +222,15 @@ def _result(
     payload: Any,
     enqueued_at: datetime | None,
     run: TaskRun | None = None,
-    status: TaskResultStatus = TaskResultStatus.READY,
+    status: str = READY,
+    errors: list[dict[str, str]] | None = None,
 ) -> TaskResult[Any, Any]:
     __traceback_hide__ = True
     arguments = _opened(payload["arguments"], topic, message_id, "arguments")
-    result: TaskResult[..., Any] = TaskResult(
-        task=_task(payload),
+    task = _task(payload)
+    framework = framework_of(task)
+    result = framework.result(
+        task=task,
         id=str(message_id),
         status=status,
         enqueued_at=enqueued_at,
@@ -227,20 +240,20 @@ def _result(
         args=arguments["args"],
         kwargs=arguments["kwargs"],
         backend=payload["backend"],
-        errors=[TaskError(**error) for error in run.errors] if run else [],
+        errors=errors or (run.errors if run else []),
         worker_ids=list(run.worker_ids) if run else [],
     )
     if run is not None and run.return_value is not None:
         value = _opened(run.return_value, topic, message_id, "return_value")
-        object.__setattr__(result, "_return_value", value["return_value"])
+        framework.update(result, _return_value=value["return_value"])
     return result
 
 
 def _task(payload: Any) -> Task[..., Any]:
     """Import the task that the payload names, and apply the options it was enqueued with."""
     task = import_string(payload["task"])
-    if not isinstance(task, Task):
-        raise InvalidTask(
+    if not is_task(task):
+        raise default_framework().invalid_task(
             f"{payload['task']} is not a task. Workers import a task by the path of its function,"
             " so decorate that function with @task."
         )
@@ -248,10 +261,8 @@ def _task(payload: Any) -> Task[..., Any]:
     options = (payload.get("priority"), payload["queue_name"], run_after, payload["backend"])
     if options == (task.priority, task.queue_name, task.run_after, task.backend):
         return task  # using() is slow, because it validates the task again.
-    # If the route was changed to a broker after the task was enqueued, ignore the priority.
-    has_priority = task_backends[payload["backend"]].supports_priority
     return task.using(
-        priority=payload.get("priority") if has_priority else 0,
+        priority=payload.get("priority"),
         queue_name=payload["queue_name"],
         run_after=run_after,
         backend=payload["backend"],
@@ -343,14 +354,15 @@ def _missing_from_code(message: Message) -> str:
         payload = message.payload
         module, _, name = payload["task"].rpartition(".")
         try:
-            is_known = isinstance(getattr(import_module(module), name, None), Task)
+            task = getattr(import_module(module), name, None)
         except ModuleNotFoundError as error:
             if not f"{module}.".startswith(f"{error.name}."):
                 raise
-            is_known = False
-        if not is_known:
+            task = None
+        if not is_task(task):
             return f"the task {payload['task']!r} is not in this worker's code"
         alias, queue = payload["backend"], payload["queue_name"]
+        task_backends = framework_of(task).backends
         if alias not in task_backends:
             return f"the task backend {alias!r} is not in this worker's TASKS setting"
         if (queues := task_backends[alias].queues) and queue not in queues:
@@ -494,14 +506,12 @@ def give_up(message: Message, reason: str) -> None:
     __traceback_hide__ = True
     with suppress(UnknownTenant), in_tenant_of(message):
         run = _stored_run(message, UNKNOWN_WORKER)
-        if run is None or run.status in (TaskResultStatus.SUCCESSFUL, TaskResultStatus.FAILED):
+        if run is None or run.status in (SUCCESSFUL, FAILED):
             return
-        if (
-            run.status == TaskResultStatus.RUNNING
-        ):  # The last attempt crashed without storing an error.
+        if run.status == RUNNING:  # The last attempt crashed without storing an error.
             run.errors = [*run.errors, _given_up(reason)]
         now: Any = DatabaseNow()
-        run.status, run.finished_at = TaskResultStatus.FAILED, now
+        run.status, run.finished_at = FAILED, now
         run.save(update_fields=["status", "finished_at", "errors"])
         _send_task_finished(message, run)
 
@@ -527,7 +537,7 @@ def _begin(message: Message) -> TaskRun | None:
     if run is None:
         now: Any = DatabaseNow()
         run = TaskRun(message_id=message.id, started_at=now, last_attempted_at=now)
-        run.status, run.worker_ids = TaskResultStatus.RUNNING, [worker]
+        run.status, run.worker_ids = RUNNING, [worker]
         try:
             with database_for(runs.db).atomic():
                 run.save(using=runs.db, force_insert=True)
@@ -536,9 +546,9 @@ def _begin(message: Message) -> TaskRun | None:
         return run
     is_new_attempt = (
         runs.filter(pk=run.pk)
-        .exclude(status=TaskResultStatus.SUCCESSFUL)
+        .exclude(status=SUCCESSFUL)
         .update(
-            status=TaskResultStatus.RUNNING,
+            status=RUNNING,
             last_attempted_at=DatabaseNow(),
             finished_at=None,
             worker_ids=[*run.worker_ids, worker],
@@ -560,9 +570,11 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
     """
     __traceback_hide__ = True
     result = call.result
+    framework = framework_of(result.task)
     if run is None:
         _start(call)
-    notify(signals.task_started, call.backend, task_result=result)
+    if framework.task_started:
+        notify(framework.task_started, call.backend, task_result=result)
     if run and getattr(result.task.func, "django_outbox_non_atomic", False):
         _run_without_transaction(message, run, result)
         _send_task_finished(message, run)
@@ -586,7 +598,8 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
     if processed is Processed.HANDLED and run:
         _send_task_finished(message, run)
     elif processed is Processed.HANDLED:
-        notify(signals.task_finished, call.backend, task_result=_successful(call, returned))
+        finished = _successful(call, returned)
+        notify(framework.signals.task_finished, call.backend, task_result=finished)
     return processed
 
 
@@ -606,8 +619,7 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
 
 def _call(result: TaskResult[..., Any]) -> Any:
     __traceback_hide__ = True
-    context = [TaskContext(task_result=result)] if result.task.takes_context else []
-    return result.task.call(*context, *result.args, **result.kwargs)
+    return framework_of(result.task).call(result)
 
 
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
@@ -616,7 +628,7 @@ def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
     value: Any = {"return_value": None}
     text = _RETURNED_NOTHING
     if returned is not None:
-        value["return_value"] = returned = normalize_json(returned)
+        value["return_value"] = returned = default_framework().normalize_json(returned)
         text = json_text(message.topic, value)  # Raises for values that a database would reject.
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
@@ -627,7 +639,7 @@ def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
         store_success(database, _worker_id(), exact)
     else:
         now: Any = DatabaseNow()
-        run.status, run.finished_at, run.return_value = TaskResultStatus.SUCCESSFUL, now, value
+        run.status, run.finished_at, run.return_value = SUCCESSFUL, now, value
         run.save(update_fields=["status", "finished_at", "return_value"])
     return returned
 
@@ -636,16 +648,16 @@ def _start(call: _Call) -> None:
     """Make the call's results show that this process starts the task's first attempt now."""
     now, worker = timezone.now(), _worker_id()
     for result in (call.result, call.finished):
-        object.__setattr__(result, "started_at", now)
-        object.__setattr__(result, "last_attempted_at", now)
-        result.worker_ids.append(worker)
+        framework_of(result.task).update(
+            result, started_at=now, last_attempted_at=now, worker_ids=[worker]
+        )
 
 
 def _successful(call: _Call, returned: Any) -> TaskResult[..., Any]:
     """Return a result that shows that the task has just succeeded."""
-    object.__setattr__(call.finished, "status", TaskResultStatus.SUCCESSFUL)
-    object.__setattr__(call.finished, "finished_at", timezone.now())
-    object.__setattr__(call.finished, "_return_value", returned)
+    framework_of(call.finished.task).update(
+        call.finished, status=SUCCESSFUL, finished_at=timezone.now(), _return_value=returned
+    )
     return call.finished
 
 
@@ -662,13 +674,13 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
         text = f"{error_traceback(error)}\n"
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
     now: Any = DatabaseNow()
-    run.status = TaskResultStatus.FAILED if is_final else TaskResultStatus.READY
+    run.status = FAILED if is_final else READY
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(_alias()).filter(pk=run.pk)
     if isinstance(error, TimeLimitExceeded):  # The worker that took it over may have given up.
-        runs = runs.exclude(status=TaskResultStatus.FAILED)
-    runs.exclude(status=TaskResultStatus.SUCCESSFUL).update(
+        runs = runs.exclude(status=FAILED)
+    runs.exclude(status=SUCCESSFUL).update(
         status=run.status, finished_at=now if is_final else None, errors=run.errors
     )
     run.refresh_from_db(using=runs.db)
@@ -692,6 +704,7 @@ def _send_task_finished(message: Message, run: TaskRun) -> None:
     # No result can be built if the task cannot be imported or the key for its arguments is missing.
     with suppress(Exception):
         result = _result_of(message, run)
+        signals = framework_of(result.task).signals
         notify(signals.task_finished, type(result.task.get_backend()), task_result=result)
 
 
@@ -699,5 +712,5 @@ def _result_of(message: Message, run: TaskRun | None) -> TaskResult[..., Any]:
     """Return the result that ``run`` describes. Without one, its status is ``RUNNING``."""
     __traceback_hide__ = True
     enqueued_at = message.created_at and as_model_value(message.created_at)
-    status = TaskResultStatus(run.status) if run else TaskResultStatus.RUNNING
+    status = run.status if run else RUNNING
     return _result(message.id, message.topic, message.payload, enqueued_at, run, status)

@@ -14,7 +14,6 @@ from uuid import UUID
 
 from django.db import connections
 from django.db.models import Case, CharField, Value, When
-from django.tasks.base import TaskResultStatus
 
 from django_outbox.databases import Database, outbox_alias
 from django_outbox.databases.clock import sql_of_now
@@ -22,6 +21,7 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.source import write_with_settle
 from django_outbox.deliveries.table import FROM_DELIVERY, Statement
+from django_outbox.django_tasks.compat import RUNNING
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
 #: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
@@ -70,7 +70,7 @@ def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> 
         return None
     return TaskRun(
         message_id=message_id,
-        status=TaskResultStatus.RUNNING,
+        status=RUNNING,
         started_at=delivery.started_at,
         last_attempted_at=delivery.last_attempted_at or delivery.started_at,
         worker_ids=[worker or delivery.leased_by],

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-import django
 import pytest
-from django.apps import apps
 
 
 @pytest.fixture
@@ -44,13 +42,6 @@ def test_arguments_cannot_be_sealed_without_a_key(tasks, ids, settings):
     tasks({"SEAL": True})
     settings.OUTBOX_ENCRYPTION = {}
     assert "django_outbox.E009" in ids()
-
-
-@pytest.mark.skipif(django.VERSION >= (6, 0), reason="this Django has tasks")
-def test_a_project_whose_django_has_no_tasks_is_told_at_start_which_one_has(tasks):
-    tasks({})
-    with pytest.raises(ImportError, match=r"6\.0.*5\.2"):
-        apps.get_app_config("django_outbox").ready()
 
 
 def test_a_setting_of_that_name_may_be_anybodys(settings, ids):

@@ -4,7 +4,6 @@ import os
 import subprocess
 import sys
 
-import django
 import pytest
 from celery import Celery, Task, current_app
 from celery.contrib.django.task import DjangoTask
@@ -12,11 +11,11 @@ from celery.contrib.django.task import DjangoTask
 from django_outbox.conf import LOCAL_PUBLISHER, TASK_BACKEND
 from django_outbox.contrib.celery import OutboxCelery, OutboxTask
 from tests.support.celery_apps import no_app_stays
+from tests.support.tasks import PACKAGE
 
 __all__ = ["no_app_stays"]
 
 pytestmark = pytest.mark.usefixtures("no_app_stays")
-needs_tasks = pytest.mark.skipif(django.VERSION < (6, 0), reason="django.tasks needs Django 6.0")
 
 APP = """
 from django_outbox.contrib.celery import OutboxCelery
@@ -54,9 +53,8 @@ def test_a_celery_app_without_the_installed_app(tmp_path):
     assert "django_outbox.W070" in output
 
 
-@needs_tasks
 def test_a_task_backend_without_the_installed_app(tmp_path):
-    settings = f"import django.tasks\nTASKS = {{'default': {{'BACKEND': {TASK_BACKEND!r}}}}}"
+    settings = f"import {PACKAGE}.checks\nTASKS = {{'default': {{'BACKEND': {TASK_BACKEND!r}}}}}"
     assert "django_outbox.W070" in check_project(tmp_path, settings=settings)
 
 

@@ -270,7 +270,6 @@ def test_mail_is_stored_inside_djangos_atomic(database, settings):
     assert OutboxMessage.objects.count() == 1
 
 
-@pytest.mark.skipif(django.VERSION < (6, 0), reason="Django has no tasks")
 def test_a_task_is_stored_inside_djangos_atomic(database, settings):
     settings.TASKS = {
         "default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "QUEUES": []}

@@ -8,10 +8,10 @@ import sys
 from typing import Any
 
 from django.db import connection
-from django.tasks import TaskContext, TaskResultStatus, task, task_backends
 
 from django_outbox.django_tasks import non_atomic
 from django_outbox.exceptions import RejectMessage
+from tests.support.tasks import TaskContext, TaskResultStatus, task, task_backends
 from tests.testapp.models import LedgerEntry
 
 

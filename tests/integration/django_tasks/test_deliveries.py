@@ -9,7 +9,6 @@ from importlib import import_module
 import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection, transaction
-from django.tasks import signals, task
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
@@ -25,6 +24,7 @@ from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
 from tests.support.deliveries import SETTINGS, booked, consume, make_due, running
 from tests.support.stories import page_of, story
+from tests.support.tasks import signals, task
 from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 
 from . import tasks
@@ -133,7 +133,7 @@ def test_the_signals_describe_each_task_of_a_claim_at_that_moment(project, seal)
 
 def test_a_tasks_module_is_imported_only_after_its_attempt_has_been_counted(tmp_path, monkeypatch):
     (tmp_path / "late_tasks.py").write_text(
-        "from django.tasks import task\n"
+        "from tests.support.tasks import task\n"
         "from django_outbox.models import Delivery\n"
         "RUNNING = Delivery.objects.running().count()\n"
         "@task\n"

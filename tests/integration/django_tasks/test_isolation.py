@@ -7,8 +7,6 @@ import asyncio
 import pytest
 from django.apps import apps
 from django.db import transaction
-from django.tasks import task
-from django.tasks.signals import task_finished, task_started
 
 from django_outbox.conf import task_backends
 from django_outbox.consumers.registry import isolated_registry
@@ -20,6 +18,7 @@ from tests.integration.django_tasks import tasks
 from tests.integration.django_tasks.tasks import FAILED, READY, SUCCESSFUL
 from tests.support.journeys import relay_all
 from tests.support.key_service import key_provider_down
+from tests.support.tasks import DUMMY, task, task_finished, task_started
 from tests.testapp.models import LedgerEntry
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -101,7 +100,7 @@ def test_a_task_waits_for_its_key_provider_without_using_an_attempt(project, out
 def test_a_subclass_of_the_backend_runs_tasks_and_may_have_its_own_options(settings):
     settings.TASKS = {
         "default": {"BACKEND": f"{__name__}.OwnBackend", "OPTIONS": {"LOG_CALLS": True}},
-        "other": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"},
+        "other": {"BACKEND": DUMMY},
         "missing": {"BACKEND": "no.such.Backend"},
     }
     assert list(task_backends()) == ["default"]

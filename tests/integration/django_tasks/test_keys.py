@@ -10,6 +10,7 @@ from django_outbox.django_tasks import enqueue_with_key
 from django_outbox.exceptions import InvalidKey
 from tests.integration.django_tasks import tasks
 from tests.support.journeys import relay_all
+from tests.support.tasks import IMMEDIATE
 from tests.testapp.models import LedgerEntry
 
 pytestmark = pytest.mark.usefixtures("project")
@@ -55,6 +56,6 @@ def test_a_task_is_not_dropped_in_favour_of_an_event():
 
 
 def test_the_immediate_backend_ignores_the_key(settings):
-    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.immediate.ImmediateBackend"}}
+    settings.TASKS = {"default": {"BACKEND": IMMEDIATE}}
     assert enqueue_with_key(tasks.book, Unique("k"), "now").outcome is KeyOutcome.NEW
     assert booked() == ["now"]

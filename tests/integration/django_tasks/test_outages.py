@@ -4,7 +4,6 @@ from contextlib import ExitStack
 
 import pytest
 from django.db import connection
-from django.tasks import task
 
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.django_tasks import non_atomic
@@ -14,6 +13,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.transports import Worker
 from django_outbox.transports.memory import InMemorySource
 from tests.support.outages import database_away
+from tests.support.tasks import task
 
 from .tasks import FAILED, RUNNING
 

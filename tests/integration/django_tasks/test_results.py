@@ -8,9 +8,6 @@ from datetime import timedelta
 import pytest
 from asgiref.sync import async_to_sync
 from django.db import connection
-from django.tasks import default_task_backend
-from django.tasks.exceptions import TaskResultDoesNotExist, TaskResultMismatch
-from django.tasks.signals import task_enqueued, task_finished, task_started
 
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage, TaskRun
@@ -20,6 +17,14 @@ from django_outbox.operations.prune import prune
 from tests.integration.django_tasks import tasks
 from tests.integration.django_tasks.tasks import FAILED, READY, SUCCESSFUL
 from tests.support.journeys import relay_all
+from tests.support.tasks import (
+    TaskResultDoesNotExist,
+    TaskResultMismatch,
+    default_task_backend,
+    task_enqueued,
+    task_finished,
+    task_started,
+)
 
 pytestmark = pytest.mark.usefixtures("project")
 

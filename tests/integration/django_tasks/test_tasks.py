@@ -11,8 +11,6 @@ from asgiref.sync import async_to_sync
 from django.apps import apps
 from django.core.management import call_command
 from django.db import connection, transaction
-from django.tasks import default_task_backend
-from django.tasks.exceptions import InvalidTask, TaskResultDoesNotExist
 from django.utils import timezone
 
 from django_outbox import Message
@@ -31,6 +29,13 @@ from tests.integration.django_tasks import tasks
 from tests.integration.django_tasks.tasks import FAILED, READY, SUCCESSFUL
 from tests.support.journeys import consume, relay_all
 from tests.support.plants import Plant, plant
+from tests.support.tasks import (
+    DUMMY,
+    InvalidTask,
+    TaskResultDoesNotExist,
+    default_task_backend,
+    task,
+)
 from tests.support.threads import Worker, wait_until
 from tests.support.workers import Process, Workers, workers
 from tests.testapp.models import LedgerEntry
@@ -173,7 +178,7 @@ def test_a_process_runs_tasks_where_the_settings_name_the_backend(settings):
     with isolated_registry():
         apps.get_app_config("django_outbox").ready()
         assert is_registered("django-tasks")
-    settings.TASKS = {"default": {"BACKEND": "django.tasks.backends.dummy.DummyBackend"}}
+    settings.TASKS = {"default": {"BACKEND": DUMMY}}
     with isolated_registry():
         apps.get_app_config("django_outbox").ready()
         assert not is_registered("django-tasks")
@@ -216,12 +221,17 @@ def test_relays_for_tasks_run_the_highest_priority_first():
     assert tasks.book.get_result(results[0].id).task.priority == -100
 
 
-def test_where_a_broker_decides_about_the_order_a_priority_is_refused(settings):
+def test_a_priority_stays_valid_after_a_move_to_a_broker(settings):
     waiting = tasks.book.using(priority=3).enqueue("before")
     settings.OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "project.Publisher"}}}
+    assert not default_task_backend.supports_priority
+    assert task(priority=5)(tasks.book.func).priority == 5
+    tasks.book.using(priority=3).enqueue("after")
     with pytest.raises(InvalidTask, match="priority"):
-        tasks.book.using(priority=3)
-    assert tasks.book.get_result(waiting.id).args == ["before"]
+        tasks.book.using(priority=101)
+    assert tasks.book.get_result(waiting.id).task.priority == 3
+    Outbox().drain()
+    assert booked() == ["after", "before"]
 
 
 def test_a_priority_is_taken_where_tests_keep_messages_in_memory(settings):

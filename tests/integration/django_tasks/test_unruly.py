@@ -4,9 +4,9 @@ import time
 
 import pytest
 from django.db import close_old_connections
-from django.tasks import task
 
 from tests.support.deliveries import SETTINGS, consume, make_due
+from tests.support.tasks import task
 from tests.support.threads import PATIENCE
 
 from .tasks import FAILED

@@ -13,7 +13,6 @@ from datetime import timedelta
 from pathlib import Path
 from uuid import UUID
 
-import django
 import pytest
 from django.apps import apps
 from django.conf import settings
@@ -38,7 +37,6 @@ from tests.support.threads import wait_until
 HAS_SCHEMAS = apps.is_installed("django_tenants")
 IS_SHARED = HAS_SCHEMAS and "django_outbox" not in settings.TENANT_APPS
 HAS_COMMON_OUTBOX = not HAS_SCHEMAS or "django_outbox" in settings.SHARED_APPS
-HAS_TASKS = django.VERSION >= (6, 0)
 Customer = apps.get_model("shop", "Customer")
 
 
@@ -85,14 +83,11 @@ def work(name, label):
         same = {"message_id": UUID(int=7, version=4), "aggregate": ("order", 7), "sequence": 1}
         enqueue("order.placed", {"text": f"{label} event"}, **same)
         enqueue("order.placed", {"text": f"{label} keyed"}, key=Unique("reminder"))
-        if HAS_TASKS:
-            from shop.jobs import note_and_leave
+        from shop.jobs import note_and_leave
 
-            note_and_leave.enqueue(f"{label} task")
+        note_and_leave.enqueue(f"{label} task")
         mail.send_mail(f"{label} mail", "", "a@example.com", ["b@example.com"])
-    return [
-        f"{label} {kind}" for kind in ("event", "keyed", "mail", "ordered", "task")[: 4 + HAS_TASKS]
-    ]
+    return [f"{label} {kind}" for kind in ("event", "keyed", "mail", "ordered", "task")]
 
 
 def leave_waiting(name, label):

@@ -7,7 +7,6 @@ from contextlib import suppress
 from datetime import timedelta
 from uuid import uuid4
 
-import django
 import pika
 import pytest
 from django.apps import apps
@@ -103,10 +102,9 @@ def events(relay=relay):
 
 
 def tasks(relay=relay):
-    if django.VERSION < (6, 0):
-        return
-    from django.tasks.exceptions import TaskResultDoesNotExist
     from shop.jobs import note
+
+    from tests.support.tasks import TaskResultDoesNotExist
 
     results = {}
     for name in NAMES:

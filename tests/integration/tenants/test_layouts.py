@@ -28,7 +28,7 @@ class Client(TenantMixin): pass
 class Domain(DomainMixin): pass
 """
 TASKS = """
-from django.tasks import task
+from tests.support.tasks import task
 from shop.models import Note
 
 @task
@@ -37,9 +37,7 @@ def note(text):
     return text
 """
 COMMON = """
-import django
-if django.VERSION >= (6, 0):
-    TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "OPTIONS": {"SEAL": True}}}
+TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "OPTIONS": {"SEAL": True}}}
 """
 DATABASES = """
 INSTALLED_APPS = ["django_outbox", *INSTALLED_APPS]

@@ -3,13 +3,9 @@
 import io
 
 import pytest
-
-pytest.importorskip("django.tasks")
-
 from django.core.mail import EmailMessage
 from django.core.management import call_command
 from django.db import transaction
-from django.tasks import task
 
 from django_outbox import enqueue
 from django_outbox.consumers.registry import isolated_registry
@@ -18,6 +14,7 @@ from django_outbox.django_tasks import non_atomic
 from django_outbox.django_tasks.calls import register_consumer
 from django_outbox.mail import EmailBackend
 from django_outbox.models import Delivery, OutboxMessage
+from tests.support.tasks import task
 from tests.support.tenants import HOOK, SharedTables, retire, tenant
 
 
