@@ -11,8 +11,12 @@ from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import DISCOVERED, derive_routes, excluded_modules, task_backends
+from django_outbox.lazy import on_use
 from django_outbox.logs import safety as log_safety
 from django_outbox.migrating.receiver import install as install_migration_rules
+from django_outbox.parts import MAIL_SETTINGS, outbox_mailers
+from django_outbox.policies import PublisherConfig
+from django_outbox.routing import Route
 
 
 class OutboxConfig(AppConfig):
@@ -25,22 +29,16 @@ class OutboxConfig(AppConfig):
 
     def ready(self) -> None:
         """Register the checks, and import ``events.py`` and ``consumers.py`` from every app."""
-        # This import needs the models to be loaded.
+        # Every process runs this, so it imports as little as it can: docs/decisions/start-up.md.
         from django_outbox.checks import register_checks
-        from django_outbox.deliveries.destinations import store_after_migrate
-        from django_outbox.mail import mailers
-        from django_outbox.operations import audit, bulk, tenants
-        from django_outbox.operations.dead_letters import status as dead_letter_status
+        from django_outbox.operations import installation
 
         log_safety.install()
-        dead_letter_status.install()
-        derive_routes(mailers.mail_routes, *mailers.SETTING_NAMES)
+        derive_routes(_mail_routes, *MAIL_SETTINGS)
         register_checks()
         install_migration_rules()
-        post_migrate.connect(store_after_migrate, sender=self)
-        audit.install()
-        bulk.install()
-        tenants.watch_tenants()
+        post_migrate.connect(on_use("deliveries.destinations.store_after_migrate"), sender=self)
+        installation.install()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit
 
@@ -50,23 +48,14 @@ class OutboxConfig(AppConfig):
             from django_outbox.django_tasks.calls import register_consumer
 
             register_consumer()
-        if apps.is_installed("django_outbox.encryption"):
-            from django_outbox.encryption.rotation import register_source
-            from django_outbox.operations.personal_data import erasure
-            from django_outbox.operations.personal_data.answer_reencryption import (
-                DeadLetterSource,
-                OutcomeSource,
-                ResponseSource,
-                TracebackSource,
-            )
-            from django_outbox.operations.personal_data.reencryption import PayloadSource
 
-            register_source(PayloadSource())
-            register_source(ResponseSource())
-            register_source(OutcomeSource())
-            register_source(DeadLetterSource())
-            register_source(TracebackSource())
-            erasure.install()
+
+def _mail_routes() -> dict[Route, PublisherConfig]:
+    if not outbox_mailers():
+        return {}
+    from django_outbox.mail.mailers import mail_routes
+
+    return mail_routes()
 
 
 def _autodiscover() -> None:

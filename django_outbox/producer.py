@@ -17,7 +17,7 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime, timedelta
 from itertools import chain, islice
 from operator import attrgetter
-from typing import Any, Literal, NamedTuple, NoReturn, TypeAlias, cast, overload
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, NoReturn, TypeAlias, cast, overload
 from uuid import UUID
 
 from django.db import DatabaseError
@@ -29,14 +29,11 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, compat, database_for, outbox_alias
 from django_outbox.databases.base import BYTES_PER_STATEMENT, ROWS_PER_STATEMENT, NewMessage
-from django_outbox.encryption.crypto import KEY_ID_LENGTH, SubjectSecret
 from django_outbox.encryption.exceptions import SubjectErased
-from django_outbox.encryption.jwe import WRAPPER
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import EventInstance, plain_payload
 from django_outbox.event_types.registry import EventType
-from django_outbox.event_types.sealing import erased_members, seal_members, subject_in, tag_of
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import (
     DuplicateMessageId,
@@ -86,6 +83,9 @@ from django_outbox.validation import (
     topic_of_class,
     write_json,
 )
+
+if TYPE_CHECKING:
+    from django_outbox.encryption.crypto import SubjectSecret
 
 try:
     from uuid import uuid7 as uuid7  # type: ignore[attr-defined,unused-ignore]
@@ -519,6 +519,9 @@ def _with_subject_keys(
     __traceback_hide__ = True
     if not unsealed:
         return batch
+    from django_outbox.encryption.subjects import keys as subject_keys
+    from django_outbox.event_types.sealing import seal_members
+
     keys = subject_keys.secrets_for_writing({each.subject for each in unsealed.values()}, alias)
     for position, (event_type, text, subject) in unsealed.items():
         row, message = batch[position]
@@ -678,8 +681,8 @@ def _sealed(
         raise InvalidPayload(event_type.topic, "payload", str(error)) from None
     limit = outbox_settings().max_message_bytes
     text = json_text(event_type.topic, payload, is_event=True, limit=limit)
-    if event_type.subject is not None and any(erased_members(payload)):
-        raise SubjectErased("the payload has a value of an erased person.", place=event_type.topic)
+    if event_type.subject is not None:
+        _refuse_erased(event_type, payload)
     # Work on a decoded copy. Its dates are strings, and encrypting it leaves the caller's data alone.
     tree = json.loads(text)
     if _SEALED in text:
@@ -687,6 +690,10 @@ def _sealed(
     check_payload(event_type, tree, aggregate_id, sequence)
     if payload is not given and type(given) is not event_type.definition:
         check_marks(event_type, type(given), tree)
+    if not (event_type.has_personal or event_type.index_by or event_type.subject):
+        return payload, text, ""
+    from django_outbox.event_types.sealing import tag_of
+
     index_tag = tag_of(event_type, tree, alias) if event_type.index_by else ""
     key = None
     if event_type.subject is not None and (
@@ -695,9 +702,19 @@ def _sealed(
         key = _subject_key(event_type, tree, text, alias, later)
     if not event_type.has_personal:
         return payload, text, index_tag
+    from django_outbox.event_types.sealing import seal_members
+
     seal_members(event_type, tree, message_id, alias, key)
     # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
     return tree, write_json(tree), index_tag
+
+
+def _refuse_erased(event_type: EventType, payload: Any) -> None:
+    __traceback_hide__ = True
+    from django_outbox.event_types.sealing import erased_members
+
+    if any(erased_members(payload)):
+        raise SubjectErased("the payload has a value of an erased person.", place=event_type.topic)
 
 
 def _subject_key(
@@ -712,6 +729,8 @@ def _subject_key(
     caller encrypts the event again once it has fetched the real key.
     """
     __traceback_hide__ = True
+    from django_outbox.event_types.sealing import subject_in
+
     subject = subject_in(event_type, tree)
     if subject is None:
         reason = (
@@ -720,8 +739,12 @@ def _subject_key(
         )
         raise InvalidPayload(event_type.topic, "payload", reason)
     if later is not None:
+        from django_outbox.encryption.crypto import KEY_ID_LENGTH, SubjectSecret
+
         later.append(_Unsealed(event_type, text, subject))
         return SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
+    from django_outbox.encryption.subjects import keys as subject_keys
+
     key = subject_keys.secrets_for_writing([subject], alias)[subject]
     if key is None:
         raise subject_keys.erased_error(subject, event_type.topic)

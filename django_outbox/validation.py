@@ -24,8 +24,7 @@ from django.utils import timezone
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
-from django_outbox.encryption.conf import DEFAULT, encryption_settings
-from django_outbox.encryption.jwe import WRAPPER, member_kid
+from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import field_values, unprotected_member
 from django_outbox.event_types.registry import (
     EventType,
@@ -36,7 +35,6 @@ from django_outbox.event_types.registry import (
 )
 from django_outbox.event_types.schemas import member_at, unescape_step
 from django_outbox.event_types.sealed_member import SealedMember
-from django_outbox.event_types.sealing import is_foreign, sealed_members
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.event_types.sizes import SizeEstimate, TooDeep
 from django_outbox.exceptions import (
@@ -502,8 +500,13 @@ def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = Fal
     ``SealedMember`` objects.
     """
     __traceback_hide__ = True
+    from django_outbox.encryption.conf import DEFAULT, encryption_settings
+
     if not is_copy and DEFAULT not in encryption_settings().providers:
         return
+    from django_outbox.encryption.jwe import member_kid
+    from django_outbox.event_types.sealing import is_foreign, sealed_members
+
     for member in sealed_members(tree):
         if is_foreign(member, topic, message_id):
             steps = map(unescape_step, member.pointer.split("/")[1:])

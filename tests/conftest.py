@@ -217,7 +217,7 @@ def pages_take_their_time() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patched:
         for name in (
             "admin.lists.SECONDS",
-            "admin.messages.SECONDS",
+            "admin.search.SECONDS",
             "operations.monitoring.backlog.BROKER_TIMEOUT",
             "rabbitmq.dead_letters._COUNT_TIMEOUT",
             "rabbitmq.dead_letters._RETURN_TIMEOUT",

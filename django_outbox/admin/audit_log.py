@@ -12,7 +12,6 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.models import AuditEntry, AuditOutcome
-from django_outbox.operations.audit import ACTION_LABELS, entries
 from django_outbox.text import shortened
 
 
@@ -24,12 +23,16 @@ class ActionFilter(admin.SimpleListFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return each action's code and name."""
+        from django_outbox.operations.audit import ACTION_LABELS
+
         return [(code, str(label)) for code, label in ACTION_LABELS.items()]
 
     def queryset(self, request: HttpRequest, queryset: QuerySet[Any]) -> QuerySet[Any]:
         """Return the audit log entries of the selected action, or all entries if none is selected."""
         if self.value() is None:
             return queryset
+        from django_outbox.operations.audit import ACTION_LABELS
+
         is_known = self.value() in ACTION_LABELS
         return queryset.filter(action=self.value()) if is_known else queryset.none()
 
@@ -50,6 +53,8 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[AuditEntry]:
         """Return the entries that the active tenant may see."""
+        from django_outbox.operations.audit import entries
+
         return entries()
 
     def has_view_permission(self, request: HttpRequest, obj: AuditEntry | None = None) -> bool:
@@ -69,6 +74,8 @@ class AuditEntryAdmin(ReadOnlyAdmin[AuditEntry]):
     @admin.display(description=_("action"))
     def what(self, row: AuditEntry) -> str:
         """Return the translated name of the action."""
+        from django_outbox.operations.audit import ACTION_LABELS
+
         return str(ACTION_LABELS.get(row.action, row.action))
 
     @admin.display(description=_("action"))

@@ -19,7 +19,7 @@ from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_outbox.admin.display import keeping_direction, with_times
-from django_outbox.admin.lists import CappedPaginator
+from django_outbox.admin.paginator import CappedPaginator
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import confined_tenant

@@ -13,7 +13,6 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.models import ConsumerProcess
-from django_outbox.operations.monitoring.flow import process_seen
 
 
 class ConsumerProcessAdmin(ReadOnlyAdmin[ConsumerProcess]):
@@ -34,17 +33,23 @@ class ConsumerProcessAdmin(ReadOnlyAdmin[ConsumerProcess]):
     @admin.display(description=_("status"))
     def status(self, row: ConsumerProcess) -> str:
         """Return a badge that says whether the process is running, disconnected, stopped or killed."""
+        from django_outbox.operations.monitoring.flow import process_seen
+
         context = {"state": process_seen(row).state}
         return render_to_string("admin/django_outbox/process_state.html", context)
 
     @admin.display(description=_("consumes"))
     def consumes(self, row: ConsumerProcess) -> str:
         """Return the names of the process's queues and consumers."""
+        from django_outbox.operations.monitoring.flow import process_seen
+
         return ", ".join(process_seen(row).consumes)
 
     @admin.display(description=_("last errors"), empty_value="-")
     def last_errors(self, row: ConsumerProcess) -> str:
         """Return the last error of each consumer that has failed."""
+        from django_outbox.operations.monitoring.flow import process_seen
+
         failed = [each for each in process_seen(row).reports if each.error]
         errors = dict.fromkeys((each.consumer or each.queue, each.error) for each in failed)
         return format_html_join("", "<div>{}: {}</div>", errors)

@@ -4,42 +4,24 @@ to which deliveries belong.
 
 from __future__ import annotations
 
-from time import monotonic
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 from urllib.parse import urlencode
 
-from django import forms
-from django.contrib import admin, messages
-from django.core.exceptions import PermissionDenied
+from django.contrib import admin
 from django.db.models import QuerySet
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest
 from django.urls import NoReverseMatch, reverse
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_outbox.admin.actions import ReasonForm
-from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.databases import outbox_alias
-from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.models import AuditOutcome, Destination, DestinationKind
-from django_outbox.operations.audit import Actor, audited
-from django_outbox.operations.dead_letters.deliveries import queue_of
-from django_outbox.operations.stored_consumers import (
-    RemovalRefused,
-    Stored,
-    check_removal,
-    compared,
-    remove,
-    remove_patterns,
-)
+from django_outbox.lazy import on_use
+from django_outbox.models import Destination, DestinationKind
 
 if TYPE_CHECKING:
     from django.urls import URLPattern
-
-#: A removal starts no further chunk of deliveries after this many seconds.
-_SECONDS = 5.0
 
 
 class DestinationAdmin(ReadOnlyAdmin[Destination]):
@@ -55,6 +37,8 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Destination]:
         """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
+        from django_outbox.deliveries.destinations import has_deliveries
+
         kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
         rows = Destination.objects.using(outbox_alias()).filter(kind__in=kinds)
         return rows if has_deliveries(rows.db) else rows.none()
@@ -63,7 +47,12 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         """Return Django's URL patterns, preceded by the one for the page that removes a destination
         or its obsolete topic patterns.
         """
-        return [self.extra_path("<int:pk>/remove/", removal_page, "remove"), *super().get_urls()]
+        return [
+            self.extra_path(
+                "<int:pk>/remove/", on_use("admin.destination_removal.removal_page"), "remove"
+            ),
+            *super().get_urls(),
+        ]
 
     @admin.display(description=gettext_lazy("topic patterns"), empty_value="-")
     def topics(self, destination: Destination) -> str:
@@ -73,6 +62,9 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
     @admin.display(description=gettext_lazy("dead letters"))
     def dead_letters(self, destination: Destination) -> str:
         """Return the number of dead deliveries, as a link to them."""
+        from django_outbox.operations.dead_letters.deliveries import queue_of
+        from django_outbox.operations.stored_consumers import compared
+
         number = f"{compared(destination).deliveries.dead().count():,}"
         try:
             page = self._address("outboxmessage_dead_letters")
@@ -88,6 +80,8 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
         If it does not, the text links to the page that removes what is obsolete.
         """
+        from django_outbox.operations.stored_consumers import compared
+
         stored = compared(destination)
         if stored.is_in_use and not stored.undeclared_patterns:
             return _("Yes")
@@ -98,81 +92,3 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
     def _address(self, name: str, *args: int) -> str:
         return reverse(f"admin:django_outbox_{name}", args=args, current_app=self.admin_site.name)
-
-
-class RemovalForm(ReasonForm):
-    """The form that confirms the removal of a consumer or publisher from the ``Destination`` table.
-
-    It asks for a reason, and whether unfinished and dead deliveries may be deleted too.
-    """
-
-    with_deliveries = forms.BooleanField(
-        required=False,
-        label=gettext_lazy("Also delete its open and dead deliveries"),
-        help_text=gettext_lazy("They will never be handled."),
-    )
-
-
-class _OutOfTime(Exception):
-    """Raised to interrupt the removal of a consumer when the request has used up its time."""
-
-
-def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpResponse:
-    """Show the form for removing a consumer or publisher from the ``Destination`` table, and remove
-    it on a valid POST.
-
-    If the project still uses it, only the topic patterns that the code no longer declares are
-    removed. If there are none, an error is shown.
-    """
-    if not site.may(request, "delete"):
-        raise PermissionDenied
-    destination = site.get_queryset(request).filter(pk=pk).first()
-    if destination is None:
-        raise Http404
-    stored = compared(destination)
-    form_class = ReasonForm if stored.is_in_use else RemovalForm
-    form = form_class(request.POST if request.method == "POST" else None)
-    if form.is_valid():
-        try:
-            _remove(request, stored, form.cleaned_data)
-        except RemovalRefused as error:
-            site.message_user(request, str(error), messages.ERROR)
-        except _OutOfTime:
-            text = _("Not all deliveries have been deleted yet. Submit the form again.")
-            site.message_user(request, text, messages.WARNING)
-        else:
-            site.message_user(request, _("Removed."), messages.SUCCESS)
-            return HttpResponseRedirect(site.list_address())
-    context = {
-        "title": _("Remove patterns") if stored.is_in_use else _("Remove"),
-        "subtitle": queue_of(destination),
-        "stored": stored,
-        "open": stored.deliveries.open().count(),
-        "dead": stored.deliveries.dead().count(),
-        "form": form,
-    }
-    return site.respond(request, "remove.html", context)
-
-
-def _remove(request: HttpRequest, stored: Stored, given: dict[str, Any]) -> None:
-    name, patterns = queue_of(stored.destination), stored.undeclared_patterns
-    by, reason = Actor.of_request(request), given["reason"]
-    if stored.is_in_use and patterns:
-        which = f"{name}: {', '.join(patterns)}"
-        with audited("consumers.remove_patterns", which, by=by, reason=reason) as entry:
-            audit_selection(request, which, _("Patterns removed"), given["reason"])
-            remove_patterns(stored, patterns)
-            entry.count = len(patterns)
-        return
-    with_deliveries, ends = given.get("with_deliveries", False), monotonic() + _SECONDS
-
-    def stop_in_time(deleted: int) -> None:
-        entry.count = deleted
-        if monotonic() > ends:
-            entry.outcome = AuditOutcome.PARTIAL
-            raise _OutOfTime
-
-    check_removal(stored, with_deliveries=with_deliveries)
-    with audited("consumers.remove", name, by=by, reason=reason) as entry:
-        audit_selection(request, name, _("Removed"), given["reason"])
-        entry.count = remove(stored, with_deliveries=with_deliveries, progress=stop_in_time)

@@ -11,9 +11,7 @@ from django.http import HttpRequest
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.base import ReadOnlyAdmin, Row
-from django_outbox.admin.lists import split_aggregate
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.messages import event_identity
 from django_outbox.models import (
@@ -79,6 +77,8 @@ class ConsumerFilter(admin.SimpleListFilter):
 
     def lookups(self, request: HttpRequest, model_admin: Any) -> list[tuple[str, str]]:
         """Return a choice for each registered consumer."""
+        from django_outbox.consumers.registry import all_consumers
+
         return [(name, name) for name in sorted({each.name for each in all_consumers()})]
 
     def has_output(self) -> bool:
@@ -178,6 +178,8 @@ class AggregateCursorAdmin(ReadOnlyAdmin[AggregateCursor]):
         """Return the rows of the aggregate that the search term names as ``type:id``."""
         if not search_term.strip():
             return queryset, False
+        from django_outbox.admin.lists import split_aggregate
+
         kind, number = split_aggregate(search_term.strip())
         names = consumer_names(queryset.order_by())
         return queryset.filter(

@@ -1,4 +1,4 @@
-"""Filtering and pagination for admin lists whose tables are too large to count."""
+"""The list of messages and its filters, which never read the whole table."""
 
 from __future__ import annotations
 
@@ -8,9 +8,7 @@ from typing import TYPE_CHECKING, Any, cast
 from django import forms
 from django.contrib.admin.views.main import ChangeList
 from django.core.exceptions import ValidationError
-from django.core.paginator import Paginator
 from django.http import HttpRequest, QueryDict
-from django.utils.functional import cached_property
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.event_types.registry import all_event_types
@@ -26,30 +24,9 @@ if TYPE_CHECKING:
 
     from django_outbox.models import OutboxMessage
 
-    _Paginator = Paginator[Any]
-else:
-    _Paginator = Paginator
-
 #: The time limit in seconds for a search by unindexed columns. The list then says how far it has
 #: searched.
 SECONDS = 3.0
-
-
-class CappedPaginator(_Paginator):
-    """A paginator that counts at most ``COUNTED`` rows. Use a filter to reach the other rows."""
-
-    @cached_property
-    def count(self) -> int:
-        """Return the number of rows, or ``COUNTED`` if there are more."""
-        if isinstance(self.object_list, list):
-            return len(self.object_list)
-        rows = cast("QuerySet[Any]", self.object_list)
-        return rows[:COUNTED].count()
-
-    @property
-    def is_capped(self) -> bool:
-        """Return whether there may be more rows than were counted."""
-        return self.count >= COUNTED
 
 
 # The filters in the URL. The list, the confirmation page and the actions all parse the same query

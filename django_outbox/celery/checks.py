@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from pathlib import Path
 from typing import Any, Final
 
 from django.conf import settings as django_settings
@@ -14,13 +12,12 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.conf import outbox_settings
+from django_outbox.parts import unloaded_celery_apps
 from django_outbox.rabbitmq.checks import DEAD_LETTER_ARGUMENT, no_dead_letters, valid_topology
 from django_outbox.routing import Kind
 
 #: The packages whose task classes take a lock when a task is called.
 _LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
-#: Matches a line of source code that calls ``OutboxCelery(`` or ``send_through_outbox(``.
-_SET_UP: Final = re.compile(r"^[^#\n]*\b(?:OutboxCelery|send_through_outbox)\(", re.MULTILINE)
 
 
 def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -33,7 +30,7 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
         if getattr(django_settings, "OUTBOX", {}).get("CELERY"):
             yield no_celery_app()
         else:
-            yield from map(app_not_loaded, _unloaded_app_modules())
+            yield from map(app_not_loaded, unloaded_celery_apps())
     elif str(app.conf.result_backend or "").startswith("rpc"):
         yield results_need_the_broker()
     if "django_outbox.celery.app" in sys.modules:
@@ -45,23 +42,6 @@ def _outbox_app() -> Any:
     settings = outbox_settings()
     routes = settings.routes.of_kind(Kind.CELERY_TASK).routes
     return next((settings.publishers[route.publisher].options["APP"] for route in routes), None)
-
-
-def _unloaded_app_modules() -> Iterator[str]:
-    """Yield the modules that connect a Celery app to the outbox but have not been imported.
-
-    Only files named ``*celery*.py`` in the packages that contain the settings module are searched.
-    """
-    package = str(getattr(django_settings, "SETTINGS_MODULE", None) or "")
-    while package := package.rpartition(".")[0]:
-        for folder in getattr(sys.modules.get(package), "__path__", ()):
-            for path in sorted(Path(folder).glob("*celery*.py")):
-                name = f"{package}.{path.stem}"
-                with suppress(OSError):
-                    if name not in sys.modules and _SET_UP.search(
-                        path.read_text("utf-8", "replace")
-                    ):
-                        yield name
 
 
 def _check_current_app(app: Any) -> Iterator[CheckMessage]:

@@ -1,116 +1,115 @@
 """System checks, which report a misconfiguration before it causes a failure.
 
-Ids are never reused; each has a line in docs/reference/checks.md.
+Ids are never reused; each has a line in docs/reference/checks.md. A check's module is imported when
+the check runs. Most commands run the checks, so a check imports what it needs for an optional part
+only after it has found that part in the settings.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Mapping
 from functools import cache, wraps
-from typing import Any, TypeAlias
+from typing import Any, Final
 
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.celery import checks as celery
-from django_outbox.checks import (
-    databases,
-    dead_letters,
-    deliveries,
-    django_tasks,
-    event_types,
-    idempotency,
-    mail,
-    retry_schedules,
-    settings,
-    tenants,
-)
+from django_outbox import parts
 from django_outbox.conf import settings_problems
-from django_outbox.kafka import checks as kafka
-from django_outbox.rabbitmq import checks as rabbitmq
+from django_outbox.lazy import on_use
 
 __all__ = ["register_checks"]
 
-
-_Check: TypeAlias = Callable[..., Iterable[CheckMessage]]
-
-_ALWAYS: tuple[_Check, ...] = (
-    settings.check_settings,
-    settings.check_environment,
-    settings.check_consumers,
-    settings.check_personal_members,
-    settings.check_tasks,
-    tenants.check_hook,
+_ALWAYS: Final = (
+    "checks.settings.check_settings",
+    "checks.settings.check_environment",
+    "checks.settings.check_consumers",
+    "checks.settings.check_personal_members",
+    "checks.settings.check_tasks",
+    "checks.tenants.check_hook",
 )
-_WITH_VALID_SETTINGS: tuple[_Check, ...] = (
-    settings.check_publishers,
-    settings.check_lease,
-    settings.check_archive,
-    settings.check_routes,
-    settings.check_source,
-    settings.check_topics,
-    event_types.check_typed_consumers,
-    event_types.check_subjects,
-    settings.check_topology,
-    settings.check_debezium,
-    idempotency.check_sealing,
-    dead_letters.check_table,
-    celery.check_calls,
-    django_tasks.check_task_routes,
-    mail.check_backends,
-    rabbitmq.check_partitions,
-    retry_schedules.check_retry_schedules,
-    kafka.check_config,
-    deliveries.check_routes,
-    databases.check_database,
-    databases.check_business_models,
+_WITH_VALID_SETTINGS: Final = (
+    "checks.settings.check_publishers",
+    "checks.settings.check_lease",
+    "checks.settings.check_archive",
+    "checks.settings.check_routes",
+    "checks.settings.check_source",
+    "checks.settings.check_topics",
+    "checks.event_types.check_typed_consumers",
+    "checks.event_types.check_subjects",
+    "checks.settings.check_topology",
+    "checks.settings.check_debezium",
+    "checks.idempotency.check_sealing",
+    "checks.dead_letters.check_table",
+    "celery.checks.check_calls",
+    "checks.django_tasks.check_task_routes",
+    "checks.mail.check_backends",
+    "rabbitmq.checks.check_partitions",
+    "checks.retry_schedules.check_retry_schedules",
+    "kafka.checks.check_config",
+    "checks.deliveries.check_routes",
+    "checks.databases.check_database",
+    "checks.databases.check_business_models",
 )
-_FOR_DEPLOYMENT: tuple[_Check, ...] = (
-    settings.check_publishers_for_production,
-    settings.check_relay_of_its_own,
-    settings.check_retention,
-    settings.check_source_is_set,
-    settings.check_seen_in_cache,
-    celery.check_dead_letters,
-    celery.check_task_classes,
-    mail.check_encryption,
-    rabbitmq.check_dead_letters,
+_FOR_DEPLOYMENT: Final = (
+    "checks.settings.check_publishers_for_production",
+    "checks.settings.check_relay_of_its_own",
+    "checks.settings.check_retention",
+    "checks.settings.check_source_is_set",
+    "checks.settings.check_seen_in_cache",
+    "celery.checks.check_dead_letters",
+    "celery.checks.check_task_classes",
+    "checks.mail.check_encryption",
+    "rabbitmq.checks.check_dead_letters",
 )
+_WITH_DATABASE: Final = (
+    "checks.databases.check_server",
+    "checks.tenants.check_routing",
+    "checks.event_types.check_index_tags",
+    "checks.deliveries.check_relays",
+)
+_FOR_DEPLOYMENT_WITH_DATABASE: Final = (
+    "checks.deliveries.check_stored_consumers",
+    "checks.databases.check_operation",
+)
+#: The checks in these modules are skipped unless the function returns something true.
+_ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
+    "celery.checks": parts.uses_celery,
+    "checks.mail": parts.outbox_mailers,
+    "kafka.checks": parts.uses_kafka,
+    "rabbitmq.checks": parts.uses_topology,
+}
 
 
 def register_checks() -> None:
     """Register all system checks of this package. Call this when the apps are ready."""
-    for check in _ALWAYS:
-        checks.register(check, "django_outbox")
-    for check in _WITH_VALID_SETTINGS:
-        checks.register(_if_settings_are_valid(check), "django_outbox")
-    for check in _FOR_DEPLOYMENT:
-        checks.register(_if_settings_are_valid(check), "django_outbox", deploy=True)
+    for path in _ALWAYS:
+        checks.register(on_use(path), "django_outbox")
+    for path in _WITH_VALID_SETTINGS:
+        checks.register(_if_it_applies(path), "django_outbox")
+    for path in _FOR_DEPLOYMENT:
+        checks.register(_if_it_applies(path), "django_outbox", deploy=True)
     # These checks do not have the tag "django_outbox". If that tag were requested, Django 6.1 would
     # run them even without --database.
-    checks.register(_if_settings_are_valid(databases.check_server), checks.Tags.database)
-    checks.register(_if_settings_are_valid(tenants.check_routing), checks.Tags.database)
-    checks.register(_if_settings_are_valid(event_types.check_index_tags), checks.Tags.database)
-    checks.register(_if_settings_are_valid(deliveries.check_relays), checks.Tags.database)
-    stored = _if_settings_are_valid(deliveries.check_stored_consumers)
-    checks.register(stored, checks.Tags.database, deploy=True)
-    operation = _if_settings_are_valid(databases.check_operation)
-    checks.register(operation, checks.Tags.database, deploy=True)
+    for path in _WITH_DATABASE:
+        checks.register(_if_it_applies(path), checks.Tags.database)
+    for path in _FOR_DEPLOYMENT_WITH_DATABASE:
+        checks.register(_if_it_applies(path), checks.Tags.database, deploy=True)
 
 
 # The result is cached because the apps may be loaded more than once, and Django ignores a second
 # registration only if it is the same function object.
 @cache
-def _if_settings_are_valid(
-    check: _Check,
-) -> Callable[..., list[CheckMessage]]:
-    """Wrap a check so that it is skipped while the ``OUTBOX`` setting is invalid.
+def _if_it_applies(path: str) -> Callable[..., list[CheckMessage]]:
+    """Wrap a check so that it is skipped if its part is not in use, or if ``OUTBOX`` is invalid.
 
     ``check_settings`` reports the invalid setting instead.
     """
+    check = on_use(path)
+    is_in_use = _ONLY_IF.get(path.rpartition(".")[0], lambda: True)
 
     @wraps(check)
     def checked(**kwargs: Any) -> list[CheckMessage]:
-        return [] if settings_problems() else list(check(**kwargs))
+        return [] if settings_problems() or not is_in_use() else list(check(**kwargs))
 
     return checked

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 from django.apps import apps
 from django.core import checks
@@ -19,12 +19,12 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
-from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.encryption.tenancy import detected
 from django_outbox.models import OutboxMessage, RelayProcess
-from django_outbox.operations.diagnoses import Diagnosis, diagnose
-from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.times import in_words
+
+if TYPE_CHECKING:
+    from django_outbox.operations.diagnoses import Diagnosis
 
 # Checks that the outbox's database exists, is supported and also holds the project's models. They
 # open a connection only if ``check --database`` names the alias.
@@ -287,6 +287,9 @@ def check_operation(
     alias = outbox_alias()
     if alias not in (databases or ()):
         return
+    from django_outbox.operations.diagnoses import diagnose
+    from django_outbox.operations.monitoring.stats import collect_stats
+
     try:
         if RelayProcess._meta.db_table in connections[alias].introspection.table_names():
             stats = collect_stats(database=alias, with_calls=False)
@@ -324,6 +327,8 @@ SELECT current_setting('autovacuum') = 'off' OR current_setting('track_counts') 
 
 
 def _vacuum(alias: str) -> Iterator[CheckMessage]:
+    from django_outbox.databases.vacuum import vacuum_holders
+
     table = connections[alias].ops.quote_name(OutboxMessage._meta.db_table)
     with connections[alias].cursor() as cursor:
         cursor.execute(_PARAMETERS, [table, table])

@@ -7,8 +7,8 @@ from typing import Any
 
 from django.core import checks
 
+from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.operations.dead_letters.queues import dead_letter_queues, keeps_in_table
 from django_outbox.publishers.registry import all_brokers
 
 
@@ -18,8 +18,10 @@ def check_table(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     No dead letters would then be moved from a broker to the database. A project without a broker
     gets no warning.
     """
-    if not keeps_in_table():
+    if outbox_settings().consumers.dead_letters_in != "table":
         return
+    from django_outbox.operations.dead_letters.queues import dead_letter_queues
+
     try:
         has_broker = any(each.is_configured for each in all_brokers())
         if not has_broker or dead_letter_queues():

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core import checks
 from django.core.checks import CheckMessage
@@ -19,8 +19,9 @@ from django_outbox.deliveries.destinations import (
     unstored_patterns,
 )
 from django_outbox.models import DestinationKind
-from django_outbox.operations.dead_letters.deliveries import queue_of
-from django_outbox.operations.stored_consumers import Stored, older_relays, stored_destinations
+
+if TYPE_CHECKING:
+    from django_outbox.operations.stored_consumers import Stored
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -46,6 +47,8 @@ def check_relays(
 ) -> Iterator[CheckMessage]:
     """Warn if the settings need deliveries, but a running relay is too old to create them."""
     if outbox_alias() in (databases or ()):
+        from django_outbox.operations.stored_consumers import older_relays
+
         # The checks also run before migrate. Other checks report a database that cannot be read.
         with suppress(DatabaseError):
             if names := older_relays():
@@ -61,6 +64,8 @@ def check_stored_consumers(
     alias = outbox_alias()
     if alias not in (databases or ()) or registry_problems():
         return
+    from django_outbox.operations.stored_consumers import stored_destinations
+
     with suppress(DatabaseError):
         for each in stored_destinations(alias):
             is_consumer = each.destination.kind == DestinationKind.CONSUMER
@@ -81,6 +86,8 @@ def deliveries_on_mongodb(pattern: str, alias: str) -> checks.Error:
 
 
 def not_in_the_code(stored: Stored) -> checks.Warning:
+    from django_outbox.operations.dead_letters.deliveries import queue_of
+
     name = queue_of(stored.destination)
     if stored.is_in_use:
         what = f"{name} is stored with the patterns {', '.join(stored.undeclared_patterns)}, which the code does not declare."

@@ -16,13 +16,11 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.subjects import topic_subjects
-from django_outbox.encryption.subjects.keys import database_problem
 from django_outbox.event_types.registry import (
     all_event_types,
     event_types_of,
     version_after_upcasting,
 )
-from django_outbox.operations.personal_data.index_tags import event_types_with_stale_tags
 
 
 def check_typed_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -58,6 +56,8 @@ def check_index_tags(databases: Sequence[str] | None = None, **kwargs: Any) -> l
         return []
     alias, stale = outbox_alias(), []
     if alias in databases:
+        from django_outbox.operations.personal_data.index_tags import event_types_with_stale_tags
+
         # Other checks report a database that is down or has no tables yet.
         with suppress(DatabaseError), transaction.atomic(using=alias):
             stale = list(event_types_with_stale_tags(alias))
@@ -83,6 +83,8 @@ def check_subjects(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     problem: str | None = "'django_outbox.encryption' is not in INSTALLED_APPS."
     if apps.is_installed("django_outbox.encryption"):
+        from django_outbox.encryption.subjects.keys import database_problem
+
         problem = database_problem(outbox_alias())
     if problem:
         yield CheckError(

@@ -10,7 +10,6 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.delivery import retry_policy
 from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -50,6 +49,8 @@ def _total_delay(consumer: Consumer) -> timedelta:
     """
     if not consumer.retry:
         return timedelta(0)
+    from django_outbox.consumers.delivery import retry_policy
+
     repeats = retry_policy(consumer).max_attempts - 1 - len(consumer.retry)
     total = sum(consumer.retry, consumer.retry[-1] * repeats)
     return timedelta(seconds=round(total.total_seconds() * (1 + SCHEDULE_JITTER)))

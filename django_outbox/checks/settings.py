@@ -5,6 +5,7 @@ They cover the settings, publishers, event types, consumers, encryption and depl
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from functools import partial
@@ -26,16 +27,9 @@ from django_outbox.conf import (
 )
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import is_on_mongodb, outbox_alias
-from django_outbox.databases.capturing import log_class
 from django_outbox.deliveries.destinations import delivering_publishers
-from django_outbox.encryption.conf import DEFAULT, INDEX, encryption_settings
-from django_outbox.encryption.conf import settings_problems as encryption_problems
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.event_types.schemas import CompiledSchema
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.operations.archive import configured_archive
-from django_outbox.operations.debezium import connector_target
-from django_outbox.operations.monitoring.topics import Gap, all_bindings, dead_ends
 from django_outbox.policies import PublisherConfig
 from django_outbox.publishers.base import Publisher
 from django_outbox.publishers.registry import (
@@ -48,7 +42,8 @@ from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, EVENT_KINDS, Kind
 
 # Checks of ``settings.OUTBOX``, including its publishers, routes and archive.
 
-_URI_REFERENCE = CompiledSchema({"format": "uri-reference"})
+#: Matches the usual sources, such as "/billing", which are valid without asking the validator.
+_PLAIN_PATH = re.compile(r"(/[\w.-]+)*/?", re.ASCII)
 
 #: Publishers that confirm messages without delivering them outside the current process.
 _FORGETFUL = (
@@ -100,6 +95,8 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that ``OUTBOX["ARCHIVE"]``, which receives messages before they are pruned, is usable."""
+    from django_outbox.operations.archive import configured_archive
+
     try:
         configured_archive()
     except ImproperlyConfiguredOutbox as error:
@@ -123,7 +120,11 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_source(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that ``OUTBOX["SOURCE"]`` is a URI reference, as CloudEvents 1.0 requires."""
     source = outbox_settings().source
-    if _URI_REFERENCE.violations(source):
+    if _PLAIN_PATH.fullmatch(source):
+        return
+    from django_outbox.event_types.schemas import CompiledSchema
+
+    if CompiledSchema({"format": "uri-reference"}).violations(source):
         yield no_uri_reference(source)
 
 
@@ -234,6 +235,9 @@ def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:
         or alias not in connections.settings
     ):
         return
+    from django_outbox.databases.capturing import log_class
+    from django_outbox.operations.debezium import connector_target
+
     for needed in (partial(log_class, alias), connector_target):
         try:
             needed()
@@ -258,6 +262,8 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     in_publishers = any("QUEUES" in each.options for each in settings.publishers.values())
     if not (settings.topology or in_publishers) or registry_problems():
         return  # Return early, so that no broker's client library is imported.
+    from django_outbox.operations.monitoring.topics import Gap, all_bindings, dead_ends
+
     try:
         queues = [queue for broker in all_brokers() for queue in broker.queues()]
     except ImproperlyConfiguredOutbox as error:
@@ -331,10 +337,16 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
         sealed.append(f"{DJANGO_TASKS}.#")
     indexed = sorted({each.topic for each in all_event_types() if each.index_by})
     topics = sorted({*sealed, *indexed})
-    if not topics or encryption_problems():
+    if not topics:
+        return []
+    from django_outbox.encryption.conf import settings_problems as encryption_problems
+
+    if encryption_problems():
         return []
     if not apps.is_installed("django_outbox.encryption"):
         return [encryption_not_installed(topics)]
+    from django_outbox.encryption.conf import DEFAULT, INDEX, encryption_settings
+
     settings = encryption_settings()
     sealed = [topic for topic in sealed if topic not in settings.topic_providers]
     missing = [(DEFAULT, sealed), (INDEX, indexed)]

@@ -31,9 +31,7 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.jwe import open_member, seal_member
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.error_details import full_traceback, shows_details
 from django_outbox.logs import class_name, raised_at
@@ -168,6 +166,7 @@ def _storable(row: StoredFailure, text: str, message: Message, alias: str) -> di
         return None
     if not has_keyring():
         return {"text": text} if shows_details() else None
+    from django_outbox.encryption.conf import keyring
     from django_outbox.encryption.keys.fingerprints import verify_for_writing  # It needs that app.
 
     try:
@@ -194,8 +193,11 @@ def _warn(message: Message, what: str, error: Exception) -> None:
 
 def has_keyring() -> bool:
     """Return whether the project has a default keyring, without loading it."""
-    is_installed = apps.is_installed("django_outbox.encryption")
-    return is_installed and DEFAULT in encryption_settings().providers
+    if not apps.is_installed("django_outbox.encryption"):
+        return False
+    from django_outbox.encryption.conf import DEFAULT, encryption_settings
+
+    return DEFAULT in encryption_settings().providers
 
 
 def encrypted_traceback(row: StoredFailure, text: str) -> dict[str, str]:
@@ -204,6 +206,9 @@ def encrypted_traceback(row: StoredFailure, text: str) -> dict[str, str]:
     The default keyring's primary key is used. The value cannot be decrypted in another row.
     """
     __traceback_hide__ = True
+    from django_outbox.encryption.conf import keyring
+    from django_outbox.encryption.jwe import seal_member
+
     value = json.dumps(text, ensure_ascii=False)
     return {_ENCRYPTED: seal_member(value, keyring=keyring(), **_place(row))}
 
@@ -216,6 +221,9 @@ def traceback_in(row: StoredFailure) -> str:
     __traceback_hide__ = True
     stored = row.traceback or {}
     if _ENCRYPTED in stored:
+        from django_outbox.encryption.conf import keyring
+        from django_outbox.encryption.jwe import open_member
+
         return str(json.loads(open_member(stored[_ENCRYPTED], keyring=keyring(), **_place(row))))
     return str(stored.get("text", ""))
 

@@ -7,15 +7,18 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from django.apps import apps
 from django.db import NotSupportedError, connections, router
 from django.db.models import Model
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases.base import Database
 from django_outbox.encryption.tenancy import Tenants, configured
 from django_outbox.tenants import bound_to_outbox
+
+if TYPE_CHECKING:
+    from django_outbox.databases.base import Database
 
 #: Maps Django's vendor name to the module and the name of its ``Database`` subclass.
 _VENDORS = {
@@ -138,3 +141,12 @@ def is_on_mongodb() -> bool:
     """Return whether the outbox is in MongoDB, which lacks some features. This does not connect."""
     alias = outbox_alias()
     return alias in connections.settings and connections[alias].vendor == "mongodb"
+
+
+if not TYPE_CHECKING:
+
+    def __getattr__(name: str) -> Any:
+        # The models import this package, but do not need the SQL of ``Database`` (PEP 562).
+        if name != "Database":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module(f"{__name__}.base").Database

@@ -50,9 +50,10 @@ from django_outbox.encryption.keys.keyrings import (
     is_kid,
     without_invisible,
 )
+from django_outbox.encryption.wrapper import WRAPPER as WRAPPER
+from django_outbox.encryption.wrapper import is_wrapper as is_wrapper
+from django_outbox.encryption.wrapper import wrap as wrap
 
-#: The only key of the JSON object that replaces an encrypted field.
-WRAPPER = "$jwe"
 _KEY_BYTES, _NONCE_BYTES, _TAG_BYTES = 32, 12, 16
 _LONGEST_TOPIC = 255
 _SURROGATE = re.compile("[\ud800-\udfff]")
@@ -362,29 +363,6 @@ def parse_jwks(text: str) -> tuple[Key, ...]:
     if not keys:
         raise KeyringError("has no keys.", cause="empty")
     return tuple(keys)
-
-
-def wrap(token: str) -> dict[str, str]:
-    """Return the JSON object that replaces an encrypted field in a payload.
-
-    :param token: The encrypted value, as returned by ``seal_member()``.
-    :returns: ``{"$jwe": token}``.
-    """
-    return {WRAPPER: token}
-
-
-def is_wrapper(value: object) -> bool:
-    """Return whether a value has the form of an encrypted payload field.
-
-    :param value: Any value from a payload.
-    :returns: True if the value looks like a result of ``wrap()``. The content is not verified.
-    """
-    return (
-        isinstance(value, Mapping)
-        and value.keys() == {WRAPPER}
-        and isinstance(value[WRAPPER], str)
-        and value[WRAPPER].count(".") == 4
-    )
 
 
 def _parts(token: str) -> list[str]:

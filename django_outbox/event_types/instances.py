@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import fields
 from typing import Any, TypeVar
 
-from django_outbox.encryption.jwe import WRAPPER
+from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
 from django_outbox.event_types.erased_instances import instance_with_erased
 from django_outbox.event_types.erased_message import ErasedMessage

@@ -15,15 +15,13 @@ from functools import cached_property
 from typing import Any
 
 from django_outbox.conf import outbox_settings
-from django_outbox.encryption.conf import DEFAULT, encryption_settings, keyring, topic_keys
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     KeyDestroyed,
     PlaintextFound,
 )
-from django_outbox.encryption.jwe import WRAPPER, member_subject_key, wrap
 from django_outbox.encryption.subjects import Erased
-from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.wrapper import WRAPPER, wrap
 from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import (
     EventType,
@@ -34,13 +32,6 @@ from django_outbox.event_types.registry import (
 )
 from django_outbox.event_types.schemas import Violation
 from django_outbox.event_types.sealed_member import SealedMember
-from django_outbox.event_types.sealing import (
-    erased_members,
-    null_erased,
-    open_members,
-    sealed_members,
-    subject_in,
-)
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
 from django_outbox.messages import Message, json_fault, read_json
@@ -90,7 +81,11 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     opened = received is None
     if received is not None:
         opened = _check_and_open(received, message, payload, open_sealed)
-    is_erased = open_sealed and not opened and any(erased_members(payload))
+    is_erased = False
+    if open_sealed and not opened:
+        from django_outbox.event_types.sealing import erased_members
+
+        is_erased = any(erased_members(payload))
     try:
         version, payload = upcast(message.topic, message.schema_version, payload)
     except NoUpcaster:
@@ -120,6 +115,8 @@ def _read_undescribed(message: Message) -> Message:
     other_source = _other_source(message)
     if not other_source or f'"{WRAPPER}"' not in message.body:
         return message
+    from django_outbox.event_types.sealing import erased_members, open_members, sealed_members
+
     payload = _parsed(message)
     topic, event_id = message.topic, message.canonical_event_id
     try:
@@ -128,6 +125,8 @@ def _read_undescribed(message: Message) -> Message:
         return message  # Without a schema, nothing says that this field must be decryptable.
     if any(erased_members(payload)):
         return _erased_message(message, payload, message.schema_version)
+    from django_outbox.encryption.conf import topic_keys
+
     text = json.dumps(payload, ensure_ascii=False) if topic_keys(topic) else message.body
     return _with_body(message, text, message.schema_version, stays_sealed=not is_open)
 
@@ -146,6 +145,8 @@ class PartlySealedMessage(Message):
     @cached_property
     def payload(self) -> Any:
         """The payload, with a ``SealedMember`` for each field that could not be decrypted."""
+        from django_outbox.event_types.sealing import sealed_members
+
         payload = read_json(self.body)
         for member in sealed_members(payload):
             member.replace(SealedMember(member.value[WRAPPER], self.topic, self.source))
@@ -154,6 +155,8 @@ class PartlySealedMessage(Message):
 
 def _erased_message(message: Message, payload: Any, version: int) -> ErasedMessage:
     __traceback_hide__ = True
+    from django_outbox.event_types.sealing import null_erased
+
     erased = null_erased(payload)
     given = {each.name: getattr(message, each.name) for each in fields(Message)}
     given |= {"body": json.dumps(payload, ensure_ascii=False), "schema_version": version}
@@ -174,9 +177,15 @@ def _outlived_its_subject(received: EventType, payload: Any) -> bool:
     because an erasure cannot rewrite the copies that wait in a broker.
     """
     __traceback_hide__ = True
+    from django_outbox.encryption.subjects import keys as subject_keys
+    from django_outbox.event_types.sealing import subject_in
+
     subject = subject_in(received, payload)
     if subject is None or not subject_keys.is_configured():
         return False
+    from django_outbox.encryption.jwe import member_subject_key
+    from django_outbox.event_types.sealing import sealed_members
+
     tokens = [member.value[WRAPPER] for member in sealed_members(payload)]
     return not all(map(member_subject_key, tokens)) and subject_keys.is_erased(subject)
 
@@ -200,6 +209,8 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
     _refuse_forbidden(message, received, payload)
     if not received.has_personal:
         return True
+    from django_outbox.encryption.conf import DEFAULT, encryption_settings
+
     other_source = _other_source(message)
     settings = encryption_settings()
     has_ring = DEFAULT in settings.providers
@@ -209,6 +220,9 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
     if _outlived_its_subject(received, payload):
         _mark_erased(received, payload)
         return False
+    from django_outbox.encryption.conf import keyring
+    from django_outbox.event_types.sealing import open_members
+
     ring = keyring() if has_ring else None
     members = list(received.sensitive_fields.members(payload, Mark.SENSITIVE))
     try:

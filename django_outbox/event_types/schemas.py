@@ -15,10 +15,11 @@ from dataclasses import dataclass, field
 from datetime import date
 from functools import lru_cache
 from itertools import islice
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from urllib.parse import unquote, urljoin
 
-import jsonschema_rs
+if TYPE_CHECKING:
+    import jsonschema_rs
 
 Schema = Mapping[str, Any]
 
@@ -91,6 +92,8 @@ class CompiledSchema:
     def __init__(
         self, schema: Schema, formats: Mapping[str, Callable[[str], bool]] | None = None
     ) -> None:
+        import jsonschema_rs
+
         self._schema = schema
         try:
             self._validator = jsonschema_rs.Draft202012Validator(
@@ -119,6 +122,8 @@ class CompiledSchema:
 
     def _violation(self, error: jsonschema_rs.ValidationError) -> Violation:
         __traceback_hide__ = True
+        import jsonschema_rs
+
         path = error.evaluation_path
         keyword = error.kind.name
         if keyword == "falseSchema":
@@ -182,6 +187,8 @@ def name_matches(pattern: str, name: str) -> bool:
 
 @lru_cache(maxsize=1024)
 def _pattern(pattern: str) -> jsonschema_rs.Draft202012Validator:
+    import jsonschema_rs
+
     return jsonschema_rs.Draft202012Validator({"pattern": pattern}, offline=True)
 
 

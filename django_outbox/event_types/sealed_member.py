@@ -6,7 +6,7 @@ import sys
 from typing import Any, NoReturn
 
 from django_outbox.encryption.exceptions import EncryptionError, UnknownKey
-from django_outbox.encryption.jwe import WRAPPER, member_kid, member_subject_key, wrap
+from django_outbox.encryption.wrapper import WRAPPER, wrap
 
 #: The modules of serialisers that call ``len()`` on every dictionary. They may do so on a
 #: ``SealedMember`` without an error.
@@ -35,6 +35,8 @@ class SealedMember(dict[str, str]):
     @property
     def kid(self) -> str | None:
         """The id of the missing key, or None if the token does not contain a key id."""
+        from django_outbox.encryption.jwe import member_kid
+
         try:
             return member_kid(self[WRAPPER])
         except EncryptionError:
@@ -75,6 +77,8 @@ class SealedMember(dict[str, str]):
 
     def refuse(self, *args: object) -> NoReturn:
         """Raise ``UnknownKey``, which says how to get the missing key."""
+        from django_outbox.encryption.jwe import member_subject_key
+
         if member_subject_key(self[WRAPPER]) is not None:
             raise UnknownKey(
                 f"is the key of a person in {self.source!r}, and cannot be exported. Ask that"

@@ -15,9 +15,7 @@ from uuid import UUID
 
 from django.apps import apps
 
-from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.jwe import open_member, seal_member
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 ENCRYPTED: Final = "$encrypted"
@@ -51,11 +49,17 @@ class Binding:
         The keyring's primary key is used. Call ``verify_key()`` first.
         """
         __traceback_hide__ = True
+        from django_outbox.encryption.conf import keyring
+        from django_outbox.encryption.jwe import seal_member
+
         return {ENCRYPTED: seal_member(text, keyring=keyring(), **self._place())}
 
     def decrypt(self, token: str) -> str:
         """Decrypt a value of this column and row to JSON text, or raise ``EncryptionError``."""
         __traceback_hide__ = True
+        from django_outbox.encryption.conf import keyring
+        from django_outbox.encryption.jwe import open_member
+
         ring = keyring()
         try:
             return open_member(token, keyring=ring, **self._place())
@@ -77,6 +81,7 @@ def verify_key(alias: str) -> None:
         raise ImproperlyConfiguredOutbox(
             "SEAL_RESPONSES and SEAL_OUTCOMES need 'django_outbox.encryption' in INSTALLED_APPS."
         )
+    from django_outbox.encryption.conf import keyring
     from django_outbox.encryption.keys.fingerprints import verify_for_writing  # It needs that app.
 
     verify_for_writing(keyring(), alias)

@@ -1,7 +1,6 @@
 """System checks for the ``CONFIG`` option of Kafka publishers.
 
-Every process imports this module, so it loads the client library only when a Kafka publisher is configured. The
-messages name properties but never their values.
+The messages name properties but never their values.
 """
 
 from __future__ import annotations

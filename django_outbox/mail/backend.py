@@ -19,9 +19,10 @@ from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import class_name
 from django_outbox.mail.content import Content, content_size, to_content
-from django_outbox.mail.mailers import DEFAULT, real_backend, real_backend_class, topic_of
+from django_outbox.mail.mailers import real_backend, real_backend_class, topic_of
 from django_outbox.mail.options import UnstorableOption
 from django_outbox.packed_messages import write_document
+from django_outbox.parts import DEFAULT_MAILER
 from django_outbox.routing import Kind
 
 logger = logging.getLogger("django_outbox.mail")
@@ -62,7 +63,7 @@ class EmailBackend(BaseEmailBackend):
         super().__init__(**own)
         self.fail_silently = fail_silently
         self.using = using
-        self._mailer: str = own.get("alias") or DEFAULT
+        self._mailer: str = own.get("alias") or DEFAULT_MAILER
 
     def send_messages(self, email_messages: Sequence[EmailMessage]) -> int:
         """Store the messages in the outbox, all or none, and return how many were stored or sent.

@@ -5,11 +5,8 @@ A *mailer* is an entry of Django's ``MAILERS`` setting. A project without that s
 
 from __future__ import annotations
 
-import warnings
-from collections.abc import Mapping
-from typing import Any, Final
+from typing import Final
 
-from django.conf import settings
 from django.core import mail
 from django.core.exceptions import ImproperlyConfigured
 from django.core.mail.backends.base import BaseEmailBackend
@@ -17,43 +14,11 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.parts import DEFAULT_MAILER, MAIL_BACKENDS, defined_mailers, outbox_mailers
 from django_outbox.policies import PublisherConfig
 from django_outbox.routing import MAIL, Kind, Route, fitting_topic
 
-DEFAULT: Final = "default"
-#: The settings that ``mail_routes`` reads, beside ``OUTBOX``.
-SETTING_NAMES: Final = ("EMAIL_BACKEND", "MAILERS")
-_BACKENDS: Final = ("django_outbox.mail.EmailBackend", "django_outbox.mail.backend.EmailBackend")
 _PUBLISHER: Final = "django_outbox.mail.publisher.MailPublisher"
-
-
-def defined_mailers() -> Mapping[str, Any] | None:
-    """Return the ``MAILERS`` setting, or None if it is not set or Django is older than 6.1."""
-    found = getattr(settings, "MAILERS", None) if hasattr(mail, "mailers") else None
-    return found if isinstance(found, Mapping) else None
-
-
-def outbox_mailers() -> list[str]:
-    """Return the aliases of the entries in Django's ``MAILERS`` that use the outbox's e-mail backend.
-
-    Without that setting, ``EMAIL_BACKEND`` counts as the entry ``"default"``. If no entry uses the
-    backend, the result is ``["default"]`` if ``OUTBOX["MAIL"]`` is set, and otherwise empty.
-    """
-    defined = defined_mailers()
-    if defined is None:
-        # Django 6.1 warns whoever reads this setting, even in a project that sends no mail.
-        with warnings.catch_warnings(action="ignore"):
-            backend = getattr(settings, "EMAIL_BACKEND", None)
-        aliases = [DEFAULT] if backend in _BACKENDS else []
-    else:
-        aliases = [
-            alias
-            for alias, config in defined.items()
-            if isinstance(config, Mapping) and config.get("BACKEND") in _BACKENDS
-        ]
-    outbox = getattr(settings, "OUTBOX", None)
-    is_wanted = isinstance(outbox, Mapping) and outbox.get("MAIL") is not None
-    return aliases or ([DEFAULT] if is_wanted else [])
 
 
 def topic_of(mailer: str) -> str:
@@ -69,7 +34,7 @@ def mail_routes() -> dict[Route, PublisherConfig]:
     Each alias has its own publisher, so that the outage of one mail server does not stop the
     others.
     """
-    aliases = sorted(outbox_mailers(), key=lambda alias: alias == DEFAULT)
+    aliases = sorted(outbox_mailers(), key=lambda alias: alias == DEFAULT_MAILER)
     routes = {}
     for alias in aliases:
         # The last route also takes the mail of removed mailers, which must not reach a route for events.
@@ -122,7 +87,7 @@ def real_backend_class(mailer: str) -> type | None:
         path = outbox_settings().mail.backend
         if defined is not None:
             config = defined[mailer]
-            if config.get("BACKEND") in _BACKENDS:
+            if config.get("BACKEND") in MAIL_BACKENDS:
                 config = defined[config["OPTIONS"]["using"]]
             path = config.get("BACKEND", "django.core.mail.backends.smtp.EmailBackend")
         found: type = import_string(path)

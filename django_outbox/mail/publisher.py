@@ -37,10 +37,11 @@ from django_outbox.mail.failures import (
     receipt_for,
     receipt_for_status,
 )
-from django_outbox.mail.mailers import DEFAULT, real_backend
+from django_outbox.mail.mailers import real_backend
 from django_outbox.mail.refusals import Refusals
 from django_outbox.messages import Message
 from django_outbox.packed_messages import read_document
+from django_outbox.parts import DEFAULT_MAILER
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.signals import mail_sent, notify
 from django_outbox.tenants import TenantRefused, UnknownTenant, current_tenant, in_tenant_of
@@ -70,7 +71,7 @@ class MailPublisher(InProcessPublisher):
         backend_for: Callable[[str], BaseEmailBackend] = real_backend,
     ) -> None:
         super().__init__(alias, options)
-        self._mailer: str = options.get("MAILER", DEFAULT)
+        self._mailer: str = options.get("MAILER", DEFAULT_MAILER)
         self._backend_for = backend_for
         self._lock = threading.RLock()
         self._connection: Connection | None = None

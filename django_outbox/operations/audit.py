@@ -21,19 +21,19 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
-from django_outbox.encryption.audit import Report, action_starting
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured, confined_tenant
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
-from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.prune import register_expired
 from django_outbox.tenants import current_tenant, retirement_of, sharing_tenant
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
     from django_stubs_ext import StrOrPromise
+
+    from django_outbox.encryption.audit import Report
+    from django_outbox.operations.messages.selection import Selection
 
 logger = logging.getLogger(__name__)
 
@@ -263,15 +263,8 @@ def _tenants_with_log() -> list[str | None]:
     return [str(name) for name in hook.names()]
 
 
-def install() -> None:
-    """Make pruning delete old audit log entries, and add the encryption app's actions to the audit
-    log.
-    """
-    register_expired("audit_entries", _expired)
-    action_starting.connect(_record_report)
-
-
-def _expired(alias: str) -> QuerySet[AuditEntry] | None:
+def expired(alias: str) -> QuerySet[AuditEntry] | None:
+    """Return the entries that pruning should delete, or None if they are kept forever."""
     age = outbox_settings().retention.audit
     if age is None or not has_table(AuditEntry, alias):
         return None
@@ -280,7 +273,8 @@ def _expired(alias: str) -> QuerySet[AuditEntry] | None:
 
 
 @contextmanager
-def _record_report(report: Report, request: HttpRequest | None, **kwargs: Any) -> Iterator[None]:
+def record_report(report: Report, request: HttpRequest | None, **kwargs: Any) -> Iterator[None]:
+    """Add an action of the encryption app to the audit log. This receives ``action_starting``."""
     by = None if request is None else Actor.of_request(request)
     with audited(report.action, report.selection, by=by) as entry:
         try:

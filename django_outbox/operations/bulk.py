@@ -21,7 +21,6 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable
-from django_outbox.operations.prune import register_cleanup
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.
@@ -156,15 +155,11 @@ def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
     entry.refresh_from_db(using=outbox_alias())
 
 
-def install() -> None:
-    """Make pruning cancel the bulk actions that nobody has continued for a day.
+def cancel_abandoned(alias: str) -> None:
+    """Cancel the bulk actions that nobody has continued for a day. Pruning calls this.
 
     Cancelling deletes an action's stored search filters, which may identify a person.
     """
-    register_cleanup(_cancel_abandoned)
-
-
-def _cancel_abandoned(alias: str) -> None:
     if not has_table(AuditEntry, alias):
         return
     unfinished = AuditEntry.objects.using(alias).filter(outcome=AuditOutcome.UNFINISHED)

@@ -52,6 +52,7 @@ from django_outbox.models import (
     StoredResponse,
     TaskRun,
 )
+from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive, parts_by_size
 from django_outbox.signals import send_messages_pruned
 from django_outbox.tenants import current_tenant
@@ -118,27 +119,6 @@ class _DueRows:
     """
 
 
-_registered: dict[str, Callable[[str], QuerySet[Any] | None]] = {}
-
-
-def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) -> None:
-    """Make pruning delete the rows of another table. Call this in an app's ``ready()``.
-
-    :param name: The name under which ``Pruned.others`` and the command's output count the rows.
-    :param expired: A function that takes the alias of the outbox's database. It returns a queryset
-        of the rows to delete, ordered by indexed columns, or None to delete nothing.
-    """
-    _registered[name] = expired
-
-
-_cleanups: set[Callable[[str], None]] = set()
-
-
-def register_cleanup(clean: Callable[[str], None]) -> None:
-    """Make pruning call a function with the alias of the outbox's database, except in a dry run."""
-    _cleanups.add(clean)
-
-
 def prune(
     *,
     max_seconds: float | None = None,
@@ -175,7 +155,7 @@ def prune(
             if not is_alone:
                 others_at_work = True
                 return
-            for clean in _cleanups if alias == outbox_alias() and not dry_run else ():
+            for clean in prunable.cleanups if alias == outbox_alias() and not dry_run else ():
                 clean(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.
@@ -204,7 +184,9 @@ def prune(
     finally:
         if not dry_run:
             send_messages_pruned(dict(counts))
-    others = {name: counts.pop(name) for name in (*_registered, "failures") if name in counts}
+    others = {
+        name: counts.pop(name) for name in (*prunable.expired_rows, "failures") if name in counts
+    }
     return Pruned(
         **counts,
         partitions=partitions,
@@ -374,7 +356,7 @@ def _due_rows(
             yield _DueRows("consumer_processes", gone.order_by("id"))
         if database_for(alias).vendor != "mongodb" and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
-        for name, expired in _registered.items():
+        for name, expired in prunable.expired_rows.items():
             if (due := expired(alias)) is not None:
                 yield _DueRows(name, due)
     if retention.processed is not None:

@@ -222,9 +222,7 @@ def _forget_inbox(name: str) -> None:
 
 
 def watch_tenants() -> None:
-    """Retire each tenant that django-tenants deletes. Do nothing if it is not installed."""
-    if not apps.is_installed("django_tenants"):
-        return
+    """Retire each tenant that django-tenants deletes."""
     tenant_model = import_module("django_tenants.utils").get_tenant_model()
     for model in apps.get_models():
         if issubclass(model, tenant_model):  # A proxy model sends its own signals.

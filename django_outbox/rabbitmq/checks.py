@@ -1,6 +1,6 @@
 """System checks for ``OUTBOX["TOPOLOGY"]``.
 
-Every process imports this module, so it must not import pika at module level.
+The checks of Celery import this module, so it must not import pika at module level.
 """
 
 from __future__ import annotations

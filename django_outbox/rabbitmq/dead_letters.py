@@ -34,9 +34,9 @@ from django_outbox.consumers.dead_letters import (
     text_of,
 )
 from django_outbox.exceptions import DeadLettersUnavailable
+from django_outbox.logs.pika import quiet_pika
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import BrokerUnavailable
-from django_outbox.rabbitmq import quiet_pika
 from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.frames import Outgoing, parse_properties
 from django_outbox.rabbitmq.management import read_delivery_limit

@@ -7,8 +7,8 @@ from dataclasses import replace
 
 from pika.spec import NOT_FOUND
 
+from django_outbox.logs.pika import quiet_pika
 from django_outbox.publishers.broker import QueueDepth
-from django_outbox.rabbitmq import quiet_pika
 from django_outbox.rabbitmq.connection import CloseReason
 from django_outbox.rabbitmq.options import ConnectionOptions
 from django_outbox.rabbitmq.topology import AskingConnection, Topology

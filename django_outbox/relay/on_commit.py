@@ -17,13 +17,7 @@ from django.db import transaction
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
-from django_outbox.deliveries.destinations import routed_consumers
-from django_outbox.deliveries.runners import drain_together, registered_runners
-from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.relay.process import Stop
-from django_outbox.relay.runner import RelayRunner
-from django_outbox.relay.threads import RelayWithMail
 from django_outbox.signals import message_enqueued
 
 
@@ -64,6 +58,13 @@ def _publish(alias: str, ids: tuple[int, int]) -> None:
         return
     if not OutboxMessage.objects.using(alias).pending().filter(pk__range=ids, attempts=0).exists():
         return
+    from django_outbox.deliveries.destinations import routed_consumers
+    from django_outbox.deliveries.runners import drain_together, registered_runners
+    from django_outbox.deliveries.workers import DeliveryWorkers
+    from django_outbox.relay.process import Stop
+    from django_outbox.relay.runner import RelayRunner
+    from django_outbox.relay.threads import RelayWithMail
+
     _thread.is_publishing = True
     try:
         runners = [RelayRunner(RelayWithMail(database_for(alias))), *registered_runners(alias)]

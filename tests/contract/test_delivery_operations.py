@@ -11,7 +11,7 @@ from django_outbox.consumers.registry import Mode
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import Delivery, Destination, OutboxMessage
-from django_outbox.operations import prune as pruning
+from django_outbox.operations import prunable
 from django_outbox.operations.dead_letters import deliveries as dead_deliveries
 from django_outbox.operations.messages import changes
 from django_outbox.operations.messages.replay_to_consumer import messages_of
@@ -224,8 +224,8 @@ def test_a_new_route_does_not_delete_a_message_that_has_deliveries(outbox_settin
 
 
 def test_an_app_can_have_its_own_rows_pruned(monkeypatch):
-    monkeypatch.setattr(pruning, "_registered", {})
-    pruning.register_expired("old", lambda alias: Destination.objects.using(alias).order_by("id"))
+    monkeypatch.setattr(prunable, "expired_rows", {})
+    prunable.register_expired("old", lambda alias: Destination.objects.using(alias).order_by("id"))
     assert prune().others["old"] == 2
 
 

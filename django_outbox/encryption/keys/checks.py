@@ -21,6 +21,7 @@ from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.report import undecryptable
 from django_outbox.encryption.scanning import locations, survey
 from django_outbox.encryption.scanning.locations import Location
+from django_outbox.encryption.schema_errors import is_missing_column
 from django_outbox.encryption.tenancy import configured, detected
 
 
@@ -92,7 +93,7 @@ def _check_source(
             failed = [] if known else failed
     except Error as error:
         # A pending migration may add the column, and migrate has to be able to run.
-        if not fingerprints.is_missing_column(error):
+        if not is_missing_column(error):
             yield _not_verified(source, location, f"the query raised {type(error).__name__}")
         return
     for each in failed:

@@ -22,6 +22,7 @@ from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.encryption.tenancy import detected
 
 _Use = tuple[str, str | None, str, str, str]
@@ -47,10 +48,6 @@ _commit_hooks: dict[_Use, list[Any]] = {}
 #: time at which to check each again.
 _absent: dict[_Use, float] = {}
 _ABSENT_FOR = 60.0
-#: The error codes of PostgreSQL and MySQL for a missing table and a missing column. The exception
-#: class is not enough, because drivers use the same one for a missing privilege.
-_NO_TABLE = ("42P01", 1146)
-_NO_COLUMN = ("42703", 1054)
 
 
 def _forget() -> None:
@@ -195,23 +192,6 @@ def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
     """Undo ``mark_destroyed()`` in the database, so that the key can be used again."""
     rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
     rows.filter(ring=ring.name, kid=key.kid, fingerprint=key.fingerprint).update(destroyed_at=None)
-
-
-def is_missing_table(error: Error) -> bool:
-    """Return whether the database error means that a table does not exist."""
-    return _code(error) in _NO_TABLE or "no such table" in str(error)
-
-
-def is_missing_column(error: Error) -> bool:
-    """Return whether the database says that a column does not exist."""
-    return _code(error) in _NO_COLUMN or "no such column" in str(error)
-
-
-def _code(error: Error) -> object:
-    if error.args and isinstance(error.args[0], int):
-        return error.args[0]
-    cause = error.__cause__
-    return getattr(cause, "sqlstate", None) or getattr(cause, "pgcode", None)
 
 
 def record_after_migrate(*, using: str, **kwargs: Any) -> None:

@@ -14,7 +14,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
 from django.db.models import Model, QuerySet
 
-from django_outbox.encryption.keys.fingerprints import is_missing_table
+from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.encryption.tenancy import detected
 
 

@@ -15,7 +15,6 @@ from uuid import UUID
 from django.utils.functional import Promise
 
 from django_outbox.encryption.exceptions import InvalidSubject, SubjectErased
-from django_outbox.encryption.keys.keyrings import format_pae
 
 _KIND = re.compile(r"[a-z][a-z0-9_-]{0,49}")
 _UUID = re.compile(r"[0-9a-f]{8}(-?)(?:[0-9a-f]{4}\1){3}[0-9a-f]{12}", re.ASCII | re.IGNORECASE)
@@ -64,6 +63,8 @@ class Subject:
 
         Unlike the id itself, the hash is compared exactly even by a database that ignores case.
         """
+        from django_outbox.encryption.keys.keyrings import format_pae
+
         return sha256(format_pae("subject", tenant or "", self.kind, self.id)).hexdigest()[:32]
 
     def __str__(self) -> str:

@@ -34,6 +34,7 @@ from django_outbox.deliveries.runners import (
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import messages_in_words
+from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
@@ -45,9 +46,7 @@ from django_outbox.management.process import (
     pruners,
     task_consumer,
 )
-from django_outbox.operations.dead_letters.mover import movers
 from django_outbox.publishers.registry import close_publishers, receiver_for
-from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
@@ -212,6 +211,8 @@ class Command(ProcessCommand):
             if relay and isinstance(workers, DeliveryWorkers):
                 workers.store_consumers()
             if not isinstance(workers, DeliveryWorkers):
+                from django_outbox.operations.dead_letters.mover import movers
+
                 others += movers()
             others += pruners(options)
             if options["once"]:

@@ -24,6 +24,7 @@ from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.stuck import HandlerStuck
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
@@ -37,7 +38,6 @@ from django_outbox.management.process import (
 )
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
-from django_outbox.rabbitmq import quiet_pika
 from django_outbox.relay.health import (
     BrokerProbes,
     Condition,

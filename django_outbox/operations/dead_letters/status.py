@@ -1,38 +1,23 @@
-"""Include the dead letters stored in the database in the statistics, and prune the expired ones."""
+"""Include the dead letters stored in the database in the statistics."""
 
 from __future__ import annotations
 
 from collections import Counter
 from dataclasses import replace
-from functools import partial
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.models import DeadLetterStatus
-from django_outbox.operations.dead_letters.queues import IN_TABLE, keeps_in_table
-from django_outbox.operations.dead_letters.table import DeadLetterTable, expired
-from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.monitoring.extensions import StatusExtension, add_extension
-from django_outbox.operations.monitoring.figures import Count
-from django_outbox.operations.monitoring.flow import FlowRow
-from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.prune import register_expired
+from django_outbox.operations.monitoring.extensions import StatusExtension
+
+if TYPE_CHECKING:
+    from django_outbox.operations.monitoring.flow import FlowRow
+    from django_outbox.operations.monitoring.stats import Stats
 
 #: The maximum number of stored dead letters that are counted for one queue. Only an index is read.
 COUNTED: Final = 100_000
 #: The number of a queue's newest stored dead letters from which the most frequent cause is
 #: determined.
 _SAMPLE: Final = 200
-
-
-def install() -> None:
-    """Register stored dead letters with the statistics and with pruning. This runs when the app is
-    ready.
-    """
-    add_extension(StoredLettersStatus())
-    for status in DeadLetterStatus:
-        name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
-        register_expired(name, partial(expired, status))
 
 
 class StoredLettersStatus(StatusExtension):
@@ -42,8 +27,14 @@ class StoredLettersStatus(StatusExtension):
         """Return a copy of the statistics whose dead-letter counts include those stored in the
         database.
         """
+        from django_outbox.operations.dead_letters.queues import keeps_in_table
+
         if not stats.dead_letters and not keeps_in_table():
             return stats  # The project has no dead-letter queue.
+        from django_outbox.operations.dead_letters.queues import IN_TABLE
+        from django_outbox.operations.dead_letters.table import DeadLetterTable
+        from django_outbox.operations.messages.selection import Selection
+
         try:
             table = DeadLetterTable(database)
         except (ImproperlyConfiguredOutbox, ImportError):  # The system checks report it.
@@ -67,6 +58,8 @@ class StoredLettersStatus(StatusExtension):
 
 
 def _with_stored(row: FlowRow, number: int, cause: str) -> FlowRow:
+    from django_outbox.operations.monitoring.figures import Count
+
     # If the broker does not answer, it may have more.
     is_lower_bound = row.dead is None or number == COUNTED
     total = number + (row.dead.number if row.dead else 0)

@@ -7,22 +7,23 @@ from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
 from functools import reduce
 from operator import or_
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.db import connections
 from django.db.models import Q
 from django.utils.translation import gettext as _
 
-from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.messages.states import MessageState
-from django_outbox.operations.personal_data.index_tags import has_one_of, stored_tags
 from django_outbox.routing import matches, pattern_regex
 from django_outbox.times import with_zone
+
+if TYPE_CHECKING:
+    from django_outbox.consumers.dead_letters import DeadLetter
 
 
 def every_message() -> OutboxMessageQuerySet:
@@ -279,6 +280,8 @@ class Selection:
         if self.message_ids:
             yield Q(message_id__in=self.message_ids)
         if self.index_tags:
+            from django_outbox.operations.personal_data.index_tags import has_one_of
+
             yield has_one_of(self.index_tags)
         for name in ("aggregate_type", "aggregate_id", "correlation_id"):
             if value := getattr(self, name):
@@ -301,6 +304,8 @@ class Selection:
             sources = [IndexRows(settled)] if statuses - {Status.PENDING} else []
             return [*sources, self._pending(messages)] if Status.PENDING in statuses else sources
         if self.index_tags:
+            from django_outbox.operations.personal_data.index_tags import stored_tags
+
             return [IndexRows(messages.filter(index_tag__in=stored_tags(self.index_tags)))]
         if Status.PUBLISHED in statuses:
             return []

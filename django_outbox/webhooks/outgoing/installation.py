@@ -16,7 +16,7 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.audit import name_actions
 from django_outbox.operations.monitoring.extensions import add_extension
-from django_outbox.operations.prune import register_expired
+from django_outbox.operations.prunable import register_expired
 from django_outbox.operations.tenants import on_retirement
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events

@@ -12,7 +12,7 @@ from django.db import DatabaseError
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper
-from django_outbox.encryption.keys.fingerprints import is_missing_table
+from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import (
     null_erased,

@@ -15,7 +15,7 @@ from django.utils import timezone
 from django.utils.html import escape
 from django.views.debug import ExceptionReporter
 
-from django_outbox.admin.lists import COUNTED, CappedPaginator
+from django_outbox.admin.paginator import COUNTED, CappedPaginator
 from django_outbox.models import OutboxMessage, Status
 from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import (
@@ -131,6 +131,7 @@ def test_a_table_beyond_the_cap_is_counted_up_to_it(browse, monkeypatch):
     for _ in range(5):
         make()
     monkeypatch.setattr("django_outbox.admin.lists.COUNTED", 3)
+    monkeypatch.setattr("django_outbox.admin.paginator.COUNTED", 3)
     assert CappedPaginator(OutboxMessage.objects.order_by("-id"), 2).num_pages == 2
     assert "3+ outbox messages" in browse("view").get(LIST).content.decode()
 

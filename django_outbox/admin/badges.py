@@ -1,0 +1,30 @@
+"""How the list and the page of a message show its state and link to its aggregate."""
+
+from __future__ import annotations
+
+from django.utils.html import format_html
+from django.utils.safestring import SafeString
+
+from django_outbox.models import OutboxMessage
+from django_outbox.operations.messages.states import (
+    is_postponed,
+    state_of,
+)
+
+
+def badge(message: OutboxMessage) -> SafeString:
+    """Return the message's state as HTML."""
+    from django_outbox.operations.messages.story import Progress
+
+    state = Progress.POSTPONED if is_postponed(message) else state_of(message)
+    return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
+
+
+def aggregate_query(message: OutboxMessage) -> str:
+    """Return the query string that lists all messages of this message's aggregate."""
+    from django_outbox.admin.lists import query_string
+    from django_outbox.operations.messages.selection import Selection
+
+    return query_string(
+        Selection(aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id)
+    )

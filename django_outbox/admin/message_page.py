@@ -1,0 +1,268 @@
+"""The page of one message: its timeline, its masked payload and the message that blocks it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import TYPE_CHECKING, Any
+
+from django.contrib import messages
+from django.contrib.admin.utils import unquote
+from django.core.exceptions import PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.text import capfirst
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext
+
+from django_outbox.admin.audit import audit_rows, entries_of
+from django_outbox.admin.badges import aggregate_query, badge
+from django_outbox.admin.lists import query_string
+from django_outbox.admin.messages import OutboxMessageAdmin
+from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
+from django_outbox.admin.story import name_of, story_context
+from django_outbox.encryption.masking import MASK
+from django_outbox.event_types.sealing import hide_arguments
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.messages.causation import cause_of, caused_by
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import (
+    MessageState,
+    blocked_by,
+    is_postponed,
+    state_of,
+    waiting_behind,
+    with_state,
+)
+from django_outbox.operations.messages.story import Progress, Receiver, story_of
+from django_outbox.routing import Kind
+from django_outbox.tenants import bound_to_outbox
+from django_outbox.times import in_words
+
+if TYPE_CHECKING:
+    from django.contrib.admin.models import LogEntry
+
+
+# The timeline of one message, from its columns and the admin log.
+
+
+@dataclass(frozen=True, slots=True)
+class TimelineEntry:
+    """One past or upcoming step in the timeline of a message."""
+
+    at: datetime | None
+    title: str
+    detail: str = ""
+    kind: str = ""
+    """The style of the entry: ``good``, ``bad``, ``person`` or an empty string."""
+
+
+def timeline(
+    message: OutboxMessage, entries: Sequence[LogEntry], receivers: Sequence[Receiver] = ()
+) -> list[TimelineEntry]:
+    """Return a message's timeline: past events by time, then its attempts, then its current state.
+
+    ``message`` must come from ``with_state()``. ``entries`` are its entries in Django's admin log,
+    newest first. ``receivers`` are its outcomes at publishers, consumers and webhook endpoints. The
+    attempts are one summary entry, which a published message does not get.
+    """
+    clock: datetime = message.clock  # type: ignore[attr-defined]  # annotated
+    past = [
+        TimelineEntry(
+            message.created_at, _("Enqueued"), _("committed with its business transaction")
+        )
+    ]
+    for entry in reversed(entries):
+        by = _("by %(user)s") % {"user": entry.user.get_username()}
+        past.append(TimelineEntry(entry.action_time, entry.get_change_message(), by, "person"))
+    if message.kind == Kind.DEBEZIUM:
+        detail = _(
+            "Debezium publishes the message when it reaches this point in the database's log"
+        )
+        past.append(TimelineEntry(message.published_at, _("For Debezium"), detail))
+    elif message.published_at is not None:
+        waited = in_words(message.published_at - message.created_at)
+        detail = _("%(time)s after it was enqueued") % {"time": waited}
+        past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
+    past += _at_receivers(receivers)
+    past.sort(key=lambda event: event.at or clock)
+    return [*past, *_attempts(message), *_present_state(message, clock)]
+
+
+def _at_receivers(receivers: Sequence[Receiver]) -> Iterator[TimelineEntry]:
+    for each in receivers:
+        if each.kind == "publisher" and each.destination is None:
+            continue  # It has the state of the message itself.
+        name, failure = name_of(each), each.failure
+        is_dead = each.progress == Progress.DEAD
+        if failure is not None and failure.exception and not is_dead:
+            title = _("Failed: %(name)s") % {"name": name}
+            yield TimelineEntry(failure.failed_at, title, failure.exception, "bad")
+        if each.at is not None and (each.is_done or is_dead):
+            title = f"{capfirst(str(each.progress.label))}: {name}"
+            yield TimelineEntry(each.at, title, kind="bad" if is_dead else "good")
+
+
+def _attempts(message: OutboxMessage) -> Iterator[TimelineEntry]:
+    # A requeue of a dead message resets the count, so attempts before that are not included.
+    if message.attempts and message.published_at is None:
+        title = ngettext("%d attempt", "%d attempts", message.attempts) % message.attempts
+        by = _("the last one by %s") % message.leased_by if message.leased_by else ""
+        yield TimelineEntry(None, title, by, "bad" if message.last_error else "")
+
+
+def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[TimelineEntry]:
+    due = message.available_at
+    match state_of(message):
+        case MessageState.IN_FLIGHT:
+            left = in_words((message.lease_expires_at or clock) - clock)
+            detail = _("%(relay)s is publishing it, and the lease expires in %(time)s") % {
+                "relay": message.leased_by or "?",
+                "time": left,
+            }
+            yield TimelineEntry(message.lease_expires_at, _("In flight"), detail)
+        case MessageState.DEAD:
+            yield TimelineEntry(
+                None, _("Dead"), _("it will not be retried unless you requeue it"), "bad"
+            )
+        case MessageState.DISCARDED:
+            yield TimelineEntry(due, _("Discarded"), _("it will not be sent"), "bad")
+        case MessageState.BLOCKED:
+            yield TimelineEntry(
+                due, _("Blocked"), _("waits for an earlier message of its aggregate"), "bad"
+            )
+        case MessageState.PAUSED:
+            detail = _("its topic is paused, or that of an earlier message of its aggregate")
+            yield TimelineEntry(None, _("Paused"), detail)
+        case MessageState.OTHER_KIND:
+            detail = _("this project's relays do not publish messages of the kind “%(kind)s”") % {
+                "kind": message.kind
+            }
+            yield TimelineEntry(due, _("Other kind"), detail)
+        case MessageState.SCHEDULED:
+            title = _("Next attempt") if is_postponed(message) else _("Scheduled")
+            yield TimelineEntry(due, title, _("in %(time)s") % {"time": in_words(due - clock)})
+        case MessageState.RETRYING if due > clock:
+            detail = _("in %(time)s") % {"time": in_words(due - clock)}
+            yield TimelineEntry(due, _("Next attempt"), detail)
+        case MessageState.READY | MessageState.RETRYING:
+            detail = _("for %(time)s, waiting for the next available relay") % {
+                "time": in_words(clock - due)
+            }
+            yield TimelineEntry(due, _("Due"), detail)
+        case MessageState.PUBLISHED:
+            pass
+
+
+# The detail page of a message: its timeline, its masked payload and the message that blocks it.
+
+#: The message states for which the detail page shows advice about the last error.
+_FAILED = (MessageState.RETRYING, MessageState.DEAD)
+_POSTPONED = gettext_lazy("Will be tried again when due or requeued. No attempt was counted.")
+
+
+def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
+    """Return the message with the primary key ``object_id``, or None if there is none.
+
+    Its payload and headers are loaded, and the arguments of a task message are masked.
+    """
+    try:
+        pk = int(object_id)
+    except ValueError:
+        return None
+    message = with_state(messages.defer(None).filter(pk=pk)).first()
+    if message is not None and message.kind == Kind.CELERY_TASK:
+        message.payload = {**message.payload, "call": MASK}
+    elif message is not None:
+        hide_arguments(message.topic, message.payload)
+    return message
+
+
+def _message_page(
+    admin: OutboxMessageAdmin,
+    request: HttpRequest,
+    message: OutboxMessage,
+    extra_context: dict[str, Any],
+    *,
+    revealed: bool = False,
+) -> HttpResponse:
+    """Render a message's page. If ``revealed`` is true, show personal data and forbid caching."""
+    among = admin.get_queryset(request)
+    state = state_of(message)
+    # A postponed message gets the advice and the actions of a retrying one.
+    acts_as = MessageState.RETRYING if is_postponed(message) else state
+    topic, payload = message.topic, message.payload
+    is_personal = has_personal(topic, payload)
+    holds_others = state.status in (Status.PENDING, Status.DEAD)
+    with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.
+        story = story_of(message, among.db)
+    told = story_context(admin, message, story, revealed=revealed)
+    cause, caused = cause_of(message, among), caused_by(message, among)
+    chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
+    context = {
+        **told,
+        "cause": cause and (cause, badge(cause)),
+        "caused": caused,
+        "effects": [(each, badge(each)) for each in caused.messages],
+        "chain_link": admin.list_address(query_string(chain)),
+        "title": message.topic,
+        "subtitle": str(message.message_id),
+        "message": message,
+        "state": state,
+        "badge": badge(message),
+        "meaning": _POSTPONED if is_postponed(message) else state.meaning,
+        "timeline": timeline(message, entries_of(message), story.receivers),
+        # In other states the error is in the past, so advice about it would be misleading.
+        "explanation": advice_for(message.last_cause) if acts_as in _FAILED else "",
+        "payload": revealed_html(topic, payload, message.message_id)
+        if revealed
+        else masked_html(topic, payload),
+        "headers": pretty(message.headers) if message.headers else "",
+        "is_revealed": revealed,
+        "can_reveal": admin.may(request, "reveal") and (is_personal or told["has_traceback"]),
+        "has_personal": is_personal,
+        "behind": waiting_behind(message, among) if holds_others else None,
+        "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
+        "actions": admin.actions_on(request, acts_as),
+        "aggregate_link": message.aggregate_id and admin.list_address(aggregate_query(message)),
+        "correlation_link": message.correlation_id
+        and admin.list_address(query_string(Selection(correlation_id=message.correlation_id))),
+        **extra_context,
+    }
+    return admin.respond(request, "message.html", context, is_personal=revealed)
+
+
+def detail_page(
+    admin: OutboxMessageAdmin, request: HttpRequest, object_id: str, extra_context: dict[str, Any]
+) -> HttpResponse:
+    """Show a message's page with its personal data masked."""
+    if request.method not in {"GET", "HEAD"} or not admin.has_view_permission(request):
+        raise PermissionDenied
+    message = _read_message(admin.get_queryset(request), unquote(object_id))
+    if message is None:
+        admin.message_user(request, _("There is no such message."), messages.WARNING)
+        return HttpResponseRedirect(admin.list_address())
+    return _message_page(admin, request, message, extra_context)
+
+
+def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResponse:
+    """Show a message's page with its personal data decrypted, and record that in the audit log and
+    in Django's admin log.
+
+    This requires the permission ``reveal_outboxmessage``. A request that is not a POST is
+    redirected to the masked page.
+    """
+    if request.method != "POST":
+        return HttpResponseRedirect(admin.page_address(pk))
+    if not admin.may(request, "reveal"):
+        raise PermissionDenied
+    message = _read_message(admin.get_queryset(request), str(pk))
+    if message is None:
+        raise Http404
+    which = Selection(message_ids=(message.message_id,))
+    with audited("messages.reveal", which, by=Actor.of_request(request)) as entry:
+        audit_rows(request, [message], _("Personal data revealed"))
+        entry.count = 1
+        return _message_page(admin, request, message, {}, revealed=True)

@@ -1,0 +1,139 @@
+"""The pages that list pauses, create one and end one."""
+
+from __future__ import annotations
+
+from datetime import timedelta
+from typing import Any
+from urllib.parse import urlencode
+
+from django import forms
+from django.contrib import messages
+from django.core.exceptions import PermissionDenied
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.urls import NoReverseMatch, reverse
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.pauses import PauseAdmin
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.exceptions import PauseRefused
+from django_outbox.models import PauseKind
+from django_outbox.operations.audit import Actor
+from django_outbox.operations.diagnoses import Button
+from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
+from django_outbox.operations.pauses.status import other_pauses, pause_warnings
+from django_outbox.operations.pauses.targets import queue_names
+from django_outbox.times import as_element
+
+_TEXT = {"class": "vTextField", "autocomplete": "off"}
+_REASON_HELP = gettext_lazy("Other operators see the reason. Do not include personal data.")
+
+
+class ResumeForm(forms.Form):
+    """The form that confirms the end of a pause, and asks for an optional reason."""
+
+    reason = forms.CharField(
+        label=gettext_lazy("Reason"),
+        required=False,
+        max_length=TEXT_LENGTH,
+        help_text=_REASON_HELP,
+        widget=forms.TextInput(attrs=_TEXT),
+    )
+
+
+class PauseForm(forms.Form):
+    """The form that asks which topic, consumer or queue to pause, why, and for how long."""
+
+    kind = forms.ChoiceField(label=gettext_lazy("What"), choices=PauseKind.choices)
+    name = forms.CharField(
+        label=gettext_lazy("Name"),
+        max_length=NAME_LENGTH,
+        help_text=gettext_lazy("A topic, a pattern such as invoice.#, a consumer or a queue."),
+        widget=forms.TextInput(attrs={**_TEXT, "list": "outbox-names"}),
+    )
+    reason = forms.CharField(
+        label=gettext_lazy("Reason"),
+        max_length=TEXT_LENGTH,
+        help_text=_REASON_HELP,
+        widget=forms.TextInput(attrs=_TEXT),
+    )
+    minutes = forms.IntegerField(
+        label=gettext_lazy("Minutes"),
+        required=False,
+        min_value=1,
+        max_value=365 * 24 * 60,
+        help_text=gettext_lazy("Leave this empty to pause until somebody resumes."),
+    )
+
+
+def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
+    """Render the list of active pauses, including what other apps have paused, such as webhook
+    endpoints.
+    """
+    context = {
+        "title": _("Pauses"),
+        "pauses": [
+            (each, as_element(each.paused_at), as_element(each.ends_at)) for each in active_pauses()
+        ],
+        "others": [(each, _address(site, each.button)) for each in other_pauses()],
+        "can_operate": site.may(request, "operate"),
+    }
+    return site.respond(request, "list.html", context)
+
+
+def _address(site: PauseAdmin, button: Button | None) -> str:
+    if button is None:
+        return ""
+    name = f"admin:{button.model.replace('.', '_')}_{button.view}"
+    try:
+        page = reverse(name, args=button.args, current_app=site.admin_site.name)
+    except NoReverseMatch:  # This site has no pages for that model.
+        return ""
+    return f"{page}?{urlencode(button.query)}"
+
+
+def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
+    """Show the form for pausing a topic, a consumer or a queue, and create the pause on POST."""
+    if not site.may(request, "operate"):
+        raise PermissionDenied
+    form = PauseForm(request.POST if request.method == "POST" else None, initial=request.GET.dict())
+    if form.is_valid():
+        given = form.cleaned_data
+        try:
+            stored = pause(
+                **{given["kind"]: given["name"]},
+                by=Actor.of_request(request),
+                reason=given["reason"],
+                until=given["minutes"] and timedelta(minutes=given["minutes"]),
+            )
+        except PauseRefused as error:
+            form.add_error("name", forms.ValidationError(str(error), code=error.code))
+        else:
+            audit_selection(request, str(stored), _("Paused"), stored.reason)
+            site.message_user(request, _("'%s' is paused.") % stored.name, messages.SUCCESS)
+            for warning in pause_warnings(stored):
+                site.message_user(request, warning, messages.WARNING)
+            return HttpResponseRedirect(site.list_address())
+    names = {each.name for each in all_consumers()} | queue_names()
+    context = {"title": _("Pause"), "form": form, "names": sorted(names)}
+    return site.respond(request, "form.html", context)
+
+
+def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse:
+    """Show a pause with a confirmation form, and end the pause on POST."""
+    if not site.may(request, "operate"):
+        raise PermissionDenied
+    stored = next((each for each in active_pauses() if each.pk == pk), None)
+    if stored is None:
+        site.message_user(request, _("This pause has ended or was replaced."), messages.WARNING)
+        return HttpResponseRedirect(site.list_address())
+    form = ResumeForm(request.POST if request.method == "POST" else None)
+    if form.is_valid():
+        target: dict[str, Any] = {stored.kind: stored.name}
+        audit_selection(request, str(stored), _("Resumed"), form.cleaned_data["reason"])
+        resume(**target, by=Actor.of_request(request), reason=form.cleaned_data["reason"])
+        site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)
+        return HttpResponseRedirect(site.list_address())
+    context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
+    return site.respond(request, "form.html", context)

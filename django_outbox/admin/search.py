@@ -1,0 +1,124 @@
+"""The search for messages by id, aggregate, correlation id or personal value."""
+
+from __future__ import annotations
+
+import logging
+from uuid import UUID
+
+from django.apps import apps
+from django.contrib import messages
+from django.db import Error as DatabaseError
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.translation import gettext as _
+from django.views.decorators.debug import sensitive_variables
+
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.event_types.registry import all_event_types
+from django_outbox.models import OutboxMessageQuerySet
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.personal_data.index_tags import tags_to_search
+
+logger = logging.getLogger("django_outbox.admin.messages")
+
+# The search uses POST, so that the search term does not appear in URLs, logs or the browser
+# history. The browser is then redirected to the list of matches. That URL contains only values that
+# are stored in plaintext, or the blind index tag of a personal value.
+
+
+def people_can_be_searched() -> bool:
+    """Return whether messages can be searched by a personal value, such as an email address.
+
+    This requires the encryption app and at least one event type that defines ``index_by``.
+    """
+    return apps.is_installed("django_outbox.encryption") and any(
+        each.index_by for each in all_event_types()
+    )
+
+
+@sensitive_variables("text")
+def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
+    """Search by message id, aggregate, correlation id or personal value, and redirect to the
+    result.
+    """
+    text = request.POST.get("text", "").strip()
+    if request.method != "POST" or not text:
+        return HttpResponseRedirect(admin.list_address())
+    among = admin.get_queryset(request)
+    try:
+        pk = _by_message_id(among, text)
+        if pk is not None:
+            return HttpResponseRedirect(admin.page_address(pk))
+        selection = _by_aggregate_or_correlation(admin, request, among, text)
+        selection = selection or _by_person(admin, request, among, text)
+    except DatabaseError as error:
+        # Do not re-raise, because an error report would show the search term in Django's frames.
+        kind = type(error).__name__
+        logger.error(
+            "The search in the admin failed: %s.",
+            kind,
+            extra={"event": "search_failed", "error": kind},
+        )
+        words = _("The database could not be searched (%(error)s). Try again in a moment.")
+        admin.message_user(request, words % {"error": kind}, messages.ERROR)
+        return HttpResponseRedirect(admin.list_address())
+    if selection is None:
+        admin.message_user(request, _("No message was found."), messages.WARNING)
+        return HttpResponseRedirect(admin.list_address())
+    return HttpResponseRedirect(admin.list_address(query_string(selection)))
+
+
+def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
+    try:
+        message_id = UUID(text)
+    except ValueError:
+        return None
+    return among.filter(message_id=message_id).values_list("pk", flat=True).first()
+
+
+def _by_aggregate_or_correlation(
+    admin: MessagesAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
+) -> Selection | None:
+    """Return a ``Selection`` of the messages that have ``text`` as their aggregate (type and id),
+    aggregate id or correlation id, tried in that order.
+
+    Return None if no message in ``among`` matches. The selection becomes part of a URL, so this
+    keeps a search term out of URLs unless it is already stored in plaintext.
+    """
+    if len(text) > 360 or "\x00" in text:
+        return None
+    kind, rest = split_aggregate(text)
+    is_complete = True
+    for selection in (
+        Selection(aggregate_type=kind, aggregate_id=rest),
+        Selection(aggregate_id=text),
+        Selection(correlation_id=text),
+    ):
+        found = selection.find(among=among, newest_first=True, most=1, seconds=SECONDS)
+        if found.matches:
+            return selection
+        is_complete &= found.looked_to is None
+    if not is_complete:
+        told = _(
+            "The search timed out before it had checked all pending messages, so a match"
+            " may have been missed."
+        )
+        admin.message_user(request, told, messages.WARNING)
+    return None
+
+
+@sensitive_variables("text")
+def _by_person(
+    admin: MessagesAdmin, request: HttpRequest, among: OutboxMessageQuerySet, text: str
+) -> Selection | None:
+    if not people_can_be_searched():
+        return None
+    try:
+        tags = tags_to_search(text, among.db)
+    except EncryptionError as error:
+        # The error is safe to show: it names the keyring and the key, but not the searched value.
+        admin.message_user(request, str(error), messages.ERROR)
+        return None
+    selection = Selection(index_tags=tuple(tags))
+    return selection if tags and selection.messages(among).exists() else None

@@ -1,0 +1,31 @@
+"""The JSON object that replaces an encrypted payload field. Recognising it needs no cryptography."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+#: The only key of the JSON object that replaces an encrypted field.
+WRAPPER = "$jwe"
+
+
+def wrap(token: str) -> dict[str, str]:
+    """Return the JSON object that replaces an encrypted field in a payload.
+
+    :param token: The encrypted value, as returned by ``seal_member()``.
+    :returns: ``{"$jwe": token}``.
+    """
+    return {WRAPPER: token}
+
+
+def is_wrapper(value: object) -> bool:
+    """Return whether a value has the form of an encrypted payload field.
+
+    :param value: Any value from a payload.
+    :returns: True if the value looks like a result of ``wrap()``. The content is not verified.
+    """
+    return (
+        isinstance(value, Mapping)
+        and value.keys() == {WRAPPER}
+        and isinstance(value[WRAPPER], str)
+        and value[WRAPPER].count(".") == 4
+    )

@@ -1,0 +1,50 @@
+"""Connect the operations with each other at start-up, without importing them."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from django.apps import apps
+
+from django_outbox.lazy import on_use
+from django_outbox.models import DeadLetterStatus
+from django_outbox.operations.dead_letters.status import StoredLettersStatus
+from django_outbox.operations.monitoring.extensions import add_extension
+from django_outbox.operations.prunable import register_cleanup, register_expired
+
+
+def install() -> None:
+    """Register what is pruned, what adds to the statistics, and what follows other apps."""
+    add_extension(StoredLettersStatus())
+    for status in DeadLetterStatus:
+        name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
+        register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))
+    register_expired("audit_entries", on_use("operations.audit.expired"))
+    register_cleanup(on_use("operations.bulk.cancel_abandoned"))
+    if apps.is_installed("django_tenants"):
+        from django_outbox.operations.tenants import watch_tenants
+
+        watch_tenants()
+    if apps.is_installed("django_outbox.encryption"):
+        _install_encryption()
+
+
+def _install_encryption() -> None:
+    from django_outbox.encryption.audit import action_starting
+    from django_outbox.encryption.rotation import register_source
+    from django_outbox.operations.personal_data import erasure
+    from django_outbox.operations.personal_data.answer_reencryption import (
+        DeadLetterSource,
+        OutcomeSource,
+        ResponseSource,
+        TracebackSource,
+    )
+    from django_outbox.operations.personal_data.reencryption import PayloadSource
+
+    register_source(PayloadSource())
+    register_source(ResponseSource())
+    register_source(OutcomeSource())
+    register_source(DeadLetterSource())
+    register_source(TracebackSource())
+    erasure.install()
+    action_starting.connect(on_use("operations.audit.record_report"))

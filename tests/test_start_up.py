@@ -1,0 +1,172 @@
+"""A project imports only the parts that it has configured. See docs/decisions/start-up.md."""
+
+from __future__ import annotations
+
+import ast
+import json
+import os
+import pkgutil
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+import django_outbox
+from django_outbox import checks
+from tests.support.children import python_path
+
+PACKAGE = Path(django_outbox.__file__).parent
+
+SETTINGS = """
+SECRET_KEY = "only-for-this-project"
+DEBUG = True
+contrib = ("admin", "auth", "contenttypes", "messages", "sessions")
+INSTALLED_APPS = [*(f"django.contrib.{name}" for name in contrib), "django_outbox", "shop"]
+OPTIONS = {"transaction_mode": "IMMEDIATE", "init_command": "PRAGMA journal_mode=WAL"}
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db", "OPTIONS": OPTIONS}}
+ROOT_URLCONF = "urls"
+SILENCED_SYSTEM_CHECKS = [f"admin.E{number}" for number in (403, 408, 409, 410)]
+OUTBOX = {
+    "PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}
+}
+"""
+URLS = """
+from django.contrib import admin
+from django.urls import path
+
+urlpatterns = [path("admin/", admin.site.urls)]
+"""
+CONSUMERS = """
+from django_outbox.consumers import consumer
+
+
+@consumer("order.placed", name="printer")
+def print_order(message):
+    print("handled", message.payload["id"])
+"""
+PROGRAM = """
+import json, sys
+import django
+from django.core.management import execute_from_command_line
+
+django.setup()
+for step in sys.argv[1:]:
+    if step.startswith("$ "):
+        execute_from_command_line(["manage.py", *step[2:].split()])
+    else:
+        exec(step, {})
+print(json.dumps(sorted(sys.modules)))
+"""
+ENQUEUE = """
+from django.db import transaction
+from django_outbox import enqueue
+
+with transaction.atomic():
+    enqueue("order.placed", {"id": 7})
+"""
+
+
+def ours(names: str) -> set[str]:
+    return {f"django_outbox.{name}" for name in names.split()}
+
+
+#: What a project needs only if it has configured it.
+OPTIONAL = ours(
+    "brokers celery contrib django_tasks encryption event_types.sealing idempotency.http kafka mail"
+    " mongodb operations.personal_data rabbitmq tasks testing webhooks"
+) | {"aiohttp", "celery", "confluent_kafka", "cryptography", "jsonschema_rs", "pika", "pydantic"}
+#: The names that the core shares with the encryption app. They are there so that it can be used alone.
+SHARED_WITH_ENCRYPTION = {"django_outbox.encryption"} | ours(
+    "encryption.exceptions encryption.normalisers encryption.scanning encryption.scanning.locations"
+    " encryption.schema_errors encryption.subjects encryption.tenancy encryption.wrapper"
+)
+#: What only a page of the admin needs.
+PAGES = ours(
+    "admin.actions admin.dashboard admin.lists operations.diagnoses operations.monitoring.stats"
+)
+#: What only a relay, a worker or an operator's command needs.
+PROCESSES = ours(
+    "consumers.inbox deliveries.source operations.audit operations.prune relay.loop supervisor"
+    " transports"
+)
+
+
+class Project:
+    """A project with the admin, the database transport and one consumer."""
+
+    def __init__(self, directory: Path) -> None:
+        self.directory = directory
+        (directory / "shop").mkdir()
+        files = {"settings": SETTINGS, "urls": URLS, "shop/consumers": CONSUMERS}
+        for name, text in files.items():
+            (directory / f"{name}.py").write_text(text)
+
+    def run(self, *steps: str) -> tuple[str, set[str]]:
+        """Return the output of the steps, and the modules that their process has imported."""
+        path = python_path(self.directory, PACKAGE.parent)
+        done = subprocess.run(
+            [sys.executable, "-c", PROGRAM, *steps],
+            capture_output=True,
+            text=True,
+            cwd=self.directory,
+            env={**os.environ, "DJANGO_SETTINGS_MODULE": "settings", "PYTHONPATH": path},
+        )
+        assert done.returncode == 0, done.stderr
+        output, _, modules = done.stdout.rstrip().rpartition("\n")
+        return output, set(json.loads(modules))
+
+
+@pytest.fixture
+def project(tmp_path: Path) -> Project:
+    return Project(tmp_path)
+
+
+def among(modules: set[str], parts: set[str]) -> list[str]:
+    """Return the modules that belong to these parts. ``python -X importtime`` shows who imports them."""
+    prefixes = tuple(f"{part}." for part in parts)
+    return sorted(
+        name for name in modules - SHARED_WITH_ENCRYPTION if f"{name}.".startswith(prefixes)
+    )
+
+
+def test_start_up_imports_little_more_than_the_models(project: Project) -> None:
+    _, modules = project.run()
+    assert "django_outbox.admin.messages" in modules
+    later = ours("checks.settings databases.base producer")
+    assert among(modules, OPTIONAL | PAGES | PROCESSES | later) == []
+
+
+def test_the_checks_import_no_optional_part_and_no_page(project: Project) -> None:
+    output, modules = project.run("$ check")
+    assert "no issues" in output
+    assert among(modules, OPTIONAL | PAGES | PROCESSES) == []
+
+
+def test_enqueuing_and_consuming_import_no_optional_part(project: Project) -> None:
+    project.run("$ migrate")
+    output, modules = project.run(ENQUEUE, "$ outbox_relay --once", "$ outbox_consume --once")
+    assert "handled 7" in output
+    assert among(modules, OPTIONAL | PAGES) == []
+
+
+def test_a_part_is_imported_and_checked_once_it_is_configured(project: Project) -> None:
+    with (project.directory / "settings.py").open("a") as settings:
+        settings.write("OUTBOX['MAIL'] = {}\nOUTBOX['SOURCE'] = '/not a URI'\n")
+    _, modules = project.run("$ check")
+    assert {"django_outbox.mail.mailers", "jsonschema_rs"} <= set(among(modules, OPTIONAL))
+
+
+def test_every_function_that_is_imported_on_use_exists() -> None:
+    calls = [
+        node
+        for file in PACKAGE.rglob("*.py")
+        if "on_use(" in (source := file.read_text("utf-8"))
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Call) and ast.unparse(node.func) == "on_use"
+    ]
+    paths = [call.args[0].value for call in calls if isinstance(call.args[0], ast.Constant)]
+    paths += [path for each in vars(checks).values() if isinstance(each, tuple) for path in each]
+    assert len(paths) > 50
+    for path in paths:
+        assert callable(pkgutil.resolve_name(f"django_outbox.{path}")), path
