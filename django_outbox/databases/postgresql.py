@@ -54,6 +54,8 @@ from django_outbox.databases.listening import (
 )
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
+from django_outbox.databases.sessions import TRANSACTION
+from django_outbox.databases.watchdog import note_transaction
 from django_outbox.routing import Kind
 
 if TYPE_CHECKING:
@@ -151,7 +153,7 @@ WITH inserted AS (
     ON CONFLICT (consumer, message_id) DO NOTHING
     RETURNING message_id
 )
-SELECT ids, {wait_as_before}
+SELECT ids, {wait_as_before}, {transaction}
 FROM (SELECT coalesce(string_agg(message_id::text, ' '), '') AS ids FROM inserted) AS finished
 """
 # Inserting a single row is the inbox's most common operation. Arrays would double its cost, and so
@@ -162,7 +164,7 @@ _INSERT_ONE_PROCESSED = """
 INSERT INTO {table} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
 VALUES (%s, %s, CASE WHEN {wait_briefly} <> '' THEN %s END, %s, %s, %s)
 ON CONFLICT (consumer, message_id) DO NOTHING
-RETURNING {wait_as_before}
+RETURNING {wait_as_before}, {transaction}
 """
 _SET_LOCK_TIMEOUT = (
     "set_config('django_outbox.lock_timeout', current_setting('lock_timeout'), TRUE)"
@@ -179,6 +181,7 @@ def _inbox_sql(template: str, table: str, max_wait: float) -> str:
         table=table,
         wait_briefly=_SET_LOCK_TIMEOUT.format(max_wait=round(max_wait * 1000)),
         wait_as_before=_RESET_LOCK_TIMEOUT,
+        transaction=TRANSACTION,
     )
 
 
@@ -500,7 +503,8 @@ class PostgreSQL(Database):
         by_digits = dict(zip(digits, ids, strict=True))
         arrays = (plain_array(digits), *map(text_array, texts), plain_array(sequences))
         params = (consumer, *arrays)
-        [(inserted, _)] = self._run_for_inbox(connection, statements, params)
+        [(inserted, _, identity)] = self._run_for_inbox(connection, statements, params)
+        note_transaction(connection, identity)
         return {by_digits[each] for each in inserted.replace("-", "").split()}
 
     def _insert_one_processed(
@@ -509,7 +513,8 @@ class PostgreSQL(Database):
         values = processed_row(row)
         sql = _inbox_sql(_INSERT_ONE_PROCESSED, self.inbox_table, max_wait)
         params = (consumer, values[0].hex, *values[1:])
-        if self._run_for_inbox(connection, [sql], params):
+        if rows := self._run_for_inbox(connection, [sql], params):
+            note_transaction(connection, rows[0][1])
             return {values[0]}
         # The caller's transaction continues, so restore its timeout.
         if compat.in_nested_block(connection):

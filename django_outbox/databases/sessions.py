@@ -14,6 +14,10 @@ from typing import Any, ClassVar, Final, Protocol, TypeAlias
 #: session is unknown, as it is behind a pooler, where each transaction may use a different one.
 Session: TypeAlias = tuple[Any, ...] | None
 
+#: On PostgreSQL, an expression that identifies the current transaction. A tuple of only its value is
+#: a ``Session`` that no longer exists once the transaction has ended.
+TRANSACTION: Final = "concat_ws(' ', pg_backend_pid(), extract(epoch FROM now()))"
+
 
 class Sessions(Protocol):
     """Access to the sessions of one kind of database server."""
@@ -23,6 +27,9 @@ class Sessions(Protocol):
 
     def awaits_answer(self, driver: Any) -> bool:
         """Return False if the driver has certainly not sent a statement. Any thread may call this."""
+
+    def is_between_transactions(self, driver: Any) -> bool:
+        """Return False if the connection is certainly in a transaction."""
 
     def is_working(self, driver: Any, session: Session) -> bool:
         """Return whether ``session`` runs a statement, or has finished one within the last second.
@@ -49,14 +56,16 @@ class _PostgreSQL:
         "pid = %s AND extract(epoch FROM pg_postmaster_start_time())::text = %s"
         " AND extract(epoch FROM backend_start) <= %s::numeric"
     )
+    _SAME_TRANSACTION: ClassVar = "concat_ws(' ', pid, extract(epoch FROM xact_start)) = %s"
     _RUNS: ClassVar = "left(state, 4) <> 'idle' AND wait_event IS DISTINCT FROM 'ClientRead'"
     _RECENT: ClassVar = "clock_timestamp() - INTERVAL '1 second'"
     _IDENTITY: ClassVar = (
         "SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time())::text,"
         " extract(epoch FROM clock_timestamp())::text"
     )
-    #: libpq's PQTRANS_ACTIVE.
+    #: libpq's PQTRANS_ACTIVE, PQTRANS_INTRANS and PQTRANS_INERROR.
     _ACTIVE: ClassVar = 1
+    _IN_TRANSACTION: ClassVar = (2, 3)
 
     def identify(self, driver: Any) -> Session:
         [session] = _rows(driver, self._IDENTITY)
@@ -65,6 +74,12 @@ class _PostgreSQL:
     def awaits_answer(self, driver: Any) -> bool:
         return bool(driver.info.transaction_status == self._ACTIVE)
 
+    def is_between_transactions(self, driver: Any) -> bool:
+        return bool(driver.closed) or driver.info.transaction_status not in self._IN_TRANSACTION
+
+    def _same(self, session: tuple[Any, ...]) -> str:
+        return self._SAME_TRANSACTION if len(session) == 1 else self._SAME
+
     def is_working(self, driver: Any, session: Session) -> bool:
         if session is None:
             condition = (
@@ -72,11 +87,11 @@ class _PostgreSQL:
                 f" {self._RUNS} AND coalesce(state_change < {self._RECENT}, TRUE)"
             )
         else:
-            condition = f"{self._SAME} AND ({self._RUNS} OR state_change > {self._RECENT})"
+            condition = f"{self._same(session)} AND ({self._RUNS} OR state_change > {self._RECENT})"
         return bool(_rows(driver, f"SELECT 1 FROM pg_stat_activity WHERE {condition}", session))
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
-        sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {self._SAME}"
+        sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {self._same(session)}"
         _rows(driver, sql, session)
 
     def is_refusal(self, error: Exception) -> bool:
@@ -97,6 +112,9 @@ class _MySQL:
         return next((each for each in _rows(driver, sql) if each[0] == driver.thread_id()), None)
 
     def awaits_answer(self, driver: Any) -> bool:
+        return True
+
+    def is_between_transactions(self, driver: Any) -> bool:
         return True
 
     def is_working(self, driver: Any, session: Session) -> bool:

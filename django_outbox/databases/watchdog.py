@@ -8,6 +8,9 @@ had no answer for a quarter of the lease, a background thread asks the server, o
 whether it is working on that statement. If it is not, or if the server cannot be reached, the thread
 shuts the socket down, and the waiting thread gets the driver's error for a lost connection. The
 thread also ends the session on the server, where it would keep its locks.
+
+Once connecting has timed out, only a background thread waits for further timeouts. Cleaning up takes
+several steps that each connect, so a process that is stopping would otherwise need minutes.
 """
 
 from __future__ import annotations
@@ -22,7 +25,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
 from time import monotonic, sleep
-from typing import Any, Final, TypeVar
+from typing import Any, Final, TypeAlias, TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -38,7 +41,7 @@ _TICK: Final = 0.25
 _SHORTEST: Final = 1.0
 #: The shortest and the longest timeout for connecting, in seconds.
 _CONNECT_TIMEOUTS: Final = (3, 10)
-#: After connecting has taken this long and failed, it fails at once for ``_SHORTEST`` seconds.
+#: If connecting takes this many seconds and fails, the server counts as silent.
 _SLOW_FAILURE: Final = 1.5
 #: The watchdog's thread ends when no statement has been waiting at this many looks in a row.
 _IDLE_TICKS: Final = 40
@@ -46,6 +49,8 @@ _IDLE_TICKS: Final = 40
 _KEEP_TRYING: Final = 600.0
 
 T = TypeVar("T")
+#: The alias, host and port of a database.
+_Server: TypeAlias = tuple[str, object, object]
 
 
 def watch(connection: BaseDatabaseWrapper) -> None:
@@ -64,6 +69,15 @@ def is_watched(connection: BaseDatabaseWrapper) -> bool:
     return "_outbox_watch" in vars(connection) and not is_pooled
 
 
+def note_transaction(connection: BaseDatabaseWrapper, identity: str) -> None:
+    """Record the result of ``sessions.TRANSACTION``, which this connection has just selected.
+
+    Behind a pooler, this lets the watchdog find and end the transaction's session.
+    """
+    if watched := vars(connection).get("_outbox_watch"):
+        watched.note_transaction(identity)
+
+
 def patience() -> float:
     """Return the seconds for which a process may fail to notice that its server has been replaced."""
     return max(outbox_settings().lease.total_seconds() / 4, _SHORTEST)
@@ -78,7 +92,13 @@ class _Link:
     """It is read once, because a driver may not give it out while a statement is running."""
     address: object = None
     session: Session = None
+    transaction: Session = None
+    """Behind a pooler, the session that serves the current transaction, if it is known."""
     opened: float = field(default_factory=monotonic)
+
+    @property
+    def known_session(self) -> Session:
+        return self.session or self.transaction
 
     def __post_init__(self) -> None:
         with suppress(OSError), self._socket() as borrowed:
@@ -94,6 +114,15 @@ class _Link:
     def _socket(self) -> Iterator[socket.socket]:
         with socket.socket(fileno=socket.dup(self.descriptor)) as borrowed:
             yield borrowed
+
+
+@dataclass(frozen=True, slots=True)
+class _Silence:
+    """A recent attempt to connect that has timed out."""
+
+    until: float
+    """The monotonic time after which it no longer says anything about the server."""
+    error: Callable[[], Exception]
 
 
 @dataclass(eq=False, slots=True)
@@ -115,8 +144,6 @@ class _Watch:
         shortest, longest = _CONNECT_TIMEOUTS
         self._connect_timeout = min(max(ceil(self._patience), shortest), longest)
         self._link: _Link | None = None
-        self._failure: tuple[float, Callable[[], Exception]] | None = None
-        """Until when connecting fails at once, and a function that returns the error."""
         compat.wrap_method(connection, "get_new_connection", self._connect)
         compat.wrap_method(connection, "init_connection_state", self._identify)
         compat.wrap_round_trips(connection, self._waiting)
@@ -127,23 +154,40 @@ class _Watch:
         _watchdog.waits.pop(self, None)  # An interrupted handler may have left one behind.
         if not is_watched(self._connection):
             return connect(params)
-        # Cleaning up after a lost connection takes several steps, each of which connects. They must
-        # not all wait for the timeout, or a process that is stopping would take minutes.
-        began = monotonic()
-        if self._failure and began < self._failure[0]:
-            raise self._failure[1]()
-        try:
-            self._link = self._open(connect, params)
-        except self._error as error:
-            if monotonic() > began + _SLOW_FAILURE:
-                self._failure = monotonic() + _SHORTEST, partial(type(error), *error.args)
-            raise
+        if silence := self._silence:
+            _watchdog.probe(self._server, self._probe)
+            raise silence.error()
+        self._link = self._open(connect, params)
         return self._link.driver
+
+    @property
+    def _server(self) -> _Server:
+        settings = self._connection.settings_dict
+        return self._connection.alias, settings["HOST"], settings["PORT"]
+
+    @property
+    def _silence(self) -> _Silence | None:
+        silence = _watchdog.silences.get(self._server)
+        return silence if silence and monotonic() < silence.until else None
+
+    def _probe(self) -> None:
+        with suppress(self._error), self._second_connection():
+            pass
 
     def _open(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> _Link:
         __traceback_hide__ = True  # The parameters include the password.
         params = {"connect_timeout": self._connect_timeout, **params}
-        driver = compat.connect_in_time(self._connection, connect, params)
+        server, began = self._server, monotonic()
+        try:
+            driver = compat.connect_in_time(self._connection, connect, params)
+        except self._error as error:
+            if monotonic() < began + _SLOW_FAILURE:
+                _watchdog.silences.pop(server, None)
+            else:  # It lasts until the next probe has had time to renew it.
+                until = monotonic() + self._connect_timeout + _SHORTEST
+                _watchdog.silences[server] = _Silence(until, partial(type(error), *error.args))
+            raise
+        _watchdog.silences.pop(server, None)
         return _Link(driver, compat.socket_of(driver))
 
     def _identify(self, initialize: Callable[[], None]) -> None:
@@ -156,12 +200,13 @@ class _Watch:
 
     def _waiting(self, call: Callable[..., T], *args: Any) -> T:
         __traceback_hide__ = True  # The arguments include the statement's parameters.
-        if self._link is None:
+        link = self._link
+        if link is None:
             return call(*args)
         waits = _watchdog.waits
         outer = waits.get(self)
         try:
-            waits[self] = _Wait(self._link, monotonic())
+            waits[self] = _Wait(link, monotonic())
             if not _watchdog.is_running:
                 _watchdog.start()
             return call(*args)
@@ -170,23 +215,39 @@ class _Watch:
                 waits.pop(self, None)
             else:
                 waits[self] = outer
+            if link.transaction and self._sessions.is_between_transactions(link.driver):
+                link.transaction = None
+
+    def note_transaction(self, identity: str) -> None:
+        link = self._link
+        if link and not link.session and not self._sessions.is_between_transactions(link.driver):
+            link.transaction = (identity,)
 
     def is_overdue(self, wait: _Wait) -> bool:
         """Return whether it is time to ask the server about this wait."""
+        return monotonic() > wait.since + (_SHORTEST if self._is_suspect(wait) else self._patience)
+
+    def _is_suspect(self, wait: _Wait) -> bool:
         # Connections usually go silent together, and threads may use them one after the other.
-        is_suspect = wait.link.opened < _watchdog.last_cut.get(self._connection.alias, -inf)
-        return monotonic() > wait.since + (_SHORTEST if is_suspect else self._patience)
+        return wait.link.opened < _watchdog.last_cut.get(self._server, -inf)
 
     def examine(self, wait: _Wait) -> None:
         """Cut the connection if two tests in a row show that no answer is coming."""
         try:
-            if not self._is_in_vain(wait):
-                return
-            sleep(_SHORTEST)
-            if self._is_in_vain(wait):
+            if self._is_known_silent(wait):
                 self._abandon(wait.link)
+            elif self._is_in_vain(wait):
+                sleep(_SHORTEST)
+                if self._is_known_silent(wait) or self._is_in_vain(wait):
+                    self._abandon(wait.link)
         finally:
             wait.since = monotonic()
+
+    def _is_known_silent(self, wait: _Wait) -> bool:
+        """Return whether the tests of another connection have already failed to reach the server."""
+        with suppress(self._error):
+            return bool(self._is_suspect(wait) and self._silence and self._is_pending(wait))
+        return False
 
     def _is_in_vain(self, wait: _Wait) -> bool:
         is_connected = False
@@ -195,7 +256,7 @@ class _Watch:
                 return False
             with self._second_connection() as driver:
                 is_connected = True
-                is_working = self._sessions.is_working(driver, wait.link.session)
+                is_working = self._sessions.is_working(driver, wait.link.known_session)
         except self._error as error:
             # If the server or a pooler is only too busy to answer, nothing is known.
             is_working = is_connected or self._sessions.is_refusal(error)
@@ -207,19 +268,19 @@ class _Watch:
         return _watchdog.waits.get(self) is wait and self._sessions.awaits_answer(wait.link.driver)
 
     def _abandon(self, link: _Link) -> None:
-        alias = self._connection.alias
-        _watchdog.last_cut[alias] = began = monotonic()
+        alias, session = self._connection.alias, link.known_session
+        _watchdog.last_cut[self._server] = began = monotonic()
         logger.warning(
             "A connection to the database %r has stopped answering, so it is being closed.",
             alias,
             extra={"event": "connection_silent", "database": alias},
         )
         # The session ends first, because a process that is stopping exits right after the cut.
-        is_ended = self._end_session(link.session)
+        is_ended = not self._silence and self._end_session(session)
         link.cut()
         while not is_ended and monotonic() < began + _KEEP_TRYING:
             sleep(self._patience)
-            is_ended = self._end_session(link.session)
+            is_ended = self._end_session(session)
 
     def _end_session(self, session: Session) -> bool:
         if session is None:
@@ -255,8 +316,10 @@ class _Watchdog:
     def forget(self) -> None:
         """Start from scratch, as a forked process must: it has none of its parent's threads."""
         self.waits: dict[_Watch, _Wait] = {}
-        self.last_cut: dict[str, float] = {}
-        """The monotonic time at which a connection was last found to be silent, by alias."""
+        self.last_cut: dict[_Server, float] = {}
+        """The monotonic time at which a connection was last found to be silent."""
+        self.silences: dict[_Server, _Silence] = {}
+        self._probed: set[_Server] = set()
         self.is_running = False
         self._lock = threading.Lock()
 
@@ -265,6 +328,20 @@ class _Watchdog:
             if not self.is_running:
                 _in_background(self._run)
                 self.is_running = True
+
+    def probe(self, server: _Server, connect: Callable[[], object]) -> None:
+        """Call ``connect`` in the background, unless such a call for this server is running."""
+
+        def run() -> None:
+            try:
+                connect()
+            finally:
+                self._probed.discard(server)
+
+        with self._lock:
+            if server not in self._probed:
+                self._probed.add(server)
+                _in_background(run)
 
     def _run(self) -> None:
         idle = 0

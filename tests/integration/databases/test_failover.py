@@ -12,6 +12,7 @@ from django.db import InterfaceError, connection, connections, transaction
 
 from django_outbox import progress
 from django_outbox.consumers import consumer
+from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import compat, watchdog
 from django_outbox.databases.errors import ReadOnlyServer, is_disconnect
@@ -120,23 +121,31 @@ def test_connecting_fails_if_the_server_never_greets(database):
 
 @pytest.mark.thorough
 @servers
-def test_the_steps_after_a_timeout_do_not_each_wait_for_another(database, monkeypatch):
+def test_the_steps_after_a_timeout_do_not_each_wait_for_another(database, proxy, monkeypatch):
     timeouts, connect = [], compat.connect_in_time
 
     def recording(connection, call, params):
-        timeouts.append(params["connect_timeout"])
+        if threading.current_thread().name != "outbox watchdog":
+            timeouts.append(params["connect_timeout"])
         return connect(connection, call, params)
 
-    monkeypatch.setattr(compat, "connect_in_time", recording)
-    monkeypatch.setattr(watchdog, "_SHORTEST", 3.0)
-    with socket.create_server(("127.0.0.1", 0)) as mute, set_up(PORT=mute.getsockname()[1]):
+    def fail():
         database.notice_lost_server()
-        for _ in range(3):
-            with pytest.raises(DatabaseError) as raised:
-                execute("SELECT 1")
-            assert is_disconnect(raised.value)
+        with pytest.raises(DatabaseError) as raised:
+            execute("SELECT 1")
+        assert is_disconnect(raised.value)
 
+    monkeypatch.setattr(compat, "connect_in_time", recording)
+    monkeypatch.setattr(watchdog, "_SHORTEST", 600.0)  # Only a probe ends the silence in time.
+    monkeypatch.setattr(watchdog, "patience", lambda: 1.0)
+    proxy.stall()
+    fail()
+    fail()
+    elsewhere(fail).result()
     assert timeouts == [3]  # A short lease shortens the timeout.
+
+    proxy.flow()
+    wait_until(lambda: database_answers("default"), "a probe has reached the server", every=0.1)
 
 
 @postgresql
@@ -169,6 +178,46 @@ def test_behind_a_pooler_only_a_silent_statement_fails(database):
 
         with pytest.raises(DatabaseError):
             execute("SELECT 1")
+
+
+@pytest.mark.thorough
+@postgresql
+@pytest.mark.parametrize("batch", [None, 2])
+def test_behind_a_pooler_a_silent_handler_releases_its_message(database, batch):
+    calls = []
+
+    def book_and_fall_silent(argument):
+        for message in argument if batch else [argument]:
+            book(message)
+        if not calls:
+            proxy.silence()
+        calls.append(argument)
+
+    consumer("order.placed", name="ledger", batch=batch)(book_and_fall_silent)
+    send(1, 2)
+    with (
+        pgbouncer(sessions=10) as port,
+        TcpProxy("127.0.0.1", port) as proxy,
+        set_up(PORT=proxy.port),
+        running("--relay"),
+    ):
+        wait_until(lambda: calls, "the handler has run")
+        wait_until(lambda: sorted(booked()) == [1, 2], "the old session has released the inbox row")
+
+
+@pytest.mark.thorough
+@postgresql
+def test_behind_a_pooler_slow_statements_in_and_after_a_handler_are_left_alone(database):
+    def handle_slowly(message):
+        sleep_in_server(4)
+        transaction.on_commit(lambda: (sleep_in_server(4), book(message)))
+
+    consumer("order.placed", name="ledger")(handle_slowly)
+    send(1)
+    with pgbouncer(sessions=10) as port, set_up(PORT=port):
+        consume()
+
+    assert booked() == [1]
 
 
 @servers
