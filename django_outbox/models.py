@@ -39,6 +39,7 @@ __all__ = [
     "DestinationKind",
     "ExternalCall",
     "FailureOutcome",
+    "HistoryInterval",
     "MessageKey",
     "OutboxMessage",
     "OutboxMessageQuerySet",
@@ -1119,6 +1120,31 @@ class ConsumerProcess(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class HistoryInterval(models.Model):
+    """The figures of one minute or quarter of an hour, for the admin's charts. See history/table.py."""
+
+    slot = models.CharField(max_length=20, primary_key=True)
+    # The first minute of the interval that the row currently holds, counted from 1970.
+    start = models.BigIntegerField()
+    version = models.BigIntegerField(default=0)
+    # Whether a process has begun to measure the backlogs in this interval.
+    is_measured = models.BooleanField(default=False)
+    # Both map a Series.key to a list with the fields of Figures.
+    totals = models.JSONField(default=dict)
+    series = models.JSONField(default=dict)
+    # Pairs of a process and the number of its last batch that was added.
+    writers = models.JSONField(default=list)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("history interval")
+        verbose_name_plural = _("history intervals")
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.slot
 
 
 # What operators have done. See operations/audit.py.

@@ -80,6 +80,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.delivery.last_cause",
         "django_outbox.delivery.unroutable_since",
         "django_outbox.destination",
+        "django_outbox.historyinterval",
         "django_outbox.messagekey",
         "django_outbox.outboxmessage.last_cause",
         "django_outbox.outboxmessage.requeued_at",

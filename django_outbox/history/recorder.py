@@ -1,0 +1,217 @@
+"""Count a process's attempts in memory, and add them to the history once a minute.
+
+A thread with its own connection does all the writing, so the history can neither delay nor fail the
+handling of a message.
+"""
+
+from __future__ import annotations
+
+import logging
+import random
+import threading
+from collections import defaultdict, deque
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext
+from contextvars import ContextVar
+from itertools import count
+from math import inf
+from secrets import token_hex
+from time import monotonic, time
+from typing import Final, TypeAlias
+
+from django.db import connections
+
+from django_outbox.databases import database_for, outbox_alias, serving
+from django_outbox.databases.clock import read_clock
+from django_outbox.databases.connecting import own_connection
+from django_outbox.encryption.tenancy import configured
+from django_outbox.history.figures import TOTAL, Figures, Series
+from django_outbox.history.table import HOUR, SETTLING, Batch, MinuteRows
+from django_outbox.logs import class_name
+from django_outbox.messages import Message
+from django_outbox.routing import DJANGO_TASKS
+from django_outbox.tenants import claiming, current_tenant
+
+logger = logging.getLogger(__name__)
+
+#: A function that measures the backlogs of the outbox in the database with the given alias.
+Measure: TypeAlias = Callable[[str], Mapping[Series, Figures]]
+
+#: The seconds after which a new process first writes, if the minute does not end earlier.
+FIRST_WRITE: Final = 10.0
+#: The seconds that a stopping process waits for its last write.
+_LAST_WRITE_TIMEOUT: Final = 2.0
+#: The seconds between two comparisons of this machine's clock with the database's.
+_CLOCK_INTERVAL: Final = 900.0
+
+_current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", default=None)
+
+
+class Recorder:
+    """Collects the attempts of one process for the outbox in the database ``alias``.
+
+    With ``measure``, it also records the backlogs in each minute in which no other process has.
+    """
+
+    def __init__(self, alias: str, measure: Measure | None = None) -> None:
+        self._alias, self._measure = alias, measure
+        self._tenant = current_tenant()
+        self._lock = threading.Lock()
+        self._counts: dict[int, defaultdict[Series, list[int]]] = {}
+        """The handled and failed attempts, by the minute of this machine's clock."""
+        self._unwritten: deque[Batch] = deque(maxlen=HOUR.length)
+        self._writer, self._numbers = token_hex(5), count()
+        self._skew, self._compared_at = 0, -inf
+        """The minutes by which the database's clock is ahead."""
+        self._is_failing = False
+
+    def add(self, *series: Series, handled: int = 0, failed: int = 0) -> None:
+        """Count attempts in each of these series."""
+        with self._lock:
+            minute = int(time() // 60)
+            counts = self._counts.get(minute)
+            if counts is None:
+                counts = self._counts[minute] = defaultdict(lambda: [0, 0])
+            for each in series:
+                pair = counts[each]
+                pair[0] += handled
+                pair[1] += failed
+
+    def add_attempt(self, queue: str, consumer: str, task: str = "", *, has_failed: bool) -> None:
+        """Count one attempt in the total, and for each of the names that is not empty."""
+        self.add(*_series_of(queue, consumer, task), handled=not has_failed, failed=has_failed)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Write regularly while the block runs, and once more when it ends."""
+        stopping = threading.Event()
+        thread = threading.Thread(
+            target=self._run, args=[stopping], name="outbox history", daemon=True
+        )
+        thread.start()
+        try:
+            yield
+        finally:
+            stopping.set()
+            thread.join(_LAST_WRITE_TIMEOUT)
+
+    def _run(self, stopping: threading.Event) -> None:
+        second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
+        longest = FIRST_WRITE
+        while not stopping.wait(min(60 - (time() - second) % 60, longest)):
+            self.write()
+            longest = inf
+        self.write(is_last=True)
+
+    def write(self, *, is_last: bool = False) -> None:
+        """Store the counts of past minutes and measure the backlogs, or store all counts.
+
+        This replaces the thread's connection, so call it in a thread of its own. It never raises.
+        """
+        now = int(time() // 60)
+        with self._lock:
+            for minute in sorted(each for each in self._counts if is_last or each != now):
+                figures = {key: Figures(*pair) for key, pair in self._counts.pop(minute).items()}
+                self._unwritten.append(Batch(minute, figures, self._writer, next(self._numbers)))
+        measure = None if is_last else self._measure
+        if not self._unwritten and measure is None:
+            return
+        try:
+            with self._connected():
+                self._store(now, measure)
+        except Exception as error:
+            if not self._is_failing:
+                logger.info(
+                    "The history for the admin's charts could not be stored (%s). Messages are not"
+                    " affected. If the database is up, run migrate.",
+                    class_name(error),
+                    extra={"event": "history_failed", "error": class_name(error)},
+                )
+            self._is_failing = True
+        else:
+            self._is_failing = False
+
+    def _store(self, now: int, measure: Measure | None) -> None:
+        alias = self._alias
+        if monotonic() > self._compared_at + _CLOCK_INTERVAL:
+            self._skew = round((read_clock(alias).timestamp() - time()) / 60)
+            self._compared_at = monotonic()
+        with claiming():
+            while self._unwritten:
+                batch = self._unwritten[0]
+                # The row of an older minute may already belong to a later one.
+                if now - HOUR.length < batch.minute <= now + 1:
+                    MinuteRows(alias, batch.minute + self._skew).add(batch)
+                self._unwritten.popleft()
+            if measure is None:
+                return
+            rows = MinuteRows(alias, now + self._skew)
+            if not rows.claim_measuring():
+                return
+        measured = Batch(now, measure(alias))
+        with claiming():
+            rows.add(measured)
+
+    @contextmanager
+    def _connected(self) -> Iterator[None]:
+        # As for heartbeats, the connection bypasses Django's pool and is not kept.
+        connection = connections[self._alias] = own_connection(self._alias)
+        tenants = configured()
+        try:
+            with (
+                closing(connection),
+                tenants.activate(self._tenant) if tenants else nullcontext(),
+                serving(self._alias),
+            ):
+                yield
+        finally:
+            connections.close_all()
+
+
+def _series_of(queue: str, consumer: str, task: str) -> list[Series]:
+    series = [TOTAL]
+    if queue:
+        series.append(Series("queue", queue))
+    if consumer:
+        series.append(Series("consumer", consumer))
+    if task:
+        series.append(Series("task", task))
+    return series
+
+
+@contextmanager
+def recording(alias: str | None = None, measure: Measure | None = None) -> Iterator[None]:
+    """Record the attempts of this block, and of the threads that inherit its context.
+
+    Do nothing inside another such block, or inside a transaction such as that of a ``TestCase``.
+    """
+    alias = alias or outbox_alias()
+    if _current.get() is not None or database_for(alias).is_in_transaction:
+        yield
+        return
+    recorder = Recorder(alias, measure)
+    _current.set(recorder)
+    try:
+        with recorder.running():
+            yield
+    finally:
+        _current.set(None)
+
+
+def count_attempts(series: Series, *, handled: int, failed: int) -> None:
+    """Count attempts in one series, if this code runs inside ``recording()``."""
+    if (handled or failed) and (recorder := _current.get()):
+        recorder.add(series, handled=handled, failed=failed)
+
+
+def count_attempt(queue: str, consumer: str, message: Message | None, *, has_failed: bool) -> None:
+    """Count one attempt of a consumer, if this code runs inside ``recording()``."""
+    if recorder := _current.get():
+        recorder.add_attempt(queue, consumer, _task_of(message), has_failed=has_failed)
+
+
+def _task_of(message: Message | None) -> str:
+    if message is None or not message.topic.startswith(f"{DJANGO_TASKS}."):
+        return ""
+    task = message.payload.get("task") if isinstance(message.payload, Mapping) else None
+    return task if isinstance(task, str) else ""
