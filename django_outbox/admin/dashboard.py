@@ -14,10 +14,7 @@ from urllib.parse import urlencode
 
 from django.http import HttpRequest, HttpResponse
 from django.urls import NoReverseMatch, reverse
-from django.utils import formats
 from django.utils.cache import add_never_cache_headers
-from django.utils.html import format_html, format_html_join
-from django.utils.safestring import SafeString
 from django.utils.translation import gettext as _
 
 from django_outbox.admin.base import MessagesAdmin
@@ -28,74 +25,17 @@ from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, diagnose, headline
 from django_outbox.operations.messages.changes import REQUEUE
-from django_outbox.operations.messages.selection import Selection, every_message
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
 from django_outbox.operations.monitoring.stats import (
     FailureGroup,
-    Minute,
     RelaySeen,
     Stats,
-    published_by_minute,
 )
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.routing import EVERY_TOPIC
-from django_outbox.times import in_words, local
-
-# Charts are rendered as SVG without scripts or style attributes. Their colours are in admin.css.
-
-#: The chart's dimensions in SVG user units. The element is scaled to the width of its container.
-_WIDTH, _HEIGHT, _GAP = 300, 48, 2
-
-
-def bars(minutes: Sequence[Minute]) -> SafeString:
-    """Return an SVG chart of the number of published messages, with one bar per minute.
-
-    The last bar is paler, because its minute is not over.
-    """
-    most = max((minute.published for minute in minutes), default=0)
-    step = _WIDTH / max(len(minutes), 1)
-    drawn = format_html_join(
-        "",
-        '<rect class="{}" x="{}" y="{}" width="{}" height="{}"><title>{}</title></rect>',
-        (
-            (
-                "outbox-bar" if index < len(minutes) - 1 else "outbox-bar outbox-bar-now",
-                f"{index * step:.2f}",
-                f"{_HEIGHT - height:.2f}",
-                f"{max(step - _GAP, 1):.2f}",
-                f"{height:.2f}",
-                _("%(time)s: %(number)s")
-                % {
-                    "time": f"{local(minute.begins):%H:%M}",
-                    "number": formats.number_format(minute.published, force_grouping=True),
-                },
-            )
-            for index, minute in enumerate(minutes)
-            for height in [_height(minute.published, most)]
-        ),
-    )
-    name = _("Published in each of the last %(minutes)d minutes, at most %(most)s") % {
-        "minutes": len(minutes),
-        "most": formats.number_format(most, force_grouping=True),
-    }
-    return format_html(
-        '<svg class="outbox-chart" viewBox="0 0 {} {}" preserveAspectRatio="none" role="img"'
-        ' aria-label="{}">{}</svg>',
-        _WIDTH,
-        _HEIGHT,
-        name,
-        drawn,
-    )
-
-
-def _height(number: int, most: int) -> float:
-    if not number:
-        return 1.0  # a minute without messages is drawn as a thin line
-    return max(number / most * _HEIGHT, 2.0)
-
-
-# The views.
+from django_outbox.times import in_words
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5
@@ -143,7 +83,6 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
     stats = _status()
     diagnoses = diagnose(stats)
     level, sentence = headline(diagnoses)
-    minutes = published_by_minute(every_message(), stats.taken_at)
     return {
         "stats": stats,
         "level": level,
@@ -167,8 +106,6 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
             if state not in (MessageState.OTHER_KIND, MessageState.PAUSED)
             or stats.counts[state].number
         ],
-        "minutes": len(minutes),
-        "chart": bars(minutes),
         "failures": [_failure(stats, group) for group in stats.failures],
         "relays": _recent(stats.relays),
         "consumers": _recent(stats.consumers),

@@ -22,6 +22,8 @@ from django_outbox.celery import compat
 from django_outbox.consumers.activity import Activity, Report
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.policy import Failed
+from django_outbox.databases import outbox_alias
+from django_outbox.history.recorder import Recorder
 from django_outbox.logs import class_name
 from django_outbox.rabbitmq.topology import topology
 from django_outbox.signals import consumer_failed
@@ -102,6 +104,8 @@ class SendsHeartbeats(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         self._running.enter_context(heartbeat(self._activity))
+        self._recorder = Recorder(outbox_alias())
+        self._running.enter_context(self._recorder.running())
         counting = threading.Thread(target=self._count_results, name="outbox results", daemon=True)
         counting.start()
         self._running.callback(counting.join, 1)
@@ -136,8 +140,11 @@ class SendsHeartbeats(bootsteps.StartStopStep):
     def _count_results(self) -> None:
         with self._reading:
             while result := json.loads(self._reading.recv(_DATAGRAM_BYTES)):
-                routing_key, *outcome = result
-                self._activity.count(self._activity.queue_of(routing_key), *outcome)
+                routing_key, name, cause, error = result
+                queue = self._activity.queue_of(routing_key)
+                self._activity.count(queue, name, cause, error)
+                if cause != Cause.HANDLER_POSTPONED:
+                    self._recorder.add_attempt(queue, name, has_failed=cause is not None)
 
 
 class ReportsConnection(bootsteps.StartStopStep):

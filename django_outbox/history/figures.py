@@ -27,6 +27,8 @@ class Series(NamedTuple):
 TOTAL: Final = Series("total")
 #: The attempts of the relays to publish.
 RELAYS: Final = Series("relays")
+#: What is known about every task, including those that have no figures of their own.
+ANY_TASK: Final = Series("task")
 
 
 class Figures(NamedTuple):

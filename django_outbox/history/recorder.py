@@ -13,6 +13,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from contextvars import ContextVar
+from functools import lru_cache
 from itertools import count
 from math import inf
 from secrets import token_hex
@@ -26,7 +27,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
 from django_outbox.history.figures import TOTAL, Figures, Series
-from django_outbox.history.table import HOUR, SETTLING, Batch, MinuteRows
+from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.routing import DJANGO_TASKS
@@ -43,7 +44,10 @@ FIRST_WRITE: Final = 10.0
 _LAST_WRITE_TIMEOUT: Final = 2.0
 #: The seconds between two comparisons of this machine's clock with the database's.
 _CLOCK_INTERVAL: Final = 900.0
+_TASK_PREFIX: Final = f"{DJANGO_TASKS}."
 
+#: The names of the Django tasks, by topic.
+_tasks: dict[str, str] = {}
 _current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", default=None)
 
 
@@ -111,7 +115,10 @@ class Recorder:
         now = int(time() // 60)
         with self._lock:
             for minute in sorted(each for each in self._counts if is_last or each != now):
-                figures = {key: Figures(*pair) for key, pair in self._counts.pop(minute).items()}
+                figures = {
+                    key: Figures(done, failed)
+                    for key, (done, failed) in self._counts.pop(minute).items()
+                }
                 self._unwritten.append(Batch(minute, figures, self._writer, next(self._numbers)))
         measure = None if is_last else self._measure
         if not self._unwritten and measure is None:
@@ -168,7 +175,8 @@ class Recorder:
             connections.close_all()
 
 
-def _series_of(queue: str, consumer: str, task: str) -> list[Series]:
+@lru_cache(maxsize=MOST_SERIES)
+def _series_of(queue: str, consumer: str, task: str) -> tuple[Series, ...]:
     series = [TOTAL]
     if queue:
         series.append(Series("queue", queue))
@@ -176,7 +184,7 @@ def _series_of(queue: str, consumer: str, task: str) -> list[Series]:
         series.append(Series("consumer", consumer))
     if task:
         series.append(Series("task", task))
-    return series
+    return tuple(series)
 
 
 @contextmanager
@@ -207,11 +215,17 @@ def count_attempts(series: Series, *, handled: int, failed: int) -> None:
 def count_attempt(queue: str, consumer: str, message: Message | None, *, has_failed: bool) -> None:
     """Count one attempt of a consumer, if this code runs inside ``recording()``."""
     if recorder := _current.get():
-        recorder.add_attempt(queue, consumer, _task_of(message), has_failed=has_failed)
+        task = _task_of(message) if message and message.topic.startswith(_TASK_PREFIX) else ""
+        recorder.add_attempt(queue, consumer, task, has_failed=has_failed)
 
 
-def _task_of(message: Message | None) -> str:
-    if message is None or not message.topic.startswith(f"{DJANGO_TASKS}."):
-        return ""
-    task = message.payload.get("task") if isinstance(message.payload, Mapping) else None
-    return task if isinstance(task, str) else ""
+def _task_of(message: Message) -> str:
+    # The topic does not show where the queue's name ends, so read the payload once for each topic.
+    if (name := _tasks.get(message.topic)) is None:
+        try:
+            name = str(message.payload["task"])
+        except (ValueError, LookupError, TypeError):
+            return ""
+        if len(_tasks) < MOST_SERIES:
+            _tasks[message.topic] = name
+    return name

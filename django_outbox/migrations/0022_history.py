@@ -4,28 +4,27 @@ from django.db import migrations, models
 
 
 class Migration(migrations.Migration):
-
     dependencies = [
-        ('django_outbox', '0021_lost_connections'),
+        ("django_outbox", "0021_lost_connections"),
     ]
 
     operations = [
         migrations.CreateModel(
-            name='HistoryInterval',
+            name="HistoryInterval",
             fields=[
-                ('slot', models.CharField(max_length=20, primary_key=True, serialize=False)),
-                ('start', models.BigIntegerField()),
-                ('version', models.BigIntegerField(default=0)),
-                ('is_measured', models.BooleanField(default=False)),
-                ('totals', models.JSONField(default=dict)),
-                ('series', models.JSONField(default=dict)),
-                ('writers', models.JSONField(default=list)),
+                ("slot", models.CharField(max_length=20, primary_key=True, serialize=False)),
+                ("start", models.BigIntegerField()),
+                ("version", models.BigIntegerField(default=0)),
+                ("is_measured", models.BooleanField(default=False)),
+                ("totals", models.JSONField(default=dict)),
+                ("series", models.JSONField(default=dict)),
+                ("writers", models.JSONField(default=list)),
             ],
             options={
-                'verbose_name': 'history interval',
-                'verbose_name_plural': 'history intervals',
-                'default_permissions': (),
-                'required_db_features': ('supports_expression_defaults',),
+                "verbose_name": "history interval",
+                "verbose_name_plural": "history intervals",
+                "default_permissions": (),
+                "required_db_features": ("supports_expression_defaults",),
             },
         ),
     ]

@@ -14,11 +14,12 @@ from django_outbox.causes import Cause
 from django_outbox.consumers.delivery import attempt
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
-from django_outbox.consumers.policy import Failed, Failure, Result
+from django_outbox.consumers.policy import Failed, Failure, Processed, Result
 from django_outbox.consumers.registry import Consumer, consumers_for
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 
@@ -118,6 +119,12 @@ class LocalPublisher(InProcessPublisher):
         seconds = monotonic() - began
         if isinstance(result, Failed):
             store_failure(consumer.name, message, result)
+            if result.cause != Cause.HANDLER_POSTPONED:
+                count_attempt("", consumer.name, message, has_failed=True)
+        elif (
+            result is not Processed.DUPLICATE
+        ):  # A retry also calls the consumers that have succeeded.
+            count_attempt("", consumer.name, message, has_failed=False)
         is_outage = isinstance(result, Failed) and result.failure is Failure.UNAVAILABLE
         if isinstance(result, Failed) and is_outage and seconds >= SLOW_OUTAGE:
             pause = min(_PAUSE_FACTOR * seconds, _LONGEST_PAUSE) if previous else 0.0

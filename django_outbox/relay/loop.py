@@ -29,6 +29,8 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.fan_out import relaying
+from django_outbox.history.figures import RELAYS
+from django_outbox.history.recorder import count_attempts
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import Delivery
 from django_outbox.policies import UnroutablePolicy, retry_delay
@@ -507,6 +509,7 @@ class Relay:
             self._unroutable.record(claimed, decided)
         self._forwarder.look_again()
         self.totals.add(settled)
+        count_attempts(RELAYS, handled=settled.published, failed=settled.retried + settled.dead)
         self.totals.add(Totals(claimed=part.released, released=part.released))
         if self._postponed is not None:
             self._postponed.record(part.receipts)

@@ -50,6 +50,7 @@ from django_outbox.consumers.policy import (
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.consumers.time_limits import Call, running_calls
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
+from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
 from django_outbox.routing import overlap
 from django_outbox.signals import message_unwanted, notify
@@ -204,7 +205,13 @@ class Handlers:
         if not self._source.queues:
             yield from ((self._only_queue, each.name) for each in self._consumers)
 
-    def count(self, item: Incoming, consumer: str, disposition: Disposition) -> None:
+    def count(
+        self,
+        item: Incoming,
+        consumer: str,
+        disposition: Disposition,
+        message: Message | None = None,
+    ) -> None:
         """Add a message's outcome to the statistics that this process regularly stores for the
         dashboard.
 
@@ -213,9 +220,12 @@ class Handlers:
         queue = self._queue_names.get(item.queue, self._only_queue)
         if isinstance(disposition, Ack):
             self.activity.count(queue, consumer)
+            count_attempt(queue, consumer, message, has_failed=False)
         # Waiting for a worker with newer code is not an attempt, and is reported separately.
         elif not (isinstance(disposition, Postpone) and disposition.cause in UNKNOWN_CAUSES):
             self.activity.count(queue, consumer, disposition.cause, disposition.reason)
+            if disposition.cause != Cause.HANDLER_POSTPONED:
+                count_attempt(queue, consumer, message, has_failed=True)
 
     def read(self, item: Incoming) -> Fetched:
         """Decode a fetched message, and return a ``Received`` with the consumers that handle it,
@@ -304,7 +314,7 @@ class Handlers:
         [received] = own
         report_failure(consumer, received.message, call.error, failed)
         disposition = dispose(consumer, received.message, failed)
-        self.count(received.item, consumer.name, disposition)
+        self.count(received.item, consumer.name, disposition, received.message)
         # A retry in memory would end with the process, and its attempt would not count.
         is_in_memory = received.retries_in_place and isinstance(disposition, RetryLater)
         _record_of(received).leave(received.message.attempt if is_in_memory else None)
@@ -397,7 +407,7 @@ class Handlers:
             self._delivering = None
             self.activity.end()
             for each, disposition in zip(part, dispositions[known:], strict=False):
-                self.count(each.item, consumer.name, disposition)
+                self.count(each.item, consumer.name, disposition, each.message)
             self._warn_if_slow(consumer, monotonic() - began)
             if in_order and isinstance(dispositions[-1], RetryLater | Postpone):
                 break

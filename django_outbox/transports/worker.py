@@ -20,6 +20,7 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.consumers.time_limits import Call
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
+from django_outbox.history.recorder import recording
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.policies import retry_delay
 from django_outbox.transports.base import (
@@ -146,6 +147,7 @@ class Worker:
         ):
             if not until_empty:
                 self._background.enter_context(heartbeat(self._handlers.activity))
+                self._background.enter_context(recording())
             self._background.enter_context(self._extender.running())
             try:
                 for consumer in () if until_empty else self.consumers:

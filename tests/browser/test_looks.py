@@ -172,11 +172,3 @@ def test_the_dashboard_follows_the_system_s_and_the_admin_s_own_theme(
     page.emulate_media(color_scheme="light")
     page.evaluate("document.documentElement.dataset.theme = 'dark'")
     assert background(page) == dark
-
-
-def test_the_chart_has_a_name_and_colours_of_its_own(sit_down: Any, everything: dict[str, Any]):
-    page = open_page(sit_down("view"), "dashboard", everything)
-    chart = page.get_by_role("img", name="Published in each of the last 30 minutes, at most 2")
-    expect(chart).to_be_visible()
-    fill = page.evaluate("getComputedStyle(document.querySelector('.outbox-bar')).fill")
-    assert fill != "rgb(0, 0, 0)"

@@ -27,12 +27,15 @@ from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
+from django_outbox.history.figures import TOTAL, Series
 from django_outbox.models import CONSUMER_SILENCE, SILENCE, ConsumerProcess, RelayProcess
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.support import services
+from tests.support.history import recorded
 from tests.support.plants import plant
 from tests.support.threads import wait_until
 from tests.support.workers import Process, Workers, workers
@@ -204,6 +207,24 @@ def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     assert process.stop() == 0
     assert states() == ["stopped"]
     assert ConsumerProcess.objects.get().handled > 0
+
+
+@pytest.mark.parametrize("stage", ["database", "rabbitmq", deep("kafka"), "celery"], indirect=True)
+def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage: Stage):
+    process = stage.running()
+    stage.send({}, {}, {"do": "raise"})
+    wait_until(
+        lambda: ConsumerProcess.objects.values_list("handled", "failed").get() == (2, 3),
+        "every attempt is made",
+        every=0.1,
+    )
+    assert process.stop() == 0
+    assert recorded(TOTAL)[:2] == recorded(Series("consumer", stage.consumer))[:2] == (2, 3)
+
+    stage.send({})
+    served = Series(stage.row().kind, stage.served)
+    wait_until(lambda: measure("default")[served].backlog == 1, "the message waits", every=0.1)
+    assert measure("default")[TOTAL].backlog == 1
 
 
 @pytest.mark.parametrize("stage", [deep("celery")], indirect=True)

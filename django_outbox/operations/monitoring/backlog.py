@@ -34,10 +34,11 @@ from django_outbox.routing import CELERY_TASKS
 def delivery_rows(stats: Stats) -> list[FlowRow]:
     """Sum up the tallies of each stored consumer and publisher as one ``FlowRow``."""
     relays = len(stats.relays_alive)
-    return [_delivery_row(each, relays) for each in stats.tallies.values() if each.kind != TASK]
+    return [delivery_row(each, relays) for each in stats.tallies.values() if each.kind != TASK]
 
 
-def _delivery_row(tallies: Tallies, relays: int) -> FlowRow:
+def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
+    """Sum up the tallies of a consumer, a task, or a publisher that ``relays`` relays serve."""
     is_publisher, is_capped = tallies.kind == PUBLISHER, "due" in tallies.capped
     waiting = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
 

@@ -9,13 +9,13 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime, timedelta
 from typing import Any, TypeAlias
 
 from django.db import connections
 from django.db.models import BooleanField, Case, Min, Q, QuerySet, When
 from django.db.models import Count as CountOf
-from django.db.models.functions import Left, TruncMinute
+from django.db.models.functions import Left
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
@@ -267,50 +267,6 @@ def _per_minute(
     # The count reached its limit, so extrapolate from the period that the counted messages cover.
     span = max(now - as_moment(found["since"], connection), timedelta(milliseconds=1))
     return number * (_MINUTE / span)
-
-
-# The number of messages published in each recent minute, for the dashboard's chart.
-
-#: The number of minutes that the dashboard's chart shows, including the current one.
-MINUTES = 30
-
-
-@dataclass(frozen=True, slots=True)
-class Minute:
-    """The number of messages that were published in one minute, by the database's clock."""
-
-    begins: datetime
-    published: int
-
-
-def published_by_minute(messages: OutboxMessageQuerySet, now: datetime) -> tuple[Minute, ...]:
-    """Return the number of messages published in each of the last ``MINUTES`` minutes, oldest
-    first.
-
-    Fewer minutes are returned if they contain more than ``MOST_PUBLISHED`` messages. Every count is
-    complete, except for the current minute. Messages that have already been deleted are not
-    counted.
-    """
-    present = now.replace(second=0, microsecond=0)
-    first = present - timedelta(minutes=MINUTES - 1)
-    connection = connections[messages.db]
-    rows = (
-        messages.published()
-        .filter(published_at__gte=as_parameter(first, connection))
-        .filter(published_at__lte=as_parameter(now, connection))
-        .order_by("-published_at")
-        .annotate(minute=TruncMinute("published_at", tzinfo=UTC))
-    )
-    groups = database_for(messages.db).grouped(
-        rows.values("minute")[:MOST_PUBLISHED], by=("minute",), oldest="minute", most=MINUTES
-    )
-    found = {as_moment(group.oldest, connection): group.number for group in groups}
-    if sum(found.values()) >= MOST_PUBLISHED:
-        # The limit was reached, so the count for the oldest minute is incomplete.
-        first = min(found) + _MINUTE
-    minutes = max((present - first) // _MINUTE, 0) + 1
-    begins = (present - timedelta(minutes=ago) for ago in reversed(range(minutes)))
-    return tuple(Minute(moment, found.get(moment, 0)) for moment in begins)
 
 
 # The statistics as a whole.

@@ -29,7 +29,11 @@
     const replace = (html) => {
       const active = document.activeElement;
       const key = active && figures.contains(active) ? keyOf(active) : null;
+      const opened = [...figures.querySelectorAll("details[open][id]")];
+      const scrolled = [...figures.querySelectorAll(".outbox-scrolled[id]")].map((each) => [each.id, each.scrollLeft]);
       figures.innerHTML = html; // the HTML comes from this server, which escapes every value
+      opened.forEach(({ id }) => document.getElementById(id)?.setAttribute("open", ""));
+      scrolled.forEach(([id, left]) => document.getElementById(id)?.scrollTo({ left }));
       if (key) {
         const again = [...figures.querySelectorAll(active.tagName)].find((each) => keyOf(each) === key);
         if (again) again.focus({ preventScroll: true });

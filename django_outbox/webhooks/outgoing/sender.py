@@ -26,6 +26,8 @@ from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.history.figures import TOTAL
+from django_outbox.history.recorder import count_attempts
 from django_outbox.logs import class_name
 from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.progress import Progress
@@ -185,6 +187,8 @@ class Sender:
             attempts = record(self._store, sent, unhealthy)
             del self._unrecorded[:1000]
             self.sent += len(sent)
+            failed = sum(each.result.error is not None for each in sent)
+            count_attempts(TOTAL, handled=len(sent) - failed, failed=failed)
             for each in sent:
                 turn = self._turns[each.target.id]
                 turn.settled(each.delivery)

@@ -25,6 +25,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.encryption import rotation as keys
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.tenancy import detected
+from django_outbox.history.figures import RELAYS, TOTAL
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import (
     AuditEntry,
@@ -40,13 +41,16 @@ from django_outbox.operations.dead_letters.mover import move_queue
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import story_of
+from django_outbox.operations.monitoring.charts import history_of
 from django_outbox.publishers import locmem
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
+from tests.support.history import recorded
 from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker
 
 NAMES = ("acme", "beta")
+LOCMEM = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
 Note = apps.get_model("shop", "Note")
 OLD = settings.OUTBOX_ENCRYPTION["KEYRINGS"]["default"]
 NEW = "b:primary:ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
@@ -141,6 +145,25 @@ def database_transport():
         with tenant(name):
             for model in (Delivery, OutboxMessage, apps.get_model("django_outbox", "TaskRun")):
                 model.objects.all().delete()
+
+
+def history():
+    """A tenant sees the history of its own outbox, and nothing of an outbox that tenants share."""
+
+    def published(name):
+        with tenant(name):
+            return recorded(RELAYS, outbox_alias()).handled or 0
+
+    before = [published(name) for name in NAMES]
+    with tenant("acme"), transaction.atomic(using=outbox_alias()):
+        enqueue("note.wanted", {"text": "history"})
+    with override_settings(OUTBOX={**getattr(settings, "OUTBOX", {}), "PUBLISHERS": LOCMEM}):
+        relay()
+    is_shared = "django_outbox" in getattr(settings, "SHARED_APPS", ())
+    assert [published(name) for name in NAMES] == [before[0] + 1, before[1] + is_shared]
+    with tenant("acme"):
+        assert bool(history_of(TOTAL)) != is_shared
+        OutboxMessage.objects.all().delete()
 
 
 def stored_topics():

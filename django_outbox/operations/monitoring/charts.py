@@ -1,0 +1,230 @@
+"""Lay out the charts of the history. The template draws them as SVG, without scripts or styles.
+
+Only the plotted area is stretched to the available width. The labels are positioned in percent, so
+they keep their size on every screen.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
+from datetime import timedelta
+from itertools import count, groupby
+from typing import Any, Final, NamedTuple
+
+from django.utils import formats
+from django.utils.translation import gettext as _
+
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import read_clock
+from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.history.figures import ANY_TASK, RELAYS, TOTAL, Figures, Series
+from django_outbox.history.table import HOUR, Interval, Period, read
+from django_outbox.models import HistoryInterval
+from django_outbox.times import in_words, local
+
+#: The height of the plotted area in SVG units. Each interval is one unit wide.
+_HEIGHT: Final = 100
+#: The least height of a value above zero, so that one failure is visible next to thousands.
+_LEAST: Final = 3
+#: The seconds at which the axis of waiting times may end, below a day. Each can be halved evenly.
+_ROUND_SECONDS: Final = (
+    2,
+    4,
+    10,
+    20,
+    40,
+    60,
+    120,
+    240,
+    600,
+    1200,
+    2400,
+    3600,
+    7200,
+    14_400,
+    43_200,
+)
+_DAY: Final = 86_400
+
+_Values = Sequence[float | None]
+
+
+class Line(NamedTuple):
+    """The values of one figure in each interval, and the same as text."""
+
+    name: str
+    values: _Values
+    texts: Sequence[str]
+
+
+@dataclass(frozen=True, slots=True)
+class Chart:
+    """One filled line, and in the charts of the totals perhaps a dashed one for the relays."""
+
+    key: str
+    title: str
+    lines: Sequence[Line]
+    top: float
+    """The value at the top of the vertical axis."""
+    as_text: Callable[[float], str]
+
+    @property
+    def scale(self) -> list[tuple[int, str]]:
+        """Return the position from the top, in percent, and the label of each horizontal rule."""
+        return [(at, self.as_text(self.top * (100 - at) / 100)) for at in (0, 50, 100)]
+
+    @property
+    def summary(self) -> str:
+        """Return the latest and the highest value of each line as sentences."""
+        return " ".join(map(_summary, self.lines))
+
+    @property
+    def outlines(self) -> list[str]:
+        """Return the SVG path of each line, which is interrupted where nothing is known."""
+        return ["".join(f"M{x} {y}{steps}" for x, y, steps in self._runs(n)) for n in self.lines]
+
+    @property
+    def area(self) -> str:
+        """Return the SVG path of the area below the first line."""
+        runs = self._runs(self.lines[0])
+        return "".join(f"M{x} {_HEIGHT}V{y}{steps}V{_HEIGHT}Z" for x, y, steps in runs)
+
+    @property
+    def gaps(self) -> str:
+        """Return the SVG path that covers the intervals in which the first line is unknown."""
+        runs = _grouped([each is None for each in self.lines[0].values])
+        return "".join(f"M{x} 0h{width}V{_HEIGHT}H{x}Z" for x, width, is_gap in runs if is_gap)
+
+    def _runs(self, line: Line) -> Iterator[tuple[int, int, str]]:
+        """Yield the first point and the following steps of each stretch of known values."""
+        for x, width, is_known in _grouped([each is not None for each in line.values]):
+            if is_known:
+                ys = [self._y(each or 0) for each in line.values[x : x + width]]
+                yield x, ys[0], "".join(f"V{y}h{length}" for _x, length, y in _grouped(ys))
+
+    def _y(self, value: float) -> int:
+        return _HEIGHT - (max(round(_HEIGHT * value / self.top), _LEAST) if value else 0)
+
+
+def _grouped(values: Sequence[Any]) -> Iterator[tuple[int, int, Any]]:
+    """Yield the position, the length and the value of each run of equal values."""
+    position = 0
+    for value, run in groupby(values):
+        length = len(list(run))
+        yield position, length, value
+        position += length
+
+
+def _summary(line: Line) -> str:
+    known = [(v, text) for v, text in zip(line.values, line.texts, strict=True) if v is not None]
+    if not known:
+        return _("%(name)s: no data.") % {"name": line.name}
+    return _("%(name)s: latest %(latest)s, highest %(highest)s.") % {
+        "name": line.name,
+        "latest": line.texts[-1],
+        "highest": max(known)[1],
+    }
+
+
+def round_number(most: float) -> int:
+    """Return the lowest round number that is at least ``most`` and can be halved evenly."""
+    numbers = (digit * 10**power for power in count() for digit in (2, 4, 6, 8, 10))
+    return int(next(each for each in numbers if each >= most))
+
+
+def round_seconds(most: float) -> int:
+    """Return the lowest round duration that is at least ``most`` seconds and can be halved evenly."""
+    shorter = (each for each in (*_ROUND_SECONDS, _DAY) if each >= most)
+    return next(shorter, None) or _DAY * round_number(most / _DAY)
+
+
+def _number(value: float) -> str:
+    return formats.number_format(round(value), force_grouping=True)
+
+
+def _duration(seconds: float) -> str:
+    return in_words(timedelta(seconds=seconds))
+
+
+def _chart(key: str, title: str, *lines: tuple[str, Sequence[Figures]]) -> Chart:
+    """Return the chart of the field ``key`` of the figures."""
+    as_text, rounded = (_duration, round_seconds) if key == "wait" else (_number, round_number)
+
+    def text(figures: Figures) -> str:
+        if (value := getattr(figures, key)) is None:
+            return _("no data")
+        return as_text(value) + ("+" if key == "backlog" and figures.is_lower_bound else "")
+
+    drawn = [
+        Line(name, [getattr(each, key) for each in figures], list(map(text, figures)))
+        for name, figures in lines
+    ]
+    most = max(value or 0 for line in drawn for value in line.values)
+    return Chart(key, title, drawn, rounded(most), as_text)
+
+
+def _charts(period: Period, series: Series, intervals: Sequence[Interval]) -> list[Chart]:
+    own = [each.figures[series] for each in intervals]
+    if series.kind == ANY_TASK.kind:
+        own = [a.merged(b.figures[ANY_TASK]) for a, b in zip(own, intervals, strict=True)]
+    handled, failed = [(_("Handled"), own)], [(_("Failed"), own)]
+    if series == TOTAL:
+        relays = [each.figures[RELAYS] for each in intervals]
+        handled.append((_("Published"), relays))
+        failed.append((_("Failed to publish"), relays))
+    step = {"duration": in_words(timedelta(minutes=period.step))}
+    is_hour = period is HOUR
+    return [
+        _chart("backlog", _("Backlog"), (_("Backlog"), own)),
+        _chart(
+            "handled",
+            _("Handled per minute") if is_hour else _("Handled per %(duration)s") % step,
+            *handled,
+        ),
+        _chart(
+            "failed",
+            _("Failed per minute") if is_hour else _("Failed per %(duration)s") % step,
+            *failed,
+        ),
+        _chart("wait", _("Waiting time"), (_("Waiting time"), own)),
+    ]
+
+
+def _section(period: Period, series: Series, intervals: Sequence[Interval]) -> dict[str, Any]:
+    charts = _charts(period, series, intervals)
+    lines = [line for chart in charts for line in chart.lines]
+    times = [local(each.begins) for each in intervals]
+    # One row for each run of intervals with the same figures, so that quiet hours take one line.
+    runs = _grouped(list(zip(*(line.texts for line in lines), strict=True)))
+    every = 15 if period is HOUR else 360
+    return {
+        "name": period.name,
+        "title": _("Last hour") if period is HOUR else _("Last 24 hours"),
+        "width": period.length,
+        "unfinished": not intervals[-1].is_over,
+        "is_empty": all(value is None for line in lines for value in line.values),
+        "charts": charts,
+        "ticks": [
+            (f"{100 * position / period.length:.1f}", f"{time:%H:%M}")
+            for position, time in enumerate(times)
+            if (60 * time.hour + time.minute) % every == 0
+        ],
+        "columns": [line.name for line in lines],
+        "rows": [
+            (f"{times[at]:%H:%M}", f"{local(intervals[at + length - 1].ends):%H:%M}", texts)
+            for at, length, texts in reversed(list(runs))
+        ],
+    }
+
+
+def history_of(series: Series) -> list[dict[str, Any]]:
+    """Return what the template shows for each period. This takes two queries.
+
+    The list is empty if the figures include the work of tenants other than the active one.
+    """
+    if confined_tenant(HistoryInterval) is not None:
+        return []
+    alias = outbox_alias()
+    periods = read(alias, [series, RELAYS if series == TOTAL else ANY_TASK], read_clock(alias))
+    return [_section(period, series, intervals) for period, intervals in periods.items()]

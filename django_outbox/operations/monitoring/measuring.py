@@ -1,0 +1,138 @@
+"""Measure the backlogs and waiting times for the history. One process does this once a minute."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from dataclasses import replace
+from datetime import datetime, timedelta
+from typing import Final
+
+from django.db import connections
+from django.db.models import BooleanField, Case, When
+
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import database_for
+from django_outbox.databases.bounded import ScalarQuery
+from django_outbox.databases.clock import as_moment
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row, read_brokers
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import (
+    CONSUMER,
+    QUEUE,
+    FlowRow,
+    consumer_processes,
+    reported_queues,
+    with_reports,
+)
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.monitoring.tallies import TASK
+
+#: The number of pending deliveries that are read to find out whether all of them are due later.
+_PROBED: Final = 1_000
+_NO_ATTEMPTS: Final = Figures(0, 0)
+_EMPTY_OUTBOX: Final = FlowRow(kind="outbox", name="", backlog=Count(0), oldest=timedelta(0))
+
+
+def measure(alias: str) -> dict[Series, Figures]:
+    """Return the backlog and the waiting time that the dashboard would show for each series.
+
+    The numbers of attempts are zero if the workers report their own, and otherwise unknown. If
+    nothing is waiting in the database, this takes only two queries.
+    """
+    with_brokers = confined_tenant() is None  # A broker's queues serve all tenants.
+    try:
+        now, is_idle = _probe(alias)
+        if is_idle:
+            return _figures(_EMPTY_OUTBOX, list(_idle_flow(alias, now, with_brokers)), ())
+        stats = collect_status(database=alias, with_brokers=with_brokers)
+    finally:
+        close_monitors()  # Otherwise, every worker would in time keep another connection.
+    oldest = stats.oldest_due or timedelta(0)
+    outbox = replace(_EMPTY_OUTBOX, backlog=stats.counts["ready"], oldest=oldest)
+    tasks = [delivery_row(each) for each in stats.tallies.values() if each.kind == TASK]
+    return _figures(outbox, list(stats.flow), tasks)
+
+
+def _probe(alias: str) -> tuple[datetime, bool]:
+    """Return the database's time, and whether it is certain that no message or delivery is waiting."""
+    due = OutboxMessage.objects.using(alias).due().order_by("available_at", "id")
+    queries = [ScalarQuery(due.values("id")[:1])]
+    if connections[alias].vendor != "mongodb":
+        deliveries = Delivery.objects.using(alias)
+        blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
+        pending = deliveries.filter(status=DeliveryStatus.PENDING)
+        pending = pending.order_by("destination_id", "queue", "niceness", "available_at")
+        is_later = When(State.RETRYING.condition | State.POSTPONED.condition, then=False)
+        flagged = pending.annotate(waits=Case(is_later, default=True, output_field=BooleanField()))
+        queries += [
+            ScalarQuery(blocked.values("id")[:1]),
+            ScalarQuery(flagged.values("waits")[:_PROBED], where="waits"),
+            ScalarQuery(pending.values("id")[_PROBED : _PROBED + 1]),
+        ]
+    now, *found = database_for(alias).scalars(queries)
+    return as_moment(now, connections[alias]), not any(found)
+
+
+def _idle_flow(alias: str, now: datetime, with_brokers: bool) -> Iterator[FlowRow]:
+    processes = consumer_processes(alias)
+    queues = read_brokers(reported_queues(processes, now)).rows if with_brokers else []
+    for row in with_reports(queues, processes, now):
+        is_stored = row.transport == "database"
+        yield replace(row, backlog=Count(0), oldest=timedelta(0)) if is_stored else row
+
+
+def _figures(
+    outbox: FlowRow, flow: list[FlowRow], tasks: Iterable[FlowRow]
+) -> dict[Series, Figures]:
+    steps = [row for row in flow if not row.queue]
+    queues = {row.name: row for row in steps if row.kind == QUEUE}
+    # Workers that send no heartbeat, such as those of another service, do not record attempts.
+    unreported = {name for name, row in queues.items() if row.handled_per_minute is None}
+    attempts = UNKNOWN if unreported else _NO_ATTEMPTS
+    found = {RELAYS: _NO_ATTEMPTS, TOTAL: _sum([outbox, *steps]).merged(attempts)}
+    for name, row in queues.items():
+        found[Series(QUEUE, name)] = _sum([row]).merged(
+            UNKNOWN if name in unreported else _NO_ATTEMPTS
+        )
+    # A consumer of a broker's queues gets their backlog, because a broker does not divide it.
+    sources: dict[str, list[FlowRow]] = {}
+    for row in flow:
+        if row.kind == CONSUMER:
+            sources.setdefault(row.name, []).append(queues.get(row.queue, row))
+    for name, rows in sources.items():
+        found[Series(CONSUMER, name)] = _sum(rows).merged(_NO_ATTEMPTS)
+    # These have no running worker, or are called by the relay. If nothing waits, nothing waits for them.
+    total = found[TOTAL]
+    others = (
+        IDLE if total.backlog == 0 and not total.is_lower_bound and not unreported else attempts
+    )
+    for name in {TASK_CONSUMER, *(each.name for each in all_consumers())} - sources.keys():
+        found[Series(CONSUMER, name)] = others
+    found |= {Series(TASK, row.name): _sum([row]) for row in tasks}
+    all_tasks = found[Series(CONSUMER, TASK_CONSUMER)]
+    is_divided = all_tasks.backlog == 0 or (
+        TASK_CONSUMER in sources and all(row.kind == CONSUMER for row in sources[TASK_CONSUMER])
+    )
+    found[ANY_TASK] = Figures(all_tasks.handled, all_tasks.failed)
+    if is_divided:
+        found[ANY_TASK] = IDLE._replace(is_lower_bound=all_tasks.is_lower_bound)
+    return found
+
+
+def _sum(rows: list[FlowRow]) -> Figures:
+    """Return the sum of the backlogs that are known, and the longest waiting time."""
+    counts = [row.backlog for row in rows if row.backlog is not None]
+    waits = [row.without_progress if row.is_judged_by_progress else row.oldest for row in rows]
+    return Figures(
+        backlog=sum(each.counted for each in counts) if counts else None,
+        wait=max(
+            (round(each.total_seconds(), 1) for each in waits if each is not None), default=None
+        ),
+        is_lower_bound=bool(counts)
+        and (len(counts) < len(rows) or any(each.is_estimate for each in counts)),
+    )
