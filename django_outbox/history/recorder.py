@@ -38,7 +38,7 @@ logger = logging.getLogger(__name__)
 #: A function that measures the backlogs of the outbox in the database with the given alias.
 Measure: TypeAlias = Callable[[str], Mapping[Series, Figures]]
 
-#: The seconds after which a new process first writes, if the minute does not end earlier.
+#: The seconds after which a new process first writes.
 FIRST_WRITE: Final = 10.0
 #: The seconds that a stopping process waits for its last write.
 _LAST_WRITE_TIMEOUT: Final = 2.0
@@ -101,10 +101,10 @@ class Recorder:
 
     def _run(self, stopping: threading.Event) -> None:
         second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
-        longest = FIRST_WRITE
-        while not stopping.wait(min(60 - (time() - second) % 60, longest)):
+        wait = FIRST_WRITE
+        while not stopping.wait(wait):
             self.write()
-            longest = inf
+            wait = 60 - (time() - second) % 60
         self.write(is_last=True)
 
     def write(self, *, is_last: bool = False) -> None:

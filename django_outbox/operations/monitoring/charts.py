@@ -27,23 +27,11 @@ from django_outbox.times import in_words, local
 _HEIGHT: Final = 100
 #: The least height of a value above zero, so that one failure is visible next to thousands.
 _LEAST: Final = 3
+_ROUND_NUMBERS: Final = (12, 16, 20, 30, 40, 60, 80, 100)
 #: The seconds at which the axis of waiting times may end, below a day. Each can be halved evenly.
 _ROUND_SECONDS: Final = (
-    2,
-    4,
-    10,
-    20,
-    40,
-    60,
-    120,
-    240,
-    600,
-    1200,
-    2400,
-    3600,
-    7200,
-    14_400,
-    43_200,
+    *(each * unit for unit in (1, 60) for each in (2, 4, 10, 20, 40, 60)),
+    *(hours * 3600 for hours in (2, 4, 8, 12, 24)),
 )
 _DAY: Final = 86_400
 
@@ -129,13 +117,13 @@ def _summary(line: Line) -> str:
 
 def round_number(most: float) -> int:
     """Return the lowest round number that is at least ``most`` and can be halved evenly."""
-    numbers = (digit * 10**power for power in count() for digit in (2, 4, 6, 8, 10))
-    return int(next(each for each in numbers if each >= most))
+    numbers = (each * 10**power // 10 for power in count() for each in _ROUND_NUMBERS)
+    return int(next(each for each in numbers if each >= max(most, 2) and each % 2 == 0))
 
 
 def round_seconds(most: float) -> int:
     """Return the lowest round duration that is at least ``most`` seconds and can be halved evenly."""
-    shorter = (each for each in (*_ROUND_SECONDS, _DAY) if each >= most)
+    shorter = (each for each in _ROUND_SECONDS if each >= most)
     return next(shorter, None) or _DAY * round_number(most / _DAY)
 
 
@@ -171,8 +159,10 @@ def _charts(period: Period, series: Series, intervals: Sequence[Interval]) -> li
     handled, failed = [(_("Handled"), own)], [(_("Failed"), own)]
     if series == TOTAL:
         relays = [each.figures[RELAYS] for each in intervals]
-        handled.append((_("Published"), relays))
-        failed.append((_("Failed to publish"), relays))
+        if any(each.handled for each in relays):
+            handled.append((_("Published"), relays))
+        if any(each.failed for each in relays):
+            failed.append((_("Failed to publish"), relays))
     step = {"duration": in_words(timedelta(minutes=period.step))}
     is_hour = period is HOUR
     return [

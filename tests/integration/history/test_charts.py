@@ -70,7 +70,7 @@ def test_the_time_axis_is_in_the_user_s_zone_and_coordinates_are_not_localised(s
     with timezone.override("Asia/Kathmandu"), translation.override("de"):
         page = rendered()
     assert '<text x="98.3%" y="100%" dy="17">17:45</text>' in page
-    assert ">4.000</text>" in page
+    assert ">3.000</text>" in page
     assert not re.search(r"style=|<script|<style|//", page)
 
 

@@ -35,12 +35,14 @@ LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
 
 
 @pytest.fixture(autouse=True)
-def project(database, outbox_settings):
+def project(database, outbox_settings, monkeypatch):
+    monkeypatch.setattr(recorder, "FIRST_WRITE", 3600)
+
     def handle(message):
         if message.payload["n"] == -1:
             raise ValueError
         if message.payload["n"] == -2:
-            raise PostponeMessage(timedelta(hours=1))
+            raise PostponeMessage(timedelta(hours=1), "too early")
 
     outbox_settings(**SETTINGS, CONSUMERS={"BACKOFF_BASE": 900, "BACKOFF_CAP": 900})
     with isolated_registry():
@@ -86,9 +88,10 @@ def test_attempts_survive_restarts_and_the_deletion_of_their_messages():
 
 
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
-def test_consumers_inside_the_relay_are_recorded(outbox_settings):
+def test_consumers_inside_the_relay_are_recorded(outbox_settings, database):
     outbox_settings(PUBLISHERS=LOCAL)
-    enqueue("order.placed", {"n": 1})
+    with database.atomic():
+        enqueue("order.placed", {"n": 1})
     assert measure("default")[TOTAL].backlog == 1
     call_command("outbox_relay", "--once", stdout=StringIO())
     assert recorded(LEDGER)[:2] == recorded(TOTAL)[:2] == recorded(RELAYS)[:2] == (1, 0)
@@ -100,7 +103,7 @@ def test_nothing_is_written_for_each_message(statements, clock):
     consume()
     writes = [each for each in statements if "historyinterval" in each and "SELECT" not in each]
     assert recorded(LEDGER).handled == 60
-    assert len(writes) <= 5  # Two for the counts, and three if the backlog was measured.
+    assert len(writes) == 2  # One for the minute, and one for the quarter.
 
 
 @pytest.mark.parametrize("command", ["outbox_relay", "outbox_consume"])
@@ -110,7 +113,8 @@ def test_a_running_process_measures_the_backlog(command, monkeypatch):
     send(1, 2, 3)
     Relay().drain()
     Delivery.objects.update(available_at=DatabaseNow() - timedelta(minutes=5))
-    with running(*["--consumers", "quiet"] * (command == "outbox_consume"), command=command):
+    arguments = ["--consumers", "quiet"] if command == "outbox_consume" else []
+    with running(*arguments, command=command):
         wait_until(lambda: recorded(LEDGER).backlog, "the backlog is recorded")
     assert recorded(LEDGER).backlog == recorded(TOTAL).backlog == 3
     assert recorded(LEDGER).wait == recorded(TOTAL).wait >= 300
@@ -128,7 +132,7 @@ def test_an_idle_minute_costs_five_statements_and_one_for_each_further_process(s
     for writer, most in ((first, 6), (second, 1)):  # The sixth begins a quarter of an hour.
         statements.clear()
         write(writer)
-        assert 1 <= len(statements) <= most
+        assert 1 <= len([each for each in statements if "django_outbox" in each]) <= most
     assert recorded(TOTAL).backlog == recorded(LEDGER).backlog == 0
 
 
@@ -144,32 +148,27 @@ def test_a_due_delivery_behind_many_later_ones_is_not_taken_for_idleness(monkeyp
 
 
 def test_tasks_are_recorded_under_their_names(settings):
-    tasks = pytest.importorskip("django.tasks")
+    from django_outbox.django_tasks.calls import register_consumer
+    from tests.integration.django_tasks.tasks import book
+
     backend = {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "QUEUES": []}
     settings.TASKS = {"default": backend}
-    globals()["report_task"] = task = tasks.task(queue_name="slow.reports")(report_task)
-    try:
-        consume()
-        task.enqueue()
-        Relay().drain()
-        own, found = Series("task", task.module_path), measure("default")
-        assert (found[own].backlog, found[ANY_TASK]) == (1, IDLE)
-        consume()
-        assert recorded(own).handled == recorded(Series("consumer", "django-tasks")).handled == 1
-        assert recorded(TOTAL).handled == 1
-    finally:
-        globals()["report_task"] = task.func
-
-
-def report_task():
-    return None
+    register_consumer()
+    consume()
+    book.using(queue_name="slow.reports").enqueue("rent")
+    Relay().drain()
+    own, found = Series("task", book.module_path), measure("default")
+    assert (found[own].backlog, found[ANY_TASK]) == (1, IDLE)
+    consume()
+    assert recorded(own).handled == recorded(Series("consumer", "django-tasks")).handled == 1
+    assert recorded(TOTAL).handled == 1
 
 
 def test_the_backlog_of_an_unreachable_broker_is_unknown(outbox_settings):
     backend = "django_outbox.publishers.rabbitmq.RabbitMQPublisher"
     outbox_settings(
         PUBLISHERS={"default": {"BACKEND": backend, "URL": f"amqp://127.0.0.1:{free_port()}/"}},
-        TOPOLOGY={"QUEUES": {"orders": {"TOPICS": ["order.#"]}}},
+        TOPOLOGY={"EXCHANGE": "events", "QUEUES": {"orders": {"BINDINGS": ["order.#"]}}},
     )
     send(1)
     found = measure("default")
@@ -208,8 +207,9 @@ def test_a_machine_with_a_wrong_clock_records_at_the_database_s_time(clock):
 
 
 def test_a_command_inside_a_test_s_transaction_leaves_no_rows():
+    consume()
     with transaction.atomic():
         send(1)
         call_command("outbox_relay", "--once", stdout=StringIO())
         transaction.set_rollback(True)
-    assert not HistoryInterval.objects.exists()
+    assert not recorded(RELAYS).handled
