@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from typing import Any, Final
 
 from django.conf import settings
@@ -16,6 +16,8 @@ from django_outbox.consumers.registry import Consumer, consumer_named, is_regist
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
+from django_outbox.history.figures import Figures, Series
+from django_outbox.history.recorder import recording
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner
 
@@ -98,6 +100,17 @@ def add_prune_argument(parser: ArgumentParser) -> None:
 def pruners(options: Mapping[str, Any]) -> list[Runner]:
     """Return a list with the runner that prunes if ``--prune`` was given, or else an empty list."""
     return [Pruner(options["database"])] if options["prune"] else []
+
+
+def recording_history(alias: str | None) -> AbstractContextManager[None]:
+    """Return a context manager that records the attempts and the backlogs for the admin's charts."""
+
+    def measure(alias: str) -> Mapping[Series, Figures]:
+        from django_outbox.operations.monitoring import measuring  # Not needed for the start.
+
+        return measuring.measure(alias)
+
+    return recording(alias, measure)
 
 
 def add_metrics_arguments(parser: ArgumentParser) -> None:

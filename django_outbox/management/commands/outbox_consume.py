@@ -33,7 +33,6 @@ from django_outbox.deliveries.runners import (
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.history.recorder import recording
 from django_outbox.logs import messages_in_words
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
@@ -45,9 +44,9 @@ from django_outbox.management.process import (
     metrics_port,
     positive,
     pruners,
+    recording_history,
     task_consumer,
 )
-from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
@@ -208,7 +207,7 @@ class Command(ProcessCommand):
     def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
         workers.owns_process = True
         database_for(alias).notice_lost_server()
-        with recording(alias, measure), _relay(alias, wanted=options["relay"]) as relay:
+        with recording_history(alias), _relay(alias, wanted=options["relay"]) as relay:
             others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
             if relay and isinstance(workers, DeliveryWorkers):
                 workers.store_consumers()

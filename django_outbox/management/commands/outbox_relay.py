@@ -24,7 +24,6 @@ from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.stuck import HandlerStuck
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.history.recorder import recording
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.process import (
@@ -35,9 +34,9 @@ from django_outbox.management.process import (
     metrics_port,
     positive,
     pruners,
+    recording_history,
     task_consumer,
 )
-from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.relay.health import (
@@ -135,7 +134,7 @@ class Command(ProcessCommand):
                 stop_on_signals() as stop,
                 closing(_probes(options, without_mail(settings))) as probes,
                 _watchers(options, settings, probes) as watchers,
-                recording(alias, measure),
+                recording_history(alias),
             ):
                 relay = RelayWithMail(
                     database_for(alias),

@@ -9,15 +9,14 @@ from typing import Any
 
 from django.db import connections
 
-from django_outbox.history.recorder import recording
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
     console_log,
     metrics_port,
+    recording_history,
 )
-from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.process import stop_on_signals
 
@@ -59,7 +58,7 @@ class Command(ProcessCommand):
             sender = Sender(options["database"], on_turn=alive)
             stack.enter_context(console_log(self.stderr, options["verbosity"]))
             stack.enter_context(metrics_port(options))
-            stack.enter_context(recording(options["database"], measure))
+            stack.enter_context(recording_history(options["database"]))
             if options["verbosity"] and not options["once"]:
                 self.stderr.write("Sending webhooks.", style_func=str)
             sender.run(stack.enter_context(stop_on_signals()), until_empty=options["once"])
