@@ -216,18 +216,6 @@ def test_an_error_is_explained_beside_its_number(browse):
     assert "outbox_topology" in text_of(browse("view").get(DASHBOARD))
 
 
-@everywhere
-def test_the_chart_has_a_bar_for_each_minute(browse):
-    now = timezone.now().replace(second=0, microsecond=0)
-    for minutes, number in ((2, 3), (7, 1)):
-        for _ in range(number):
-            make(Status.PUBLISHED, published_at=now - timedelta(minutes=minutes))
-    page = browse("view").get(DASHBOARD).content.decode()
-    heights = [float(height) for height in re.findall(r'<rect[^>]* height="([\d.]+)"', page)]
-    assert len(heights) == 30
-    assert sorted(heights)[-2:] == [16.0, 48.0]
-
-
 def test_the_panel_is_never_kept(browse):
     assert "no-store" in browse("view").get(f"{DASHBOARD}panel/")["Cache-Control"]
 

@@ -108,8 +108,8 @@ def test_nothing_is_written_for_each_message(statements, clock):
 
 @pytest.mark.parametrize("command", ["outbox_relay", "outbox_consume"])
 def test_a_running_process_measures_the_backlog(command, monkeypatch):
-    monkeypatch.setattr(recorder, "FIRST_WRITE", 0.01)
     consume()
+    monkeypatch.setattr(recorder, "FIRST_WRITE", 0.01)
     send(1, 2, 3)
     Relay().drain()
     Delivery.objects.update(available_at=DatabaseNow() - timedelta(minutes=5))
