@@ -19,7 +19,7 @@ from uuid import uuid4
 from django import forms
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.db.models import Max, Q
+from django.db.models import Exists, Max, OuterRef, Q
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
@@ -30,7 +30,15 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
 from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
-from django_outbox.models import AuditEntry, OutboxMessageQuerySet
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.lifecycle import is_discardable
+from django_outbox.models import (
+    AuditEntry,
+    Delivery,
+    DestinationKind,
+    OutboxMessage,
+    OutboxMessageQuerySet,
+)
 from django_outbox.operations.bulk import SELECTION, Step
 from django_outbox.operations.messages.changes import (
     CHUNK,
@@ -191,8 +199,8 @@ class Chosen:
             if selection is None:
                 raise BadRequest("The submitted filters are not valid.")
             up_to = form.get("up_to")
-            total = _number(form.get("total") or 0)
-            return cls((), selection, _number(up_to) if up_to else None, total)
+            total = row_id(form.get("total") or 0)
+            return cls((), selection, row_id(up_to) if up_to else None, total)
         return cls(chosen_ids(form))
 
     def fields(self) -> Iterator[tuple[str, str]]:
@@ -362,13 +370,14 @@ def chosen_ids(form: QueryDict) -> tuple[int, ...]:
 
     Raise ``BadRequest`` if there are none, if there are more than ``CHOSEN``, or if one is invalid.
     """
-    ids = tuple(map(_number, form.getlist(ACTION_CHECKBOX_NAME)))
+    ids = tuple(map(row_id, form.getlist(ACTION_CHECKBOX_NAME)))
     if not 0 < len(ids) <= CHOSEN:
         raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
     return ids
 
 
-def _number(text: object) -> int:
+def row_id(text: object) -> int:
+    """Parse a posted primary key or count, or raise ``BadRequest``."""
     try:
         number = int(str(text))
     except ValueError:
@@ -417,12 +426,22 @@ def confirmation_page(
         "command": "" if selection is None else command_for(action, selection),
         "key": uuid4(),
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:_NAMED] if chosen.ids else [],
+        "at_consumers": _at_consumers(among, chosen) if action.action is not REPLAY else [],
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
         "from_page": request.POST.get("from_page", ""),
         "list_query": _list_query(request, chosen),
     }
     return admin.respond(request, "confirm.html", context)
+
+
+def _at_consumers(among: OutboxMessageQuerySet, chosen: Chosen) -> list[OutboxMessage]:
+    """Return some of the selected, published messages that have an unfinished or dead delivery."""
+    if not chosen.ids or not has_deliveries(among.db):
+        return []
+    own = Delivery.objects.filter(is_discardable(), destination__kind__in=DestinationKind.values)
+    is_open = Exists(own.filter(message_id=OuterRef("message_id")))
+    return list(among.published().filter(is_open, pk__in=chosen.ids).order_by("id")[:_NAMED])
 
 
 def _apply(

@@ -177,7 +177,7 @@ def progress_page(request: HttpRequest, key: UUID, offered: Iterable[BulkAction]
         else:
             action.advance(entry, SECONDS_BY_HAND)
         return HttpResponseRedirect(request.get_full_path())
-    site, query = action.admin.admin_site, request.GET.urlencode()
+    site, query, origin = action.admin.admin_site, request.GET.urlencode(), action.origin(entry)
     is_recent = as_utc(now()) - as_utc(entry.updated_at) < _RECENT
     context = site.each_context(request) | {
         "opts": action.admin.opts,
@@ -189,15 +189,17 @@ def progress_page(request: HttpRequest, key: UUID, offered: Iterable[BulkAction]
         "can_cancel": is_permitted,
         "continues_at_once": is_recent and not entry.details,
         "is_dangerous": entry.action.endswith(".discard"),
-        "back": action.origin(entry) + (f"?{query}" if query else ""),
+        "back": f"{origin}?{query}" if query and "?" not in origin else origin,
     }
     request.current_app = site.name
     return TemplateResponse(request, "admin/django_outbox/progress.html", context)
 
 
 def _progress(action: BulkAction, entry: AuditEntry) -> dict[str, Any]:
-    is_busy = entry.busy_until is not None and as_utc(entry.busy_until) > as_utc(now())
+    is_busy = bulk.is_busy(entry)
     waiting = _("Another request is working on this action.") if is_busy else ""
+    if is_busy and entry.outcome == AuditOutcome.CANCELLED:
+        waiting = _("The last step is still running, so this number is not final.")
     return {
         "text": f"{action.report(entry)} {waiting}".strip(),
         "percent": bulk.percent_done(entry),

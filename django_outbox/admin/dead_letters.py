@@ -41,7 +41,13 @@ from django_outbox.models import AuditEntry
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited, described
 from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.dead_letters.actions import FoundLetters, Group, content, shortfall
+from django_outbox.operations.dead_letters.actions import (
+    FoundLetters,
+    Group,
+    SearchableStore,
+    content,
+    shortfall,
+)
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
@@ -90,6 +96,19 @@ class LetterForm(FilterForm):
 _REVEAL = "reveal"
 #: The maximum number of groups above the list, which they must not push far down the page.
 _GROUPS_SHOWN = 5
+#: Above this number of queues, only this many get a tab: those that have the most dead letters.
+_TABS = 20
+#: The fields of the list's form that the confirmation page posts again.
+_CARRIED = (
+    "action",
+    "reason",
+    "key",
+    "everything",
+    "whole_queue",
+    "shown",
+    "shown_at",
+    "moved_until",
+)
 
 
 def _stores() -> AllDeadLetters:
@@ -188,11 +207,12 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             if revealed:
                 _audit_reveal(admin, request, queue, letter_id)
             elif request.method == "POST":
-                return _apply(admin, request, queue, selection)
+                return _apply(admin, request, store, queue, selection)
             if letter_id:
                 selection = replace(selection, message_ids=(letter_id,))
             # Add the links to the other queues first, so that they appear even if this one fails.
             context |= {"queue": queue, "numbers": _tabs(stores, queue)}
+            context["has_more_queues"] = len(queues) > _TABS
             context["waits_for_move"] = queue.endswith(ON_BROKER)
             # Read the time before counting, so that "all matching" includes no later dead letter.
             context["shown_at"] = read_clock(outbox_alias()).isoformat()
@@ -234,11 +254,16 @@ def _tabs(stores: AllDeadLetters, current: str) -> dict[str, int | None]:
     If a broker's dead letters are moved to the database, the broker's queue gets no tab while it is
     empty, unless it is the ``current`` queue.
     """
-    return {
+    numbers = {
         queue: number
         for queue, number in stores.count(stores.queues()).items()
         if number != 0 or queue == current or not queue.endswith(ON_BROKER)
     }
+    if len(numbers) <= _TABS:
+        return numbers
+    filled = [queue for queue, number in numbers.items() if number != 0]
+    largest = sorted(filled, key=lambda queue: -(numbers[queue] or 0))[:_TABS]
+    return {queue: it for queue, it in numbers.items() if queue in largest or queue == current}
 
 
 def _masked(message: Message) -> str:
@@ -268,10 +293,14 @@ def _audit_reveal(
 def _apply(
     admin: MessagesAdmin,
     request: HttpRequest,
+    store: SearchableStore,
     queue: str,
     filters: Selection,
 ) -> HttpResponse:
-    """Start the action that requeues or discards the selected dead letters."""
+    """Start the action that requeues or discards the selected dead letters.
+
+    Discarding everything that matches shows a confirmation page first.
+    """
     name = request.POST.get("action", "")
     if name not in ACTIONS or not admin.may(request, name):
         raise PermissionDenied
@@ -287,6 +316,19 @@ def _apply(
         )
         return HttpResponseRedirect(request.get_full_path())
     selection = _as_counted(filters, request) if takes_all else _by_ids(chosen)
+    is_everything = takes_all or "everything" in request.POST
+    if name == "discard" and is_everything and "confirmed" not in request.POST:
+        found = store.find(queue, selection) if takes_all else None
+        context = {
+            "title": ACTIONS[name].title,
+            "queue": queue,
+            "parts": list(filters.parts()),
+            "matching": max(found.matching or 0, len(found.letters)) if found else len(chosen),
+            "has_rest": found and found.is_cut,
+            "carried": [each for each in request.POST.items() if each[0] in _CARRIED],
+            "back": request.get_full_path(),
+        }
+        return admin.respond(request, "confirm_letters.html", context)
     which = f"{queue}: {selection.describe() if takes_all else ', '.join(chosen)}"
     title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
     left = request.GET.copy()

@@ -4,7 +4,7 @@ to which deliveries belong.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
@@ -33,7 +33,7 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
     list_display = ("name", "kind", "topics", "dead_letters", "in_the_code")
     ordering = ("kind", "name")
     fields = ("name", "kind", "topics", "dead_letters", "in_the_code", "created_at")
-    readonly_fields = ("topics", "dead_letters", "in_the_code")
+    readonly_fields = ("topics", "dead_letters", "in_the_code", "is_declared")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Destination]:
         """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
@@ -53,6 +53,19 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
             ),
             *super().get_urls(),
         ]
+
+    def get_list_display(self, request: HttpRequest) -> Any:
+        """Return the list's columns, without the link to the removal if the user may not remove."""
+        return [self._for(request, each) for each in super().get_list_display(request)]
+
+    def get_fields(self, request: HttpRequest, obj: Destination | None = None) -> Any:
+        """Return the fields of a destination's page, as for ``get_list_display()``."""
+        return [self._for(request, each) for each in super().get_fields(request, obj)]
+
+    def _for(self, request: HttpRequest, field: Any) -> Any:
+        return (
+            "is_declared" if field == "in_the_code" and not self.may(request, "delete") else field
+        )
 
     @admin.display(description=gettext_lazy("topic patterns"), empty_value="-")
     def topics(self, destination: Destination) -> str:
@@ -74,19 +87,24 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         return format_html('<a href="{}?{}">{}</a>', page, query, number)
 
     @admin.display(description=gettext_lazy("in the code"))
-    def in_the_code(self, destination: Destination) -> str:
-        """Return a text that says whether the code still declares this destination and all its
-        patterns.
-
-        If it does not, the text links to the page that removes what is obsolete.
-        """
+    def is_declared(self, destination: Destination) -> str:
+        """Return a text that says whether the code still declares this destination and its patterns."""
         from django_outbox.operations.stored_consumers import compared
 
         stored = compared(destination)
-        if stored.is_in_use and not stored.undeclared_patterns:
-            return _("Yes")
+        if not stored.is_in_use:
+            return _("No.")
         patterns = ", ".join(stored.undeclared_patterns)
-        text = _("Without %s.") % patterns if stored.is_in_use else _("No.")
+        return _("Without %s.") % patterns if patterns else _("Yes")
+
+    @admin.display(description=gettext_lazy("in the code"))
+    def in_the_code(self, destination: Destination) -> str:
+        """Return ``is_declared()``, with a link to the page that removes what is obsolete."""
+        from django_outbox.operations.stored_consumers import compared
+
+        stored, text = compared(destination), self.is_declared(destination)
+        if stored.is_in_use and not stored.undeclared_patterns:
+            return text
         page = self._address("destination_remove", destination.pk)
         return format_html('{} <a href="{}">{}</a>', text, page, _("Remove…"))
 

@@ -23,6 +23,7 @@ _APP: Final = OutboxMessage._meta.app_label
 #: The pages of the message admin that get an entry: the URL's name, ``object_name`` and the title.
 _PAGES: Final = (
     ("dashboard", "Dashboard", _("Dashboard")),
+    ("consumers", "Consumers", _("Consumers and tasks")),
     ("changelist", "OutboxMessage", _("Messages")),
     ("dead_letters", "DeadLetters", _("Dead letters")),
 )

@@ -198,7 +198,7 @@ def _message_page(
     holds_others = state.status in (Status.PENDING, Status.DEAD)
     with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.
         story = story_of(message, among.db)
-    told = story_context(admin, message, story, revealed=revealed)
+    told = story_context(admin, request, message, story, revealed=revealed)
     cause, caused = cause_of(message, among), caused_by(message, among)
     chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
     context = {

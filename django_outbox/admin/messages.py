@@ -109,6 +109,17 @@ class OutboxMessageAdmin(MessagesAdmin):
             self.extra_path("dashboard/", on_use("admin.dashboard.page"), "dashboard"),
             self.extra_path("dashboard/panel/", on_use("admin.dashboard.panel"), "panel"),
             self.extra_path("dead-letters/", on_use("admin.dead_letters.page"), "dead_letters"),
+            self.extra_path("consumers/", on_use("admin.consumers.list_page"), "consumers"),
+            self.extra_path("consumers/<slug:kind>/", on_use("admin.consumers.page"), "consumer"),
+            self.extra_path(
+                "deliveries/<slug:name>/",
+                on_use("admin.delivery_actions.action_page"),
+                "deliveries",
+            ),
+            self.extra_path(
+                "selected/<slug:name>/", on_use("admin.consumer_pauses.selected_page"), "selected"
+            ),
+            self.extra_path("id/<uuid:key>/", on_use("admin.search.by_id"), "by_id"),
             self.extra_path("search/", on_use("admin.search.search_page"), "search"),
             self.extra_path("act/<slug:name>/", on_use("admin.actions.action_page"), "act"),
             self.extra_path(

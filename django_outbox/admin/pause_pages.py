@@ -1,30 +1,28 @@
-"""The pages that list pauses, create one and end one."""
+"""The admin pages that list pauses, and that pause or resume a topic, a consumer or a queue."""
 
 from __future__ import annotations
 
 from datetime import timedelta
 from typing import Any
-from urllib.parse import urlencode
 
 from django import forms
 from django.contrib import messages
 from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import NoReverseMatch, reverse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.links import Links
 from django_outbox.admin.pauses import PauseAdmin
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.exceptions import PauseRefused
-from django_outbox.models import PauseKind
+from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.diagnoses import Button
+from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.pauses import NAME_LENGTH, TEXT_LENGTH, active_pauses, pause, resume
 from django_outbox.operations.pauses.status import other_pauses, pause_warnings
 from django_outbox.operations.pauses.targets import queue_names
-from django_outbox.times import as_element
 
 _TEXT = {"class": "vTextField", "autocomplete": "off"}
 _REASON_HELP = gettext_lazy("Other operators see the reason. Do not include personal data.")
@@ -42,16 +40,9 @@ class ResumeForm(forms.Form):
     )
 
 
-class PauseForm(forms.Form):
-    """The form that asks which topic, consumer or queue to pause, why, and for how long."""
+class PauseTermsForm(forms.Form):
+    """The form that asks why to pause, and for how long."""
 
-    kind = forms.ChoiceField(label=gettext_lazy("What"), choices=PauseKind.choices)
-    name = forms.CharField(
-        label=gettext_lazy("Name"),
-        max_length=NAME_LENGTH,
-        help_text=gettext_lazy("A topic, a pattern such as invoice.#, a consumer or a queue."),
-        widget=forms.TextInput(attrs={**_TEXT, "list": "outbox-names"}),
-    )
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
         max_length=TEXT_LENGTH,
@@ -67,30 +58,34 @@ class PauseForm(forms.Form):
     )
 
 
+class PauseForm(PauseTermsForm):
+    """The form that also asks which topic, consumer or queue to pause."""
+
+    field_order = ("kind", "name")
+    kind = forms.ChoiceField(label=gettext_lazy("What"), choices=PauseKind.choices)
+    name = forms.CharField(
+        label=gettext_lazy("Name"),
+        max_length=NAME_LENGTH,
+        help_text=gettext_lazy("A topic, a pattern such as invoice.#, a consumer or a queue."),
+        widget=forms.TextInput(attrs={**_TEXT, "list": "outbox-names"}),
+    )
+
+
 def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     """Render the list of active pauses, including what other apps have paused, such as webhook
     endpoints.
     """
+    links = Links(site.admin_site, request)
     context = {
         "title": _("Pauses"),
         "pauses": [
-            (each, as_element(each.paused_at), as_element(each.ends_at)) for each in active_pauses()
+            (each, task_of(each.name) if each.kind == PauseKind.TOPIC else "")
+            for each in active_pauses()
         ],
-        "others": [(each, _address(site, each.button)) for each in other_pauses()],
+        "others": [(each, links.button(each.button)) for each in other_pauses()],
         "can_operate": site.may(request, "operate"),
     }
     return site.respond(request, "list.html", context)
-
-
-def _address(site: PauseAdmin, button: Button | None) -> str:
-    if button is None:
-        return ""
-    name = f"admin:{button.model.replace('.', '_')}_{button.view}"
-    try:
-        page = reverse(name, args=button.args, current_app=site.admin_site.name)
-    except NoReverseMatch:  # This site has no pages for that model.
-        return ""
-    return f"{page}?{urlencode(button.query)}"
 
 
 def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
@@ -101,16 +96,10 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     if form.is_valid():
         given = form.cleaned_data
         try:
-            stored = pause(
-                **{given["kind"]: given["name"]},
-                by=Actor.of_request(request),
-                reason=given["reason"],
-                until=given["minutes"] and timedelta(minutes=given["minutes"]),
-            )
+            stored = create_pause(request, given["kind"], given["name"], given)
         except PauseRefused as error:
             form.add_error("name", forms.ValidationError(str(error), code=error.code))
         else:
-            audit_selection(request, str(stored), _("Paused"), stored.reason)
             site.message_user(request, _("'%s' is paused.") % stored.name, messages.SUCCESS)
             for warning in pause_warnings(stored):
                 site.message_user(request, warning, messages.WARNING)
@@ -130,10 +119,24 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
         return HttpResponseRedirect(site.list_address())
     form = ResumeForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
-        target: dict[str, Any] = {stored.kind: stored.name}
-        audit_selection(request, str(stored), _("Resumed"), form.cleaned_data["reason"])
-        resume(**target, by=Actor.of_request(request), reason=form.cleaned_data["reason"])
+        end_pause(request, stored, form.cleaned_data["reason"])
         site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)
         return HttpResponseRedirect(site.list_address())
     context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
     return site.respond(request, "form.html", context)
+
+
+def create_pause(request: HttpRequest, kind: str, name: str, terms: dict[str, Any]) -> Pause:
+    """Pause the target in the user's name. ``terms`` is the data of a valid ``PauseTermsForm``."""
+    target: dict[str, Any] = {kind: name}
+    until = terms["minutes"] and timedelta(minutes=terms["minutes"])
+    stored = pause(**target, by=Actor.of_request(request), reason=terms["reason"], until=until)
+    audit_selection(request, str(stored), _("Paused"), stored.reason)
+    return stored
+
+
+def end_pause(request: HttpRequest, stored: Pause, reason: str) -> None:
+    """End the pause in the user's name."""
+    target: dict[str, Any] = {stored.kind: stored.name}
+    audit_selection(request, str(stored), _("Resumed"), reason)
+    resume(**target, by=Actor.of_request(request), reason=reason)

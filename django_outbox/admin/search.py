@@ -69,6 +69,14 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     return HttpResponseRedirect(admin.list_address(query_string(selection)))
 
 
+def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
+    """Redirect to the page of the message with this message id."""
+    pk = _by_message_id(admin.get_queryset(request), str(key))
+    if pk is None:
+        admin.message_user(request, _("There is no such message."), messages.WARNING)
+    return HttpResponseRedirect(admin.list_address() if pk is None else admin.page_address(pk))
+
+
 def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
     try:
         message_id = UUID(text)

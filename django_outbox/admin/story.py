@@ -4,31 +4,40 @@ and webhook endpoint.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
-from urllib.parse import urlencode
 
-from django.urls import NoReverseMatch, reverse
+from django.http import HttpRequest
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.deliveries import Blocker, actions_on, blockers, listed_as
+from django_outbox.admin.delivery_actions import ACTIONS, DeliveryAction
+from django_outbox.admin.links import Links
+from django_outbox.admin.steps import KINDS
 from django_outbox.causes import Cause
 from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.consumers.failures import failures_of, traceback_in
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
+from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.messages.story import Progress, Receiver, Story
+from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.tenants import bound_to_outbox
 
 _KINDS = {
     "publisher": gettext_lazy("Publisher"),
     "consumer": gettext_lazy("Consumer"),
+    TASK: gettext_lazy("Task"),
     "webhook": gettext_lazy("Webhook endpoint"),
 }
 
@@ -53,11 +62,14 @@ class ShownReceiver:
     kind: str
     name: str
     url: str
-    """The URL of the admin page for the webhook endpoint or the dead delivery, or an empty string.
-    """
+    """The URL of the admin page of the consumer, task or webhook endpoint, or an empty string."""
     reason: str
     advice: str
     failure: ShownFailure | None
+    blocker: Blocker | None
+    listed_as: str
+    """The list on the consumer's page that contains the delivery, or an empty string."""
+    actions: list[DeliveryAction]
 
 
 def shown_failure(row: StoredFailure, *, revealed: bool) -> ShownFailure:
@@ -90,7 +102,12 @@ def failures_of_letters(letters: Iterable[DeadLetter], *, revealed: bool) -> lis
 
 
 def story_context(
-    admin: MessagesAdmin, message: OutboxMessage, story: Story, *, revealed: bool
+    admin: MessagesAdmin,
+    request: HttpRequest,
+    message: OutboxMessage,
+    story: Story,
+    *,
+    revealed: bool,
 ) -> dict[str, Any]:
     """Return the template context that shows a message's state at each publisher, consumer and
     webhook endpoint.
@@ -98,9 +115,14 @@ def story_context(
     ``story`` has these states and the message's dead letters. Tracebacks are included only if
     ``revealed`` is true.
     """
-    lines = [_shown(admin, message, each, revealed=revealed) for each in story.receivers]
+    links = Links(admin.admin_site, request)
+    blocking = blockers(links, [each.delivery for each in story.receivers if each.delivery])
+    lines = [
+        _shown(admin, links, message, each, blocking, revealed=revealed) for each in story.receivers
+    ]
     letters = [
-        (queue, row, _letter_url(admin, queue, row.message_id)) for queue, row in story.dead_letters
+        (queue, row, links.page("dead_letters", queue=queue, id=row.message_id))
+        for queue, row in story.dead_letters
     ]
     dead = list(_names(lines, Progress.DEAD))
     return {
@@ -110,6 +132,7 @@ def story_context(
         "has_consumers": any(each.kind == "consumer" for each in story.receivers),
         "dead_letters": letters,
         "dead_at": dead or [q for q, row, _url in letters if row.status == DeadLetterStatus.DEAD],
+        "blocked_at": list(_names(lines, Progress.BLOCKED)),
         "retrying_at": list(_names(lines, Progress.RETRYING)),
         "has_traceback": any(each.failure and each.failure.row.traceback for each in lines),
     }
@@ -127,15 +150,31 @@ def name_of(receiver: Receiver) -> str:
 
 
 def _shown(
-    admin: MessagesAdmin, message: OutboxMessage, receiver: Receiver, *, revealed: bool
+    admin: MessagesAdmin,
+    links: Links,
+    message: OutboxMessage,
+    receiver: Receiver,
+    blocking: Mapping[int, Blocker],
+    *,
+    revealed: bool,
 ) -> ShownReceiver:
-    url, row = "", receiver.failure
-    if receiver.kind == "webhook":
-        with suppress(NoReverseMatch):
-            name = "admin:django_outbox_webhooks_endpoint_change"
-            url = reverse(name, args=[receiver.destination], current_app=admin.admin_site.name)
-    elif receiver.progress == Progress.DEAD and receiver.destination is not None:
-        url = _letter_url(admin, f"{receiver.kind}:{receiver.name}", message.message_id)
+    kind, name, row, delivery = (
+        receiver.kind,
+        name_of(receiver),
+        receiver.failure,
+        receiver.delivery,
+    )
+    if (kind, name) == ("consumer", TASK_CONSUMER) and task_of(message.topic):
+        kind, name = TASK, task_of(message.topic)
+    url, state = "", ""
+    if kind == "webhook":
+        page = Button("", "django_outbox_webhooks.endpoint", "change", (receiver.destination,))
+        url = links.button(page)
+    elif delivery is not None and kind in KINDS:
+        state = listed_as(delivery.state)  # type: ignore[attr-defined]  # annotated
+        url = links.consumer(kind, name)
+    elif kind == TASK or (kind == "consumer" and any(it.name == name for it in all_consumers())):
+        url = links.consumer(kind, name)
     failure = shown_failure(row, revealed=revealed) if row and row.exception else None
     is_failing = receiver.progress in (Progress.RETRYING, Progress.DEAD)
     # The advice for an ordinary exception only says where to find its traceback.
@@ -145,16 +184,13 @@ def _shown(
     )
     return ShownReceiver(
         receiver,
-        str(_KINDS.get(receiver.kind, receiver.kind)),
-        name_of(receiver),
+        str(_KINDS.get(kind, kind)),
+        name,
         url,
         "" if repeats or receiver.is_done else receiver.reason,
         str(advice_for(receiver.cause)) if is_failing and not is_plain else "",
         failure,
+        blocking.get(delivery.pk) if delivery else None,
+        state,
+        [ACTIONS[each] for each in actions_on(admin, links.request, state)],
     )
-
-
-def _letter_url(admin: MessagesAdmin, queue: str, message_id: object) -> str:
-    name = "admin:django_outbox_outboxmessage_dead_letters"
-    page = reverse(name, current_app=admin.admin_site.name)
-    return f"{page}?{urlencode({'queue': queue, 'id': message_id})}"

@@ -49,6 +49,8 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "messages.import": _("Import messages"),
     "messages.prune": _("Delete expired rows"),
     "messages.reveal": _("Reveal personal data"),
+    "deliveries.requeue": _("Retry a consumer's messages"),
+    "deliveries.discard": _("Discard a consumer's messages"),
     "dead_letters.requeue": _("Requeue dead letters"),
     "dead_letters.discard": _("Discard dead letters"),
     "dead_letters.move": _("Move dead letters to the table"),

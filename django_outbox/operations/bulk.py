@@ -17,6 +17,7 @@ from django.db import IntegrityError
 from django.db.models import F, Q, QuerySet
 
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import as_utc
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
@@ -121,7 +122,10 @@ def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> 
         number = entry.steps + 1
         entry.refresh_from_db(using=outbox_alias())
         entry.steps = number
-        _work_on(entry, work, Step(entry, seconds))
+        try:
+            _work_on(entry, work, Step(entry, seconds))
+        finally:
+            _row(entry).filter(steps=number, outcome=AuditOutcome.CANCELLED).update(busy_until=None)
     entry.refresh_from_db(using=outbox_alias())
     return bool(is_leased)
 
@@ -146,13 +150,20 @@ def _work_on(entry: AuditEntry, work: Callable[[Step], bool], step: Step) -> Non
 def end(entry: AuditEntry, outcome: AuditOutcome, details: str = "") -> None:
     """Mark a bulk action as finished with this outcome, unless it has already ended.
 
-    The changes that it has made are not undone. The entry is reloaded from the database.
+    The changes that it has made are not undone. The entry is reloaded from the database. A cancelled
+    action stays ``is_busy()`` until the step that is running has added what it changed to the count.
     """
     plan = {name: value for name, value in (entry.plan or {}).items() if name != SELECTION}
+    busy = F("busy_until") if outcome == AuditOutcome.CANCELLED else None
     _unfinished(entry).update(
-        outcome=outcome, details=storable(details), plan=plan, busy_until=None, updated_at=now()
+        outcome=outcome, details=storable(details), plan=plan, busy_until=busy, updated_at=now()
     )
     entry.refresh_from_db(using=outbox_alias())
+
+
+def is_busy(entry: AuditEntry) -> bool:
+    """Return whether a request is working on the bulk action, so that its counts may still rise."""
+    return entry.busy_until is not None and as_utc(entry.busy_until) > as_utc(now())
 
 
 def cancel_abandoned(alias: str) -> None:

@@ -6,7 +6,7 @@ Django imports this module in every project that renders templates, so it must w
 
 from __future__ import annotations
 
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING
 
 from django import template
@@ -17,6 +17,7 @@ from django.utils.translation import gettext as _
 from django_outbox.times import as_element, in_words
 
 if TYPE_CHECKING:
+    from django_outbox.admin.steps import Figure
     from django_outbox.operations.monitoring.figures import Count
 
 register = template.Library()
@@ -46,3 +47,23 @@ def outbox_figure(value: Count | timedelta | float | None) -> str:
     if isinstance(value, int | float):
         return "<1" if 0 < value < 1 else outbox_number(value)
     return outbox_count(value)
+
+
+@register.filter
+def outbox_link(figure: Figure | str | None) -> str:
+    """Format a count as a link to its messages. A figure that does not apply is shown as nothing."""
+    if not figure or isinstance(figure, str):
+        return ""
+    if figure.count is None or not figure.url:
+        return outbox_figure(figure.count)
+    style = f"outbox-some-{figure.state}" if figure.number else "outbox-zero"
+    return format_html(
+        '<a href="{}" class="{}">{}</a>', figure.url, style, outbox_count(figure.count)
+    )
+
+
+@register.filter
+def outbox_relative(moment: datetime, now: datetime) -> str:
+    """Format a timestamp as its distance from ``now``, such as "in 5 min" or "2 h ago"."""
+    words = _("in %(time)s") if moment > now else _("%(time)s ago")
+    return words % {"time": outbox_figure(moment - now)}

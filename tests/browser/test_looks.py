@@ -22,7 +22,7 @@ __all__ = ["letters", "plant"]
 
 PAGES = [
     *("list", "dead messages", "dashboard", "message", "revealed message", "confirmation"),
-    *("call", "answer about a call"),
+    *("call", "answer about a call", "consumers", "consumer", "discarding for a consumer"),
 ]
 CALLS = "/admin/django_outbox/externalcall/"
 #: Of Django's own pages, not of what stands in them.
@@ -77,6 +77,9 @@ def open_page(somebody: Any, name: str, messages: dict[str, Any]) -> Page:
         "dashboard": f"{LIST}dashboard/",
         "message": f"{LIST}{messages['blocked'].pk}/change/",
         "revealed message": f"{LIST}{messages['person'].pk}/change/",
+        "consumers": f"{LIST}consumers/",
+        "consumer": f"{LIST}consumers/consumer/?name=send-the-welcome-mail-to-new-customers",
+        "discarding for a consumer": f"{LIST}consumers/consumer/?name=ledger",
         "confirmation": f"{LIST}?state=dead",
         "call": f"{CALLS}{messages['call'].pk}/change/",
         "answer about a call": f"{CALLS}{messages['call'].pk}/change/",
@@ -88,6 +91,9 @@ def open_page(somebody: Any, name: str, messages: dict[str, Any]) -> Page:
     if name == "confirmation":
         page.get_by_role("button", name="Requeue everything that matches…").click()
         page.get_by_label("Reason").wait_for()
+    if name == "discarding for a consumer":
+        page.get_by_role("button", name="Discard all…").click()
+        page.get_by_label("Reason").wait_for()
     if name == "answer about a call":
         page.get_by_role("button", name="Record the outcome…").click()
         page.get_by_label("Reason").wait_for()
@@ -95,7 +101,7 @@ def open_page(somebody: Any, name: str, messages: dict[str, Any]) -> Page:
 
 
 EVERY_PERMISSION = (
-    *("view", "requeue", "discard", "replay", "reveal"),
+    *("view", "requeue", "discard", "replay", "reveal", "operate_pause"),
     *("view_externalcall", "resolve_externalcall", "view_relayprocess", "view_consumerprocess"),
 )
 

@@ -65,6 +65,8 @@ def test_every_page_opens_and_messages_can_be_requeued(server, sit_down, everyth
     for name in PAGES:
         open_page(somebody, name, everything)
         check(somebody, server, name)
+    expect(somebody.visit("/admin/").locator(f'a[href$="{LIST}dashboard/"]').last).to_be_visible()
+    check(somebody, server, "index")
     for name, path in OTHER_PAGES.items():
         somebody.visit(path)
         check(somebody, server, name)

@@ -73,7 +73,7 @@ _MEANINGS: dict[MessageState, Promise] = {
     MessageState.PAUSED: _("Waits until its topic or aggregate is resumed."),
     MessageState.OTHER_KIND: _("This project's relays do not publish this kind."),
     MessageState.DEAD: _("No longer retried. Requeue or discard it."),
-    MessageState.PUBLISHED: _("Handed over. The outbox has finished with it."),
+    MessageState.PUBLISHED: _("Handed over for delivery."),
     MessageState.DISCARDED: _("Discarded or expired. It will not be sent."),
 }
 

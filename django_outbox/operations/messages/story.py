@@ -95,6 +95,8 @@ class Receiver:
     """The latest failure, even if a later attempt has succeeded."""
     destination: int | None = None
     """The primary key of the destination, if the state comes from a delivery."""
+    delivery: Delivery | None = None
+    """That delivery, annotated with its ``state``."""
 
     @property
     def is_done(self) -> bool:
@@ -194,6 +196,7 @@ def _of_delivery(delivery: Any) -> Receiver:
         reason=delivery.last_error,
         cause=delivery.last_cause,
         destination=destination.pk,
+        delivery=delivery,
     )
 
 

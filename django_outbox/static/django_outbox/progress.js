@@ -2,6 +2,9 @@
    Without this script, the user starts each step with the Continue button. */
 "use strict";
 (() => {
+  // The action was cancelled while a step was running, which may still add to the count.
+  if (document.querySelector("[data-outbox-reload]")) setTimeout(() => location.reload(), 1000);
+
   const form = document.querySelector("[data-outbox-steps]");
   const resume = form && form.elements.continue;
   if (!resume) return;

@@ -48,7 +48,7 @@ def test_it_shows_counts_failures_and_relays(browse):
     make(topic="invoice.issued", last_error="no queue is bound")
     relay()
     shown = text_of(browse("view").get(DASHBOARD))
-    for words in ("2 dead", "1 published", "1 in flight", "no queue is bound", "host:1 running"):
+    for words in ("2 dead", "Published 1", "1 running", "no queue is bound", "host:1 running"):
         assert words in shown
     assert "2 dead messages" in shown
 
@@ -100,7 +100,7 @@ def test_more_than_are_counted_are_not_told_more_exactly(browse, monkeypatch):
         make(Status.PENDING)
     page = browse("view").get(DASHBOARD)
     assert "2+" in problems(page)["no_relay"].summary
-    assert "2+ ready" in text_of(page)
+    assert "2+ due" in text_of(page)
 
 
 def test_where_nothing_is_stuck_it_says_so(browse):

@@ -85,7 +85,8 @@ def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
     assert "1 message requeued." in told
     assert [str(each) for each in plant.broker.ids(plant.queue)] == letters[:1]
     rest = {"everything": "on", "shown": letters[1], "action": "discard", "reason": "OPS-118"}
-    assert "1 message discarded." in client.post(PAGE, rest, follow=True).content.decode()
+    assert "1 dead letter will be discarded." in client.post(PAGE, rest).text
+    assert "1 message discarded." in client.post(PAGE, rest | {"confirmed": "1"}, follow=True).text
     assert plant.broker.count(plant.dead_letter_queue) == 0
     entries = [(e.object_repr, e.change_message) for e in LogEntry.objects.order_by("pk")]
     assert entries == [
@@ -232,7 +233,9 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     assert "All 2 matching" in page
     move(failed_again, late)
     form = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page))
-    client.post(PAGE, form | {"everything": "on", "action": "discard", "reason": "merged"})
+    asked = client.post(PAGE, form | {"everything": "on", "action": "discard", "reason": "merged"})
+    assert "2 dead letters will be discarded." in asked.text
+    client.post(PAGE, dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', asked.text)))
     left = StoredDeadLetter.objects.filter(status="dead").values_list("message_id", flat=True)
     assert set(left) == {failed_again.id, late.id}
 

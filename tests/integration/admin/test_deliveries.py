@@ -53,11 +53,31 @@ def test_dead_deliveries_are_discarded_in_steps_with_one_audit_entry(browse, mon
     end(to("ledger"), "dead", days_ago=1)
     form = {"everything": "on", "shown_at": "2999-01-01", "reason": "old", "action": "discard"}
     client = browse("view", "discard")
-    page = client.post(reverse(PAGE), form, follow=True)
+    assert client.post(reverse(PAGE), form).context["matching"] == to("ledger").dead().count() == 3
+    page = client.post(reverse(PAGE), form | {"confirmed": "1"}, follow=True)
     assert (to("ledger").dead().count(), page.context["progress"]["percent"]) == (2, 33)
     to_the_end(client, page)
     entry = AuditEntry.objects.get()
     assert (to("ledger").dead().count(), entry.count, entry.outcome) == (0, 3, "done")
+
+
+def test_an_action_that_is_cancelled_during_a_step_reports_its_final_count(browse, monkeypatch):
+    publish(1, 2, 3)
+    end(to("ledger"), "dead", days_ago=1)
+    client, other, told = browse("view", "requeue"), browse("view", "requeue"), []
+    change = dead_deliveries.DeadDeliveries.change
+
+    def cancel_meanwhile(*args, **kwargs):
+        visit = change(*args, **kwargs)
+        told.append(other.post(AuditEntry.objects.get().plan["page"], {"cancel": ""}, follow=True))
+        return visit
+
+    monkeypatch.setattr(dead_deliveries.DeadDeliveries, "change", cancel_meanwhile)
+    form = {"everything": "on", "shown_at": "2999-01-01", "reason": "old", "action": "requeue"}
+    client.post(reverse(PAGE), form)
+    assert all(each in told[0].text for each in ("not final", "data-outbox-reload"))
+    final = other.get(AuditEntry.objects.get().plan["page"])
+    assert final.context["progress"]["text"] == "3 messages requeued."
 
 
 def test_the_command_has_a_dry_run_and_leaves_one_audit_entry(capsys):
@@ -99,9 +119,11 @@ def test_an_operator_removes_a_consumer_or_its_old_patterns(browse):
     ]
     viewer = browse("view_destination")
     listed = viewer.get(reverse("admin:django_outbox_destination_changelist")).content.decode()
-    assert all(each in listed for each in addresses)
+    assert not any(each in listed for each in addresses)
     assert viewer.post(addresses[0], {"reason": "gone"}).status_code == 403
     client = browse("view_destination", "delete_destination")
+    listed = client.get(reverse("admin:django_outbox_destination_changelist")).text
+    assert all(each in listed for each in addresses)
     assert client.post(addresses[0], {"reason": "gone"}).status_code == 200
     assert to("gone").count() == 1
     client.post(addresses[0], {"reason": "gone", "with_deliveries": "on"})

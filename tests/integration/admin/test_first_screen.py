@@ -12,7 +12,7 @@ import django_outbox.admin
 from django_outbox.models import AuditEntry, RelayProcess
 from tests.integration.admin.conftest import LIST, make
 
-MAIN = ["Dashboard", "Messages", "Dead letters", "Pauses"]
+MAIN = ["Dashboard", "Consumers and tasks", "Messages", "Dead letters", "Pauses"]
 OVERRIDE = "\u202e"
 
 
@@ -75,6 +75,19 @@ def test_every_time_has_the_same_format(owner):
         text = owner.get(address).text
         assert re.search(r">\d{4}-\d\d-\d\d \d\d:\d\d:\d\d UTC</time>", text), address
         assert not re.search(r"[ap]\.m\.|\d\d/\d\d/\d{4}", text), address
+
+
+def test_pausing_a_topic_that_nothing_matches_warns(owner):
+    make(topic="order.placed")
+
+    def warnings(name):
+        form = {"kind": "topic", "name": name, "reason": "maintenance"}
+        page = owner.post("/admin/django_outbox/pause/new/", form, follow=True)
+        return [str(each) for each in page.context["messages"] if each.level_tag == "warning"]
+
+    assert warnings("order.*") == []
+    (warning,) = warnings("oder.placed")
+    assert "Did you mean 'order.placed'?" in warning
 
 
 def test_stored_text_cannot_reverse_a_page(owner):

@@ -1,0 +1,120 @@
+"""Pause and resume consumers, tasks and queues from their list and from their pages."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any, TypeVar
+
+from django.contrib import messages
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.translation import gettext as _
+
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.deliveries import is_name
+from django_outbox.admin.links import Links
+from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_pause, end_pause
+from django_outbox.admin.steps import KINDS
+from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.exceptions import PauseRefused
+from django_outbox.models import Pause, PauseKind
+from django_outbox.operations.messages.task_names import patterns_of_task, task_of
+from django_outbox.operations.monitoring.stats import PauseSeen
+from django_outbox.operations.monitoring.tallies import TASK
+from django_outbox.operations.pauses import active_pauses
+from django_outbox.operations.pauses.status import pause_warnings
+
+#: The maximum number of consumers, tasks and queues that one form pauses or resumes.
+_SELECTED = 100
+_P = TypeVar("_P", Pause, PauseSeen)
+
+
+def may_pause(admin: MessagesAdmin, request: HttpRequest) -> bool:
+    """Return whether the user has the permission ``operate_pause``, and may use it in this tenant."""
+    is_allowed = request.user.has_perm(f"{admin.opts.app_label}.operate_pause")
+    return is_allowed and confined_tenant(Pause) is None
+
+
+def own_pauses(kind: str, name: str, pauses: Iterable[_P]) -> list[_P]:
+    """Return the pauses of exactly this consumer, queue or task, which resuming it ends."""
+    if kind == TASK:
+        return [it for it in pauses if it.kind == PauseKind.TOPIC and task_of(it.name) == name]
+    return [each for each in pauses if (each.kind, each.name) == (kind, name)]
+
+
+def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:
+    """Confirm and apply ``pause`` or ``resume`` for the selected consumers, tasks and queues."""
+    if name not in ("pause", "resume"):
+        raise Http404
+    if not may_pause(admin, request):
+        raise PermissionDenied
+    links, values = Links(admin.admin_site, request), request.POST.getlist("selected")
+    selected = [(kind, own) for kind, _colon, own in (each.partition(":") for each in values)]
+    is_valid = all(
+        is_name(own) if kind == TASK else kind in (PauseKind.CONSUMER, PauseKind.QUEUE)
+        for kind, own in selected
+    )
+    if not is_valid or len(selected) > _SELECTED:
+        raise BadRequest(f"Select up to {_SELECTED} consumers, tasks or queues.")
+    if not selected:
+        admin.message_user(request, _("Select at least one row."), messages.WARNING)
+        return HttpResponseRedirect(links.page("consumers"))
+    back = links.consumer(*selected[0]) if len(selected) == 1 else links.page("consumers")
+    form_class = PauseTermsForm if name == "pause" else ResumeForm
+    form = form_class(request.POST if "confirmed" in request.POST else None)
+    if form.is_valid():
+        apply = _pause_selected if name == "pause" else _resume_selected
+        apply(admin, request, selected, form.cleaned_data)
+        return HttpResponseRedirect(back)
+    context = {
+        "title": _("Pause") if name == "pause" else _("Resume"),
+        "is_pause": name == "pause",
+        "selected": [(f"{kind}:{own}", KINDS[kind], own) for kind, own in selected],
+        "form": form,
+        "back": back,
+    }
+    return admin.respond(request, "confirm_pause.html", context)
+
+
+def _pause_selected(
+    admin: MessagesAdmin,
+    request: HttpRequest,
+    selected: list[tuple[str, str]],
+    terms: dict[str, Any],
+) -> None:
+    done: dict[str, Pause] = {}
+    for kind, name in selected:
+        targets = [(kind, name)]
+        if kind == TASK:
+            targets = [(PauseKind.TOPIC.value, each) for each in patterns_of_task(name)]
+        try:
+            for target in targets:
+                done.setdefault(f"{kind}:{name}", create_pause(request, *target, terms))
+        except PauseRefused as error:
+            admin.message_user(request, str(error), messages.ERROR)
+    if done:
+        names = ", ".join(each.partition(":")[2] for each in done)
+        admin.message_user(request, _("Paused: %s.") % names, messages.SUCCESS)
+    # The warnings about ignored pauses depend only on the kind, and take a while to collect.
+    for stored in {each.kind: each for each in done.values()}.values():
+        for warning in pause_warnings(stored):
+            admin.message_user(request, warning, messages.WARNING)
+
+
+def _resume_selected(
+    admin: MessagesAdmin,
+    request: HttpRequest,
+    selected: list[tuple[str, str]],
+    terms: dict[str, Any],
+) -> None:
+    active, done, others = active_pauses(), list[str](), list[str]()
+    for kind, name in selected:
+        own = own_pauses(kind, name, active)
+        for stored in own:
+            end_pause(request, stored, terms["reason"])
+        (done if own else others).append(name)
+    if done:
+        admin.message_user(request, _("Resumed: %s.") % ", ".join(done), messages.SUCCESS)
+    if others:
+        text = _("These have no pause of their own, so nothing was changed for them: %s.")
+        admin.message_user(request, text % ", ".join(others), messages.WARNING)

@@ -1,0 +1,162 @@
+"""The list of consumers, tasks and queues, and the page of each."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from dataclasses import dataclass, replace
+from typing import Any, Final
+
+from django.contrib import messages
+from django.core.paginator import Paginator
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy
+
+from django_outbox.admin import deliveries
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.consumer_pauses import may_pause, own_pauses
+from django_outbox.admin.links import Links
+from django_outbox.admin.problems import problems
+from django_outbox.admin.steps import KINDS, Step, pauses_of, steps_of, visible_status
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import alias_for
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.models import ProcessedMessage, StoredFailure
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.messages.delivery_lists import GROUPED, Fault
+from django_outbox.operations.messages.task_names import patterns_of_task, task_of
+from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
+from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK
+from django_outbox.operations.pauses.status import recent_topics
+from django_outbox.routing import overlap
+
+TITLE: Final = gettext_lazy("Consumers and tasks")
+#: The number of rows on one page of the list.
+PER_PAGE = 50
+#: The maximum numbers of processes, groups of failures and messages of a group on a consumer's page.
+_PROCESSES, _GROUPS, _EXAMPLES = 20, 20, 5
+
+
+def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
+    """List the consumers, tasks and queues with their figures, those that need attention first."""
+    links, stats = Links(admin.admin_site, request), visible_status()
+    state, text = request.GET.get("state", ""), request.GET.get("q", "").strip()
+    tasks = map(task_of, recent_topics(admin.get_queryset(request)))
+    steps = steps_of(stats, diagnose(stats), links, tasks)
+    if state in STATES:
+        steps = sorted((it for it in steps if it.number(state)), key=lambda it: -it.number(state))
+    elif state == "problems":
+        steps = sorted((each for each in steps if each.problems), key=Step.urgency)
+    else:
+        state, steps = "", steps[1:]
+        if len(steps) > PER_PAGE:
+            steps.sort(key=Step.urgency)
+    steps = [each for each in steps if text.casefold() in each.name.casefold()]
+    page = Paginator(steps, PER_PAGE).get_page(request.GET.get("page"))
+    tabs = {"": _("all"), "problems": _("with problems"), **LABELS}
+    context = {
+        "title": TITLE,
+        "page": page,
+        "steps": page.object_list,
+        "is_nested": not state and not text and page.paginator.num_pages == 1,
+        "state": state,
+        "text": text,
+        "tabs": [(key, it, links.page("consumers", state=key, q=text)) for key, it in tabs.items()],
+        "can_pause": may_pause(admin, request) and any(it.can_be_paused for it in page),
+    }
+    return admin.respond(request, "consumers.html", context)
+
+
+def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
+    """Show the problems, figures, failures and messages of one consumer, task, queue or publisher."""
+    links, stats = Links(admin.admin_site, request), visible_status()
+    name = request.GET.get("name", "")
+    tasks = [name] if kind == TASK and deliveries.is_name(name) else []
+    steps = steps_of(stats, diagnose(stats), links, tasks)
+    same = [each for each in steps if (each.kind, each.name) == (kind, name) and kind in KINDS]
+    if not same:
+        text = _("There is no such consumer, task or queue. It may have been removed.")
+        admin.message_user(request, text, messages.WARNING)
+        return HttpResponseRedirect(links.page("consumers"))
+    step = same[0]
+    reader = (CONSUMER, TASK_CONSUMER) if kind == TASK else (kind, name)
+    declared = next((it for it in all_consumers() if (CONSUMER, it.name) == (kind, name)), None)
+    patterns = declared.patterns if declared else ()
+    own = list(pauses_of(step, stats))
+    of_topics = [
+        each
+        for each in stats.pauses
+        if each not in own and any(overlap(held, it) for held in each.topics for it in patterns)
+    ]
+    related = _related(steps, step, reader)
+    context: dict[str, Any] = {
+        "title": f"{step.label} {name}",
+        "subject": step,
+        "patterns": patterns,
+        "problems": [
+            replace(each, links=[link for link in each.links if link[1] != step.url])
+            for each in problems(admin, links, step.problems)
+        ],
+        "pauses": [*own, *of_topics],
+        "pauses_url": links.model("django_outbox.pause"),
+        "can_pause": step.can_be_paused and may_pause(admin, request),
+        "is_paused": bool(own_pauses(kind, name, stats.pauses)),
+        "related": related[:PER_PAGE],
+        "processes": [
+            each
+            for each in stats.consumers
+            if each.is_alive
+            and any(reader in ((CONSUMER, it.consumer), (QUEUE, it.queue)) for it in each.reports)
+        ][:_PROCESSES],
+        "outbox_url": kind == TASK and links.page("changelist", topic=patterns_of_task(name)[0]),
+    }
+    if step.has_deliveries:
+        context |= deliveries.context(admin, links, step)
+    else:
+        names = [each.name for each in (step, *related) if each.kind == CONSUMER]
+        context["stored"] = _stored_failures(admin, request, names, step)
+    return admin.respond(request, "consumer.html", context)
+
+
+def _related(steps: list[Step], step: Step, reader: tuple[str, str]) -> list[Step]:
+    """Return a queue's consumers, the queues of a consumer or task, or the tasks of their runner."""
+    if step.kind == QUEUE:
+        return [each for each in steps if each.flow and each.flow.queue == step.name]
+    queues = {each.flow.queue for each in steps if each.flow and (each.kind, each.name) == reader}
+    found = [each for each in steps if each.kind == QUEUE and each.name in queues]
+    if (step.kind, step.name) == (CONSUMER, TASK_CONSUMER):
+        found += sorted((each for each in steps if each.kind == TASK), key=Step.urgency)
+    return found
+
+
+@dataclass(frozen=True, slots=True)
+class _StoredGroup:
+    """The recent failures of a consumer without deliveries that have the same fault."""
+
+    fault: Fault
+    rows: list[StoredFailure]
+    examples: list[tuple[StoredFailure, int | None]]
+    """The latest failures, each with the primary key of its message if that is in this outbox."""
+
+
+def _stored_failures(
+    admin: MessagesAdmin, request: HttpRequest, consumers: list[str], step: Step
+) -> list[_StoredGroup]:
+    """Group the latest failures of these consumers, or of the task that ``step`` stands for."""
+    alias = alias_for(ProcessedMessage)
+    if confined_tenant(StoredFailure) is not None or not has_table(StoredFailure, alias):
+        return []
+    names = [TASK_CONSUMER] if step.kind == TASK else consumers
+    stored = StoredFailure.objects.using(alias).filter(consumer__in=names).defer("traceback")
+    rows = list(stored.order_by("-failed_at")[:GROUPED])
+    ours = admin.get_queryset(request).filter(message_id__in=[each.message_id for each in rows])
+    known = {id_: (pk, topic) for id_, pk, topic in ours.values_list("message_id", "pk", "topic")}
+    groups = defaultdict(list)
+    for each in rows:
+        pk, topic = known.get(each.message_id, (None, ""))
+        if step.kind != TASK or task_of(topic) == step.name:
+            groups[Fault(each.exception or each.reason, each.location)].append((each, pk))
+    largest = sorted(groups.items(), key=lambda each: -len(each[1]))[:_GROUPS]
+    return [_StoredGroup(fault, [row for row, _ in own], own[:_EXAMPLES]) for fault, own in largest]

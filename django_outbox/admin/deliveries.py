@@ -1,0 +1,237 @@
+"""The lists of deliveries on the page of a consumer, a task or a publisher."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from datetime import datetime
+from typing import Any, Final
+
+from django.db.models import Exists, OuterRef, QuerySet
+from django.http import HttpRequest
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.links import Links
+from django_outbox.admin.steps import Step
+from django_outbox.causes import Cause
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.models import Delivery
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.messages import delivery_lists
+from django_outbox.operations.messages.delivery_lists import (
+    FAILED,
+    FINISHED,
+    DeliveryList,
+    Fault,
+    blockers_of,
+)
+from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.monitoring.figures import COUNTED, Count
+from django_outbox.operations.monitoring.tallies import LABELS
+from django_outbox.routing import form_problem
+
+#: The number of deliveries on one page.
+PER_PAGE = 50
+#: The maximum number of groups of failures that are shown.
+_GROUPS: Final = 10
+
+STATE_LABELS: Final = {**LABELS, "handled": _("handled"), "discarded": _("discarded")}
+#: The list in which a delivery in each state appears, if that has another name than the state.
+_LISTED_AS: Final = {State.CLAIMED: "due", State.STARTED: "running", State.DONE: "handled"}
+#: The lists that offer each action, by the name of its permission.
+OFFERED_ON: Final = {
+    "requeue": ("retrying", "postponed", "dead"),
+    "discard": ("due", "blocked", "retrying", "postponed", "paused", "dead"),
+}
+_MEANINGS: Final = {
+    "due": _("These messages are ready, and wait for a process to take them."),
+    "running": _("These messages are being handled now."),
+    "blocked": _("These messages wait for an earlier message of their aggregate."),
+    "retrying": _("These messages have failed, and will be retried automatically."),
+    "postponed": _("These messages are due later. They have not used an attempt."),
+    "paused": _("These messages wait until a pause ends."),
+    "dead": _("These messages will not be tried again unless you retry them. Fix the cause first."),
+    "handled": _("These are the messages that were handled most recently."),
+    "discarded": _("These messages were discarded or cancelled, and will not be handled."),
+}
+#: The heading of the column with times, and the column of ``Delivery`` that it shows.
+_TIMES: Final = {
+    "due": (_("Due since"), "available_at"),
+    "running": (_("Started"), "last_attempted_at"),
+    "retrying": (_("Next attempt"), "available_at"),
+    "postponed": (_("Due"), "available_at"),
+    "dead": (_("Dead since"), "finished_at"),
+    "handled": (_("Handled"), "finished_at"),
+    "discarded": (_("Discarded"), "finished_at"),
+}
+_CREATED: Final = (_("Waiting since"), "created_at")
+
+
+def is_name(text: str) -> bool:
+    """Return whether the text can be the name of a task, which is a part of a topic."""
+    return 0 < len(text) <= 255 and form_problem(text) is None
+
+
+def listed_as(state: str) -> str:
+    """Return the name of the list that contains the deliveries in this ``State``."""
+    return _LISTED_AS.get(State(state), state)
+
+
+def actions_on(admin: MessagesAdmin, request: HttpRequest, state: str) -> list[str]:
+    """Return the names of the actions that the user may apply to the deliveries of this list."""
+    return [name for name, on in OFFERED_ON.items() if state in on and admin.may(request, name)]
+
+
+def visible(
+    admin: MessagesAdmin, request: HttpRequest, rows: QuerySet[Delivery]
+) -> QuerySet[Delivery]:
+    """Leave out the deliveries of messages that a subclass of the admin hides from this user."""
+    if type(admin).get_queryset is MessagesAdmin.get_queryset:
+        return rows
+    return rows.filter(
+        Exists(admin.get_queryset(request).filter(message_id=OuterRef("message_id")))
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Blocker:
+    """The delivery for which a blocked one waits."""
+
+    delivery: Delivery
+    state: str
+    label: str
+    url: str
+
+
+def blockers(links: Links, deliveries: Sequence[Delivery]) -> dict[int, Blocker]:
+    """Return what blocks each of these deliveries that is blocked, by its id."""
+    return {
+        pk: Blocker(first, state, str(STATE_LABELS[state]), links.message(first.message_id))
+        for pk, first in blockers_of(deliveries).items()
+        for state in [listed_as(first.state)]  # type: ignore[attr-defined]  # annotated
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class _Line:
+    """One row of a list."""
+
+    delivery: Delivery
+    title: str
+    url: str
+    at: datetime | None
+    fault: Fault
+    blocker: Blocker | None
+
+
+@dataclass(frozen=True, slots=True)
+class _Group:
+    """The deliveries in one state that have failed in the same way."""
+
+    state: str
+    label: str
+    fault: Fault
+    count: Count
+    url: str
+    advice: str
+
+
+def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
+    """Return the template context for the groups of failures, and for the list that the URL names.
+
+    If the URL names no list, the first that needs attention is shown.
+    """
+    request = links.request
+    state = request.GET.get("state", "")
+    if state not in STATE_LABELS:
+        order = ("retrying", "dead", "blocked", "paused", "running", "due", "postponed")
+        state = next((each for each in order if step.number(each)), "handled")
+    key = request.GET.get("fault", "") if state in FAILED else ""
+    shown = DeliveryList(step.kind, step.name, state, key)
+    failed = {
+        each: _sample(admin, request, replace(shown, state=each))
+        for each in FAILED
+        if step.number(each)
+    }
+    groups = _groups(links, step, failed)
+    number = _page_number(request)
+    part = slice((number - 1) * PER_PAGE, number * PER_PAGE + 1)
+    if key:
+        found = [each for each in failed.get(state, []) if each[1].key == key][part]
+    else:
+        found = shown.with_faults(list(_rows(admin, request, shown)[part]))
+    has_next, found = len(found) > PER_PAGE, found[:PER_PAGE]
+    blocking = blockers(links, [each for each, _fault in found])
+    heading, column = _TIMES.get(state, _CREATED)
+    group = next((it for it in groups if (it.state, it.fault.key) == (state, key)), None)
+    figure = step.figures.get(state)
+    return {
+        "state": state,
+        "state_label": STATE_LABELS[state],
+        "meaning": _MEANINGS[state],
+        "finished": [
+            (each, STATE_LABELS[each], links.consumer(step.kind, step.name, each))
+            for each in FINISHED
+        ],
+        "groups": groups[:_GROUPS],
+        "has_more_groups": len(groups) > _GROUPS,
+        "fault_key": key,
+        "group": group,
+        "unfiltered": links.consumer(step.kind, step.name, state),
+        "total": group.count if group else figure and figure.count,
+        "time_heading": heading,
+        "lines": [
+            _Line(
+                each,
+                task_of(each.topic) or each.topic,
+                links.message(each.message_id),
+                getattr(each, column),
+                fault,
+                blocking.get(each.pk),
+            )
+            for each, fault in found
+        ],
+        "previous_page": number - 1,
+        "next_page": number + 1 if has_next and number * PER_PAGE < COUNTED else 0,
+        "actions": actions_on(admin, request, state),
+        "group_actions": actions_on(admin, request, "dead"),
+    }
+
+
+def _rows(admin: MessagesAdmin, request: HttpRequest, shown: DeliveryList) -> QuerySet[Delivery]:
+    return visible(admin, request, shown.in_order()).annotate(clock=DatabaseNow())
+
+
+def _sample(
+    admin: MessagesAdmin, request: HttpRequest, shown: DeliveryList
+) -> list[tuple[Delivery, Fault]]:
+    return shown.with_faults(list(_rows(admin, request, shown)[: delivery_lists.GROUPED]))
+
+
+def _groups(
+    links: Links, step: Step, failed: dict[str, list[tuple[Delivery, Fault]]]
+) -> list[_Group]:
+    groups = [
+        _Group(
+            state,
+            str(LABELS[state]),
+            fault,
+            Count(number, is_estimate=len(sample) == delivery_lists.GROUPED < step.number(state)),
+            links.consumer(step.kind, step.name, state, fault=fault.key),
+            # The advice for an ordinary exception only says where to find its traceback.
+            "" if fault.cause == Cause.RAISED else str(advice_for(fault.cause)),
+        )
+        for state, sample in failed.items()
+        for fault, number in Counter(fault for _delivery, fault in sample).items()
+    ]
+    return sorted(groups, key=lambda each: -each.count.number)
+
+
+def _page_number(request: HttpRequest) -> int:
+    try:
+        return min(max(int(request.GET.get("page", "")), 1), COUNTED // PER_PAGE)
+    except ValueError:
+        return 1

@@ -1,0 +1,276 @@
+"""The admin actions that retry or discard deliveries of one consumer, task or publisher.
+
+A confirmation page counts the deliveries and asks for a reason. The action is then applied in steps,
+as described in bulk.py.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from dataclasses import asdict, dataclass
+from datetime import datetime
+from functools import partial
+from typing import Any, Final
+from uuid import uuid4
+
+from django.contrib import messages
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.db import connections
+from django.db.models import Max, Q, QuerySet
+from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
+from django.utils.functional import Promise
+from django.utils.translation import gettext as _
+from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
+
+from django_outbox.admin.actions import ReasonForm, chosen_ids, row_id
+from django_outbox.admin.audit import audit_rows, audit_selection
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, visible
+from django_outbox.admin.links import Links
+from django_outbox.admin.steps import KINDS
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.clock import as_parameter, as_utc, read_clock
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import AuditEntry, Delivery
+from django_outbox.operations.bulk import Step
+from django_outbox.operations.messages import delivery_lists
+from django_outbox.operations.messages.changes import CHUNK, discard_line
+from django_outbox.operations.messages.delivery_lists import DeliveryList
+from django_outbox.operations.messages.task_names import task_of
+from django_outbox.operations.monitoring.figures import COUNTED
+
+#: The maximum numbers of topics and messages that a confirmation page lists.
+_TOPICS, _NAMED = 10, 20
+
+
+@dataclass(frozen=True, slots=True)
+class DeliveryAction:
+    """An operation on deliveries, together with the texts that the admin shows for it."""
+
+    name: str
+    """The prefix of the action's permission, which is the same as for outbox messages."""
+    applies: Q
+    title: Promise
+    effect: Promise
+    done: Promise
+    is_dangerous: bool = False
+
+
+ACTIONS: Final = {
+    each.name: each
+    for each in (
+        DeliveryAction(
+            "requeue",
+            State.DEAD.condition | is_waiting_for_retry(),
+            gettext_lazy("Retry now"),
+            gettext_lazy(
+                "These messages become due at once. A dead message gets all of its attempts again."
+                " Fix the cause first, or the messages will fail again."
+            ),
+            ngettext_lazy("%d message is due now.", "%d messages are due now."),
+        ),
+        DeliveryAction(
+            "discard",
+            is_discardable(),
+            gettext_lazy("Discard"),
+            gettext_lazy(
+                "These messages will not be handled here, and you cannot retry them later. Other"
+                " consumers still get them. Messages that they were blocking will be handled."
+            ),
+            ngettext_lazy("%d message discarded.", "%d messages discarded."),
+            is_dangerous=True,
+        ),
+    )
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Chosen:
+    """The deliveries that an action applies to: those with ``ids``, or else a whole list."""
+
+    kind: str
+    name: str
+    state: str
+    fault: str
+    ids: tuple[int, ...]
+    last: int
+    """The highest id when the confirmation page was shown."""
+    shown_at: str
+    """When the confirmation page was shown. A message that first fails after that is not changed."""
+
+    @classmethod
+    def read(cls, form: QueryDict, action: DeliveryAction) -> Chosen:
+        """Parse the posted form. Raise ``BadRequest`` for input that no admin page would send."""
+        kind, name, state = (form.get(each, "") for each in ("kind", "name", "state"))
+        ids = () if "everything" in form else chosen_ids(form)
+        is_valid = kind in KINDS and name.isprintable() and state in OFFERED_ON[action.name]
+        if not is_valid or not has_deliveries(outbox_alias()):
+            raise BadRequest("This action is not available for these messages.")
+        try:
+            shown = form.get("shown_at")
+            at = as_utc(datetime.fromisoformat(shown)) if shown else read_clock(outbox_alias())
+        except (ValueError, OverflowError):
+            raise BadRequest("The time at which the page was shown is not valid.") from None
+        if "last" in form:
+            last = row_id(form["last"])
+        else:
+            last = Delivery.objects.using(outbox_alias()).aggregate(last=Max("id"))["last"] or 0
+        fault = form.get("fault", "")
+        if fault and not (fault.isascii() and fault.isalnum()):
+            raise BadRequest("The group of failures is not valid.")
+        return cls(kind, name, state, fault, ids, last, at.isoformat())
+
+    def fields(self) -> list[tuple[str, str]]:
+        """Return the hidden inputs (name, value) from which ``read()`` restores this object."""
+        named = [(ACTION_CHECKBOX_NAME, str(each)) for each in self.ids] or [("everything", "1")]
+        return [*named, *((key, str(it)) for key, it in asdict(self).items() if key != "ids")]
+
+    @property
+    def source(self) -> DeliveryList:
+        """Return the list from which the deliveries are taken."""
+        if self.ids:  # A selected delivery may have moved to another list since it was shown.
+            return DeliveryList(self.kind, self.name, "")
+        return DeliveryList(self.kind, self.name, self.state, self.fault)
+
+    def narrowed(self, rows: QuerySet[Delivery]) -> QuerySet[Delivery]:
+        """Leave out the deliveries that were not selected, or that have joined the list since."""
+        if self.ids:
+            return rows.filter(id__in=self.ids)
+        at = as_parameter(datetime.fromisoformat(self.shown_at), connections[rows.db])
+        later = {"dead": Q(finished_at__gt=at), "retrying": Q(started_at__gt=at)}
+        return rows.filter(id__lte=self.last).exclude(later.get(self.state, Q()))
+
+    def describe(self) -> str:
+        """Describe the deliveries in English for the audit log, without the text of any error."""
+        which = f"{len(self.ids)} selected" if self.ids else f"all {self.state}"
+        return f"{self.kind} {self.name}: {which}{' with one failure' * bool(self.source.fault)}"
+
+
+class BulkOnDeliveries(BulkAction):
+    """The admin's bulk action that retries or discards deliveries.
+
+    Each chunk commits together with the record of the action's progress.
+    """
+
+    admin: MessagesAdmin
+
+    def __init__(self, admin: MessagesAdmin, request: HttpRequest, action: DeliveryAction) -> None:
+        super().__init__(admin, request, f"deliveries.{action.name}")
+        self.action = action
+
+    def is_permitted(self) -> bool:
+        """Return whether the user has the action's permission."""
+        return self.admin.may(self.request, self.action.name)
+
+    def work(self, step: Step) -> bool:
+        """Change the next chunks of deliveries, and return whether the action is complete."""
+        chosen = Chosen(**step.plan["chosen"])
+        rows = chosen.narrowed(visible(self.admin, self.request, chosen.source.rows()))
+        database = database_for(rows.db)
+        while chunk := list(rows.filter(id__gt=step.plan["after"]).order_by("id")[:CHUNK]):
+            ids = [each.pk for each in chosen.source.matching(chunk)]
+            own = Delivery.objects.using(rows.db).filter(id__in=ids)
+            database.retrying(partial(self._change, step, own, len(ids), chunk[-1].pk))
+            store_for(rows.db).unblock_after(own)
+            if len(chunk) == CHUNK and not step.seconds_left:
+                return False
+        return True
+
+    def _change(self, step: Step, rows: QuerySet[Delivery], number: int, last: int) -> None:
+        store, rows = store_for(rows.db), rows.filter(self.action.applies)
+        with store.database.transaction():
+            if self.action.is_dangerous:
+                changed = store.discard(rows, discard_line(step.plan["reason"]))
+            else:
+                changed = store.retry_now(rows) + store.requeue(rows)
+            step.record(changed, number - changed, after=last)
+
+    def report(self, entry: AuditEntry) -> str:
+        """Return a text that tells the user how many deliveries were changed and skipped."""
+        text = ngettext(
+            "%d is in another state and was skipped.",
+            "%d are in other states and were skipped.",
+            entry.skipped,
+        )
+        done = str(self.action.done % entry.count)
+        return f"{done} {text % entry.skipped}" if entry.skipped else done
+
+    def origin(self, entry: AuditEntry) -> str:
+        """Return the URL of the list from which the action was started."""
+        chosen = (entry.plan or {})["chosen"]
+        links = Links(self.admin.admin_site, self.request)
+        return links.consumer(chosen["kind"], chosen["name"], chosen["state"])
+
+
+def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:
+    """Show the confirmation page of the action ``name``, or start the action if the POST confirms it."""
+    if name not in ACTIONS:
+        raise Http404
+    action, links, posted = ACTIONS[name], Links(admin.admin_site, request), request.POST.copy()
+    if not admin.may(request, name):
+        raise PermissionDenied
+    if request.method != "POST":  # A redirect to the login page loses the POST data.
+        return HttpResponseRedirect(links.page("consumers"))
+    is_empty = "everything" not in posted and ACTION_CHECKBOX_NAME not in posted
+    if is_empty:
+        posted["everything"] = "1"  # Only to read the rest of the form.
+    chosen = Chosen.read(posted, action)
+    back = links.consumer(chosen.kind, chosen.name, chosen.state)
+    if is_empty:
+        admin.message_user(request, _("Select at least one message."), messages.WARNING)
+        return HttpResponseRedirect(back)
+    rows = chosen.narrowed(visible(admin, request, chosen.source.rows())).filter(action.applies)
+    if posted.get("from_page"):
+        back = admin.page_address(row_id(posted["from_page"]))
+    form = ReasonForm(posted if "confirmed" in posted else None)
+    form.fields["reason"].required = action.is_dangerous
+    if not form.is_valid():
+        context = {"title": action.title, "action": action, "form": form, "back": back}
+        context |= _preview(admin, links, chosen, action)
+        context |= {"key": uuid4(), "from_page": posted.get("from_page", "")}
+        return admin.respond(request, "confirm_deliveries.html", context)
+    reason = form.cleaned_data["reason"]
+    what = f"{action.title} ({chosen.name})"
+    write = partial(audit_selection, request, chosen.describe(), str(action.title), reason)
+    if chosen.ids:
+        ids = list(rows.values_list("message_id", flat=True))
+        named = list(admin.get_queryset(request).filter(message_id__in=ids))
+        write = partial(audit_rows, request, named, what, reason)
+    total = len(chosen.ids) or row_id(posted.get("total") or 0)
+    plan = {"chosen": asdict(chosen), "reason": reason, "after": 0, "total": total}
+    return BulkOnDeliveries(admin, request, action).start(
+        plan | {"last": chosen.last},
+        chosen.describe(),
+        reason=reason,
+        back=back,
+        write_admin_log=write,
+    )
+
+
+def _preview(
+    admin: MessagesAdmin, links: Links, chosen: Chosen, action: DeliveryAction
+) -> dict[str, Any]:
+    """Count, by topic, the deliveries that the action would change now."""
+    source = chosen.source
+    rows = source.rows().order_by("id") if chosen.ids else source.in_order()
+    rows = chosen.narrowed(visible(admin, links.request, rows)).filter(action.applies)
+    most = delivery_lists.GROUPED if source.fault else COUNTED
+    read = list(rows.only("message_id", "topic", "last_error", "last_cause")[: most + 1])
+    found = source.matching(read[:most])
+    topics = Counter(task_of(each.topic) or each.topic for each in found)
+    return {
+        "chosen": chosen,
+        "kind_label": KINDS[chosen.kind],
+        "state_label": STATE_LABELS[chosen.state],
+        "fault": source.with_faults(found[:1])[0][1] if source.fault and found else None,
+        "matching": len(found),
+        "has_rest": len(read) > most,
+        "others": max(len(chosen.ids) - len(found), 0),
+        "topics": topics.most_common(_TOPICS),
+        "other_topics": max(len(topics) - _TOPICS, 0),
+        "named": [(it, links.message(it.message_id)) for it in found if len(found) <= _NAMED],
+    }

@@ -1,0 +1,278 @@
+"""The rows of the flow table: the outbox, and each queue, consumer, task and publisher after it.
+
+The dashboard, the list of consumers and a consumer's page all show these rows, so their figures agree.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Final
+
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.admin.links import Links
+from django_outbox.admin.lists import query_string
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.models import PauseKind
+from django_outbox.operations.dead_letters.queues import IN_TABLE
+from django_outbox.operations.diagnoses import Diagnosis, Level
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.task_names import patterns_of_task, task_of
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
+from django_outbox.operations.monitoring.stats import PauseSeen, Stats
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK, Tallies
+from django_outbox.routing import overlap
+
+OUTBOX: Final = "outbox"
+_LETTERS: Final = "dead_letters"
+#: The kinds of step that have a page.
+KINDS: Final = {
+    CONSUMER: _("Consumer"),
+    TASK: _("Task"),
+    QUEUE: _("Queue"),
+    PUBLISHER: _("Forwarding to"),
+}
+_OTHER_KINDS: Final = {OUTBOX: "", "outgoing": _("Outgoing"), _LETTERS: _("Dead-letter queue")}
+#: The state of outbox messages that corresponds to each state of deliveries.
+_IN_OUTBOX: Final = {
+    "due": MessageState.READY,
+    "running": MessageState.IN_FLIGHT,
+    "blocked": MessageState.BLOCKED,
+    "retrying": MessageState.RETRYING,
+    "postponed": MessageState.SCHEDULED,
+    "paused": MessageState.PAUSED,
+    "dead": MessageState.DEAD,
+}
+_OF_THE_OUTBOX: Final = ("dead", "too_old", "retrying", "blocked")
+
+
+@dataclass(frozen=True, slots=True)
+class Figure:
+    """The number of messages in one state, and the URL of their list."""
+
+    state: str
+    count: Count | None
+    """None if the number is unknown."""
+    url: str
+    oldest: timedelta | None = None
+
+    @property
+    def label(self) -> str:
+        """Return the state's name in the current language."""
+        return str(LABELS[self.state])
+
+    @property
+    def number(self) -> int:
+        """Return the number of messages, or 0 if it is unknown."""
+        return self.count.number if self.count else 0
+
+
+@dataclass(slots=True)
+class Step:
+    """One row of the flow table."""
+
+    kind: str
+    name: str
+    url: str
+    figures: dict[str, Figure] = field(default_factory=dict)
+    """The figure of each state that applies to this step."""
+    flow: FlowRow | None = None
+    is_part: bool = False
+    """Whether the step's messages are also counted in the step above it."""
+    has_deliveries: bool = False
+    problems: list[Diagnosis] = field(default_factory=list)
+    is_paused: bool = False
+
+    @property
+    def label(self) -> str:
+        """Return the name of the step's kind in the current language."""
+        if (self.kind, self.name) == (CONSUMER, TASK_CONSUMER):
+            return str(_("All tasks"))
+        return str({**KINDS, **_OTHER_KINDS}.get(self.kind, self.kind.capitalize()))
+
+    @property
+    def level(self) -> Level | None:
+        """Return the level of the step's most urgent problem."""
+        return self.problems[0].level if self.problems else None
+
+    @property
+    def held(self) -> list[Figure]:
+        """Return the figures that have no column of their own, unless they are 0."""
+        found = (self.figures.get(state) for state in ("blocked", "postponed", "paused"))
+        return [each for each in found if each and each.number]
+
+    @property
+    def can_be_paused(self) -> bool:
+        """Return whether operators can pause this kind of step."""
+        return self.kind in (CONSUMER, TASK, QUEUE)
+
+    def number(self, state: str) -> int:
+        """Return the number of messages in this state, or 0 if that is unknown."""
+        return self.figures[state].number if state in self.figures else 0
+
+    def urgency(self) -> tuple[int, ...]:
+        """Return a key that sorts the steps that most need attention first."""
+        level = list(Level).index(self.level) if self.level else len(Level)
+        numbers = (-self.number(state) for state in ("retrying", "dead", "blocked", "due"))
+        return (self.kind != OUTBOX, level, not self.is_paused, *numbers)
+
+
+def visible_status() -> Stats:
+    """Return the statistics that the active tenant may see. A broker's queues serve all tenants."""
+    return collect_status(with_brokers=confined_tenant() is None)
+
+
+def steps_of(
+    stats: Stats, diagnoses: Sequence[Diagnosis], links: Links, tasks: Iterable[str] = ()
+) -> list[Step]:
+    """Return the steps in the order in which messages pass them.
+
+    Declared consumers, paused tasks and ``tasks`` are included even if they have no messages.
+    """
+    rows = list(stats.flow)
+    known = {row.name for row in rows if row.kind == CONSUMER}
+    others = [Step(CONSUMER, each.name, "") for each in all_consumers() if each.name not in known]
+    names = {name for kind, name in stats.tallies if kind == TASK}
+    names |= {*tasks, *(task_of(each.name) for each in stats.pauses)}
+    steps = [_outbox(stats, links)]
+    for step in (*(_of_flow(row, stats, links) for row in rows), *others):
+        steps.append(step)
+        if (step.kind, step.name) == (CONSUMER, TASK_CONSUMER):
+            steps += [_of_task(name, step, stats, links) for name in sorted(names - {""})]
+            names = set()
+    steps += _unclaimed_letters(stats, links)
+    about = _by_step(diagnoses)
+    for step in steps:
+        if step.kind in KINDS:
+            step.url = links.consumer(step.kind, step.name)
+        step.is_paused = bool(step.flow and step.flow.paused) or any(pauses_of(step, stats))
+        step.problems = _problems_of(step, about)
+    return steps
+
+
+def pauses_of(step: Step, stats: Stats) -> Iterator[PauseSeen]:
+    """Yield the pauses that stop all or some of a task's messages, or a whole consumer or queue."""
+    for each in stats.pauses:
+        if step.kind == TASK:
+            patterns = patterns_of_task(step.name)
+            is_held = any(overlap(held, own) for held in each.topics for own in patterns)
+            if is_held or (each.kind, each.name) == (PauseKind.CONSUMER, TASK_CONSUMER):
+                yield each
+        elif (each.kind, each.name) in ((step.kind, step.name), (QUEUE, _queue_of(step))) or (
+            step.kind == QUEUE and step.name in each.queues
+        ):
+            yield each
+
+
+def _queue_of(step: Step) -> str:
+    return step.flow.queue if step.flow else ""
+
+
+def _outbox(stats: Stats, links: Links) -> Step:
+    url = links.page("changelist")
+    figures = {
+        state: Figure(state, stats.counts[own], url + query_string(Selection(state=own)))
+        for state, own in _IN_OUTBOX.items()
+    }
+    row = FlowRow(kind=OUTBOX, name="", oldest=stats.oldest_due or timedelta(0))
+    return Step(OUTBOX, str(_("Outbox")), url, figures, row)
+
+
+def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
+    step = Step(row.kind, row.name, "", flow=row, is_part=bool(row.queue))
+    if row.queue:
+        return step
+    if tallies := stats.tallies.get((row.kind, row.name)):
+        step.figures, step.has_deliveries = _of_tallies(tallies, links), True
+        return step
+    if row.kind == "outgoing":
+        step.url = links.model("django_outbox_webhooks.endpoint")
+    url = links.consumer(row.kind, row.name) if row.kind in KINDS else step.url
+    letters = links.page(_LETTERS, queue=row.dead_letter_queue) if row.dead_letter_queue else url
+    step.figures = {
+        "due": Figure("due", row.backlog, url),
+        "retrying": Figure("retrying", row.retrying, url),
+        "dead": Figure("dead", row.dead, letters),
+    }
+    return step
+
+
+def _of_task(name: str, runner: Step, stats: Stats, links: Links) -> Step:
+    step = Step(TASK, name, "", is_part=True, has_deliveries=runner.has_deliveries)
+    if runner.has_deliveries:
+        step.figures = _of_tallies(stats.tallies.get((TASK, name), Tallies(TASK, name)), links)
+    return step
+
+
+def _of_tallies(tallies: Tallies, links: Links) -> dict[str, Figure]:
+    url = links.consumer(tallies.kind, tallies.name)
+    return {
+        state: Figure(state, tally.count, f"{url}&state={state}", tally.oldest)
+        for state, tally in tallies.items()
+    }
+
+
+def _unclaimed_letters(stats: Stats, links: Links) -> Iterator[Step]:
+    """Yield a step for each queue with dead letters that no other step counts."""
+    counted = {row.dead_letter_queue for row in stats.flow}
+    for queue, number in stats.dead_letters.items():
+        if number and queue.removesuffix(IN_TABLE) not in counted:
+            url = links.page(_LETTERS, queue=queue)
+            yield Step(_LETTERS, queue, url, {"dead": Figure("dead", Count(number), url)})
+
+
+def _by_step(diagnoses: Sequence[Diagnosis]) -> dict[tuple[str, str], list[Diagnosis]]:
+    """Return the problems by the kind and name of their step. The kind is "" if it is not known."""
+    found = defaultdict(list)
+    for each in diagnoses:
+        if each.task:
+            found[TASK, each.task].append(each)
+        if each.subject and not each.code.startswith("broker_"):
+            found["", each.subject].append(each)
+        elif each.code in _OF_THE_OUTBOX:
+            found[OUTBOX, ""].append(each)
+    return found
+
+
+def _problems_of(step: Step, about: dict[tuple[str, str], list[Diagnosis]]) -> list[Diagnosis]:
+    if step.kind in (OUTBOX, TASK):
+        return about.get((step.kind, step.name if step.kind == TASK else ""), [])
+    names = dict.fromkeys([step.name, step.flow.dead_letter_queue if step.flow else ""])
+    found = [each for name in names for each in about.get(("", name), [])]
+    return sorted(found, key=lambda each: list(Level).index(each.level))
+
+
+def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
+    """Return the number of messages in each state, in all steps together.
+
+    A total links to the list of the only step that has such messages, or else to the list of steps.
+    """
+    found = []
+    for state in STATES:
+        # Several queues can share one dead-letter queue. Their figures then have the same URL.
+        own = {
+            step.figures[state].url or id(step): step.figures[state]
+            for step in steps
+            if state in step.figures and not step.is_part and _is_measured(step, state)
+        }.values()
+        is_estimate = any(each.count is None or each.count.is_estimate for each in own)
+        number, filled = sum(each.number for each in own), [each for each in own if each.number]
+        is_unknown = not number and any(each.count is None for each in own)
+        url = filled[0].url if len(filled) == 1 else ""
+        count = None if is_unknown else Count(number, is_estimate)
+        found.append(Figure(state, count, url or links.page("consumers", state=state)))
+    return found
+
+
+def _is_measured(step: Step, state: str) -> bool:
+    """Return False for a figure that a broker never reports, although it has answered."""
+    due = step.figures.get("due")
+    return step.figures[state].count is not None or due is None or due.count is None
