@@ -162,6 +162,8 @@ setting_changed.connect(_reset, dispatch_uid="django_outbox.conf")
 
 #: The path of the backend that sends Django's built-in tasks through the outbox.
 TASK_BACKEND = "django_outbox.django_tasks.OutboxBackend"
+#: The entry of a task backend's ``OPTIONS`` that has the options of single tasks.
+OPTIONS_BY_TASK = "TASK_OPTIONS"
 
 
 #: The modules that are imported from every installed app at start-up.
@@ -202,7 +204,7 @@ def _is_task_backend(path: object) -> bool:
     return any(f"{base.__module__}.{base.__qualname__}" == TASK_BACKEND for base in bases)
 
 
-def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
+def task_backend_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
     """Validate a task backend's ``OPTIONS``.
 
     Return whether its ``SEAL`` option turns encryption on, and a (problem, hint) pair for each
@@ -211,6 +213,7 @@ def task_options(alias: str, options: Any) -> tuple[bool, list[Problem]]:
     container = SettingsReader({"OPTIONS": options}, f"TASKS[{alias!r}]")
     reader = container.section("OPTIONS", '{"SEAL": True}')
     seal = reader.read("SEAL", flag, False)
+    reader.section(OPTIONS_BY_TASK, '{"shop.tasks.charge": {"max_attempts": 3}}')
     # A subclass may have options of its own, but a misspelt SEAL would leave arguments in plaintext.
     backend = getattr(django_settings, "TASKS", {}).get(alias, {}).get("BACKEND", TASK_BACKEND)
     own = [

@@ -6,7 +6,7 @@ They cover the settings, publishers, event types, consumers, encryption and depl
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from importlib.metadata import PackageNotFoundError, distribution
@@ -20,10 +20,11 @@ from django.db import connections
 
 from django_outbox.conf import (
     LOCAL_PUBLISHER,
+    OPTIONS_BY_TASK,
     outbox_settings,
     settings_problems,
+    task_backend_options,
     task_backends,
-    task_options,
 )
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import is_on_mongodb, outbox_alias
@@ -333,7 +334,7 @@ def check_personal_members(**kwargs: Any) -> list[CheckMessage]:
     sealed = sorted({each.topic for each in all_event_types() if each.has_personal})
     if not settings_problems() and outbox_settings().celery.seal:
         sealed.append(f"{CELERY_TASKS}.#")
-    if any(task_options(alias, options)[0] for alias, options in task_backends().items()):
+    if any(task_backend_options(alias, options)[0] for alias, options in task_backends().items()):
         sealed.append(f"{DJANGO_TASKS}.#")
     indexed = sorted({each.topic for each in all_event_types() if each.index_by})
     topics = sorted({*sealed, *indexed})
@@ -388,8 +389,14 @@ def _named(topics: Sequence[str]) -> str:
 def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check the options of each backend in ``TASKS`` that uses the outbox."""
     for alias, options in task_backends().items():
-        for problem, hint in task_options(alias, options)[1]:
+        for problem, hint in task_backend_options(alias, options)[1]:
             yield wrong_task_option(problem, hint)
+    if any(
+        isinstance(each, Mapping) and OPTIONS_BY_TASK in each for each in task_backends().values()
+    ):
+        from django_outbox.django_tasks.options import setting_problems
+
+        yield from (wrong_task_option(*each) for each in setting_problems())
 
 
 def wrong_task_option(problem: str, hint: str) -> Error:

@@ -12,7 +12,7 @@ import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, nullcontext, suppress
 from contextvars import ContextVar
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
 from itertools import groupby
@@ -149,7 +149,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
                 extra=_extra("delivery_done", consumer, message),
             )
         return Ack(result)
-    disposition = _decide(result, message, retry_policy(consumer))
+    disposition = _decide(result, message, retry_policy(consumer, message))
     store_failure(consumer.name, message, result, disposition)
     # Dead-lettering is logged by the worker, because another consumer of the same message may
     # still ask for a retry.
@@ -204,13 +204,12 @@ def _decide(result: Result, message: Message, policy: RetryPolicy) -> Dispositio
     return disposition_of(result, message.attempt, policy)
 
 
-def retry_policy(consumer: Consumer) -> RetryPolicy:
-    """Return the consumer's maximum attempts and retry delays, by default from the settings."""
-    policy = outbox_settings().consumers.retry
-    if consumer.max_attempts is None and not consumer.retry:
-        return policy
-    max_attempts = consumer.max_attempts or len(consumer.retry) + 1
-    return replace(policy, max_attempts=max_attempts, delays=consumer.retry)
+def retry_policy(consumer: Consumer, message: Message | None = None) -> RetryPolicy:
+    """Return the consumer's maximum attempts and retry delays, by default from the settings.
+
+    Pass the message if there is one, because a Django task can have its own.
+    """
+    return consumer.options_for(message).applied_to(outbox_settings().consumers.retry)
 
 
 def report_failure(

@@ -47,9 +47,10 @@ _CLOSED: Final = (
 )
 
 
-def time_limit(consumer: Consumer) -> float | None:
+def time_limit(consumer: Consumer, messages: Sequence[Message] = ()) -> float | None:
     """Return the seconds for which one call of the consumer's handler may run, or None for no limit."""
-    limit = consumer.timeout or outbox_settings().consumers.timeout
+    options = consumer.options_for(messages[0] if messages else None)
+    limit = options.timeout or outbox_settings().consumers.timeout
     return limit.total_seconds() if limit else None
 
 
@@ -71,7 +72,7 @@ def guarded(
     pid, language, zone = os.getpid(), translation.get_language(), timezone.get_current_timezone()
     known = [each for each in connections.all(initialized_only=True) if each.vendor != "mongodb"]
     depths = {each: compat.transaction_depth(each) for each in known}
-    call = Call(consumer.name, messages, time_limit(consumer), known)
+    call = Call(consumer.name, messages, time_limit(consumer, messages), known)
     call.is_committed = is_committed
     signals = _stop_handlers()
     try:

@@ -19,7 +19,8 @@ from typing import Any, TypeAlias, TypeVar, overload
 
 from django.db import connections
 
-from django_outbox.consumers.schedules import Schedule, read_schedule
+from django_outbox.consumers.options import AttemptOptions
+from django_outbox.consumers.schedules import Schedule
 from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
@@ -36,7 +37,6 @@ R = TypeVar("R")
 
 #: The size of the column ``ProcessedMessage.consumer``.
 MAX_NAME = 100
-MAX_ATTEMPTS = 32_000
 _ASYNC = (
     "the handler is async, but a Django transaction cannot span an await. Write a regular"
     " function, and use asgiref.sync.async_to_sync to call async code from it."
@@ -105,6 +105,13 @@ class Consumer:
     work for many messages in a row is faster than doing it between transactions. The
     function must not raise or use the database.
     """
+    options_of: Callable[[Message], AttemptOptions] | None = field(default=None, repr=False)
+    """A function that returns ``max_attempts``, ``retry`` and ``timeout`` for one message.
+
+    The built-in consumer that runs Django tasks uses it to give each task its own options. The
+    function must not raise or use the database.
+    """
+    _options: AttemptOptions = field(init=False, repr=False)
     event_classes: tuple[type[Any], ...] = ()
     """The event classes that the consumer subscribes to, or nothing if it subscribes to topics.
 
@@ -113,9 +120,11 @@ class Consumer:
     """
 
     def __post_init__(self) -> None:
-        if self.retry != ():
-            object.__setattr__(self, "retry", _schedule(self.name, self.retry))
-        object.__setattr__(self, "timeout", _timeout(self.name, self.timeout))
+        retry = None if self.retry == () else self.retry
+        options = _options(self.name, self.max_attempts, retry, self.timeout)
+        object.__setattr__(self, "retry", options.retry)
+        object.__setattr__(self, "timeout", options.timeout)
+        object.__setattr__(self, "_options", options)
         for problem in _problems(self):
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
 
@@ -133,6 +142,12 @@ class Consumer:
         if inspect.iscoroutine(returned):
             returned.close()
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {_ASYNC}")
+
+    def options_for(self, message: Message | None) -> AttemptOptions:
+        """Return the options that apply to the message, or with None, the consumer's own."""
+        if self.options_of is None or message is None:
+            return self._options
+        return self.options_of(message)
 
     def takes(self, topic: str) -> bool:
         """Return whether any of the consumer's patterns matches the topic."""
@@ -273,6 +288,7 @@ def consumer(
         topics = tuple(sorted({each.topic for kind in classes for each in event_types_of(kind)}))
 
     def register(handler: F) -> F:
+        options = _options(name, max_attempts, retry, timeout)
         register_declared(
             Consumer(
                 name=name,
@@ -282,11 +298,11 @@ def consumer(
                 mode=_mode(name, mode),
                 drop_stale=drop_stale,
                 max_attempts=max_attempts,
-                retry=_schedule(name, retry),
+                retry=options.retry,
                 batch=batch,
                 database=database,
                 open=open,
-                timeout=_timeout(name, timeout),
+                timeout=options.timeout,
             )
         )
         return handler
@@ -370,6 +386,11 @@ def register_declared(new: Consumer) -> None:
     _registered[new.name] = [*others, new]
 
 
+def unregister(name: str) -> None:
+    """Remove the consumer with this name from the registry, if there is one."""
+    _registered.pop(name, None)
+
+
 def _the_only(found: list[Consumer]) -> Consumer:
     if len(found) > 1:
         raise ImproperlyConfiguredOutbox(_taken_twice(found))
@@ -397,23 +418,11 @@ def _mode(name: str, mode: Mode | str) -> Mode:
         ) from None
 
 
-def _schedule(name: str, retry: Schedule | None) -> tuple[timedelta, ...]:
+def _options(name: str, max_attempts: object, retry: object, timeout: object) -> AttemptOptions:
     try:
-        return () if retry is None else read_schedule(retry, "retry")
+        return AttemptOptions.read(max_attempts, retry, timeout)
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@consumer(name={name!r}): {error}") from None
-
-
-def _timeout(name: str, timeout: object) -> timedelta | None:
-    if timeout is None:
-        return None
-    seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not 0 < seconds < 10**9:
-        raise ImproperlyConfiguredOutbox(
-            f"@consumer(name={name!r}): timeout must be a number of seconds above 0 or a timedelta,"
-            f" but it is {timeout!r}."
-        )
-    return timedelta(seconds=seconds)
 
 
 def _problems(declared: Consumer) -> Iterator[str]:
@@ -424,13 +433,6 @@ def _problems(declared: Consumer) -> Iterator[str]:
             pattern_regex(pattern)
         except ValueError as error:
             yield str(error)
-    if declared.max_attempts is not None and not 1 <= declared.max_attempts <= MAX_ATTEMPTS:
-        yield f"max_attempts must be between 1 and {MAX_ATTEMPTS:,}."
-    if declared.max_attempts is not None and declared.max_attempts <= len(declared.retry):
-        yield (
-            f"max_attempts={declared.max_attempts} is too low to use all delays of the retry"
-            f" schedule. Remove max_attempts, or set it to at least {len(declared.retry) + 1}."
-        )
     if declared.batch is not None and declared.batch < 1:
         yield "batch must be a number above 0, or None for one message at a time."
     if declared.mode is Mode.SEEN and declared.drop_stale:

@@ -278,7 +278,8 @@ class DatabaseSource(Source):
         remaining = [each for each in held if each.state is not _State.LOST]
         if self._turns and claim and remaining:
             # A crash in the last attempt counts only if no other handler could have caused it.
-            is_last = items[0].failures + 1 >= retry_policy(claim.consumer).max_attempts
+            policy = retry_policy(claim.consumer, remaining[0].delivery.message)
+            is_last = items[0].failures + 1 >= policy.max_attempts
             is_counted = not is_last or items[0].crashed
             self._called = now  # The lease is extended during the wait.
             self._turns.begin(claim.consumer.name, alone=is_last and items[0].crashed)
@@ -355,9 +356,6 @@ class DatabaseSource(Source):
         claim = self._claim
         if claim is None or claim.consumer.batch or monotonic() > claim.began + LONGEST_HOLD:
             return None
-        # If the process is killed between two handlers, the second one loses an attempt.
-        if retry_policy(claim.consumer).max_attempts == 1:
-            return None
         with self._lock:
             held = iter(self._held)
             next(held, None)
@@ -365,6 +363,9 @@ class DatabaseSource(Source):
             if following is None or following.state is not _State.CLAIMED:
                 return None
             if following.delivery.was_attempted:
+                return None
+            # If the process is killed between two handlers, the second one loses an attempt.
+            if retry_policy(claim.consumer, following.delivery.message).max_attempts == 1:
                 return None
             following.state = _State.STARTING
             return following

@@ -10,12 +10,13 @@ from collections.abc import Callable
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_options
+from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backend_options
 from django_outbox.django_tasks.compat import (
     default_framework,
     framework_of,
     framework_of_backend,
 )
+from django_outbox.django_tasks.options import marks_of, task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.installation import check_app_is_installed
 from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
@@ -27,7 +28,7 @@ if TYPE_CHECKING:
 else:
     BaseTaskBackend = default_framework().backend_class
 
-__all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic"]
+__all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic", "task_options"]
 
 #: The publishers that use no broker, including the one that replaces them in tests.
 _NO_BROKER = (
@@ -65,6 +66,7 @@ class OutboxBackend(BaseTaskBackend):
 
     Use it with ``TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}``.
     The option ``SEAL`` encrypts arguments and return values in the database and on the broker.
+    ``TASK_OPTIONS`` sets the arguments of ``task_options()`` for tasks that other apps declare.
     """
 
     supports_defer = True
@@ -74,7 +76,7 @@ class OutboxBackend(BaseTaskBackend):
     def __init__(self, alias: str, params: dict[str, Any]) -> None:
         super().__init__(alias, params)
         self.options = params.get("OPTIONS", {})  # The backport sets it only since version 0.9.
-        self.seal, self._problems = task_options(alias, self.options)
+        self.seal, self._problems = task_backend_options(alias, self.options)
 
     @property
     def supports_priority(self) -> bool:  # type: ignore[override] # an attribute elsewhere
@@ -198,5 +200,5 @@ def non_atomic(function: F) -> F:
     :param function: The task's function.
     :returns: The same function, marked as non-atomic.
     """
-    function.__dict__["django_outbox_non_atomic"] = True
+    marks_of(function)["django_outbox_non_atomic"] = True
     return function

@@ -67,6 +67,7 @@ from django_outbox.django_tasks.deliveries import (
     first_run,
     store_success,
 )
+from django_outbox.django_tasks.options import options_for, options_of_message
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -148,6 +149,8 @@ def enqueue_task(
             "run_after": task.run_after and task.run_after.isoformat(),
             "arguments": arguments,
         }
+        if attempts := options_for(task, task.module_path, backend.alias).attempts:
+            payload["max_attempts"] = attempts
         _task(payload)  # Fail now if a worker would be unable to import the task.
         message = enqueue(topic, payload, message_id=given_id, available_at=task.run_after, key=key)
         if message.key_outcome is KeyOutcome.DROPPED:
@@ -191,6 +194,11 @@ def find_result(result_id: str, framework: Framework) -> TaskResult[..., Any]:
     return _result(
         message_id, message.topic, message.payload, message.created_at, run, status, errors
     )
+
+
+def arguments_of(message: OutboxMessage) -> Any:
+    """Return the ``args`` and ``kwargs`` of a task message in a dict, decrypted if necessary."""
+    return _opened(message.payload["arguments"], message.topic, message.message_id, "arguments")
 
 
 def _alias() -> str:
@@ -311,6 +319,7 @@ def register_consumer() -> None:
                 on_dead_letter=give_up,
                 keeps_inbox=True,
                 prepare=_decode_ahead,
+                options_of=options_of_message,
             )
         )
 
@@ -559,7 +568,9 @@ def _begin(message: Message) -> TaskRun | None:
 
 
 #: The consumer under whose name a task commits together with its inbox row. Its handler is not used.
-_IN_TRANSACTION: Final = Consumer(name=CONSUMER, handler=run_task, open=False)
+_IN_TRANSACTION: Final = Consumer(
+    name=CONSUMER, handler=run_task, open=False, options_of=options_of_message
+)
 _RETURNED_NOTHING: Final = json.dumps({"return_value": None})
 
 
@@ -696,7 +707,8 @@ def _is_given_up(message: Message, failed: Failed) -> bool:
     with suppress(DatabaseError):
         messages = OutboxMessage.objects.using(outbox_alias())
         if messages.pending().filter(message_id=message.id).exists():
-            return message.attempt >= outbox_settings().retry.max_attempts
+            policy = options_of_message(message).applied_to(outbox_settings().retry)
+            return message.attempt >= policy.max_attempts
     return False
 
 

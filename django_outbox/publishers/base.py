@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
@@ -13,6 +13,7 @@ from uuid import UUID
 from django_outbox.causes import Cause
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
+from django_outbox.policies import RetryPolicy
 
 __all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
 
@@ -157,6 +158,17 @@ def creates_deliveries(publisher: object) -> bool:
     order of the messages itself.
     """
     return getattr(publisher, "creates_deliveries", False)
+
+
+def own_retry_policies(
+    publisher: object, messages: Iterable[Message], default: RetryPolicy
+) -> dict[UUID, RetryPolicy]:
+    """Return the retry policies that replace the relay's policy ``default``, by message id.
+
+    Only a publisher that runs Django tasks has any, because a task can have its own options.
+    """
+    policy_for = getattr(publisher, "retry_policy_for", None)
+    return {each.id: policy_for(each, default) for each in messages} if policy_for else {}
 
 
 # What publishers that need no broker have in common.

@@ -15,13 +15,16 @@ from django_outbox.consumers.delivery import attempt
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result
-from django_outbox.consumers.registry import Consumer, consumers_for
+from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
+from django_outbox.policies import RetryPolicy
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.routing import DJANGO_TASKS
 
 _OPTION = "WITHOUT_CONSUMER"
 _CHOICES = ("reject", "confirm")
@@ -76,6 +79,15 @@ class LocalPublisher(InProcessPublisher):
         if options.get(_OPTION, "reject") not in _CHOICES:
             problems.append(_wrong_choice(alias))
         return problems
+
+    def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
+        """Return the relay's retry policy ``default``, with a Django task's own options applied."""
+        if not message.topic.startswith(f"{DJANGO_TASKS}.") or not is_registered(TASK_CONSUMER):
+            return default
+        try:
+            return consumer_named(TASK_CONSUMER).options_for(message).applied_to(default)
+        except ImproperlyConfiguredOutbox:  # The message's receipt reports it.
+            return default
 
     def _receipt(self, message: Message) -> Receipt:
         # Django replaces broken connections only between requests, and the relay has no requests.

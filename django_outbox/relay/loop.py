@@ -35,7 +35,7 @@ from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import Delivery
 from django_outbox.policies import UnroutablePolicy, retry_delay
 from django_outbox.progress import Progress
-from django_outbox.publishers.base import Publisher, creates_deliveries
+from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
 from django_outbox.publishers.several import combine
@@ -47,7 +47,6 @@ from django_outbox.relay.policy import (
     BatchSize,
     ClaimCursor,
     Postponements,
-    is_exhausted,
     settlements,
 )
 from django_outbox.relay.process import Stop, Wakeup, wakeup_for
@@ -386,7 +385,7 @@ class Relay:
         suspects: list[Claimed] = []
         others: list[Claimed] = []
         for each in batch.claimed:
-            is_tried = each.is_suspect and not is_exhausted(each.charged, self.settings.retry)
+            is_tried = each.is_suspect and not self._in_flight.is_exhausted(each)
             (suspects if is_tried else others).append(each)
         # A row that has crashed a relay by itself has more attempts. Publish it last, so that it
         # does not delay the others again.
@@ -491,7 +490,11 @@ class Relay:
         if part.publisher is not None:
             self._breakers.record(part.publisher, receipts, began)
         claimed = part.batch.claimed
-        decided = settlements(claimed, part.receipts, self.settings.retry, self._unroutable_policy)
+        publisher, retry = self._publishers.get(part.publisher or ""), self.settings.retry
+        own = own_retry_policies(publisher, (each.message for each in claimed), retry)
+        decided = settlements(
+            claimed, part.receipts, retry, self._unroutable_policy, own_policies=own
+        )
         if self._forwarder.holds(part.batch):
             settled = self._forwarder.settle(part, decided, self._pause)
         else:

@@ -11,6 +11,7 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeAlias, assert_never
+from uuid import UUID
 
 from django_outbox.batches import Claimed, Dead, Expired, Published, Released, Retry, Settlement
 from django_outbox.causes import Cause
@@ -303,10 +304,13 @@ def settlements(
     policy: RetryPolicy,
     unroutable: UnroutablePolicy,
     rng: random.Random = _random,
+    *,
+    own_policies: Mapping[UUID, RetryPolicy] | None = None,
 ) -> dict[int, Settlement]:
     """Decide for each claimed message whether it is published, retried, dead, expired or released.
 
-    Return these decisions by row id, which is also the key of ``receipts``.
+    Return these decisions by row id, which is also the key of ``receipts``. ``own_policies`` has the
+    attempts and delays of the messages that do not follow ``policy``, by message id.
 
     A row without a receipt is released, because it was not sent or the broker has not answered. But
     a row that had no attempts left when it was claimed is dead. For each unroutable topic, one
@@ -317,7 +321,11 @@ def settlements(
     probing = set[str]()
     for each in claimed:
         receipt = receipts.get(each.row_id)
-        if is_exhausted(each.charged, policy):
+        own = own_policies.get(each.message.id, policy) if own_policies else policy
+        # A task's limit may turn out to be lower once it has run, and then its success still counts.
+        if is_exhausted(each.charged, own) and not (
+            receipt and receipt.outcome is Outcome.CONFIRMED
+        ):
             found[each.row_id] = exhausted(each.attempts)
         elif receipt is None:
             found[each.row_id] = Released()
@@ -332,7 +340,7 @@ def settlements(
                 probing.add(topic)
             found[each.row_id] = decided
         else:
-            found[each.row_id] = settlement(receipt, each.charged, policy, rng)
+            found[each.row_id] = settlement(receipt, each.charged, own, rng)
         if each.uncounted or each.is_suspect:
             found[each.row_id] = _allow_for_uncounted(each, found[each.row_id])
     return found

@@ -35,6 +35,7 @@ from django_outbox.publishers.base import (
     Publisher,
     Receipt,
     creates_deliveries,
+    own_retry_policies,
     unexpected_error,
 )
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
@@ -125,6 +126,16 @@ class InFlightBatches:
         """Return the publishers that have the maximum number of batches in flight."""
         return {alias for alias, count in self.publishers.items() if count >= DEPTH}
 
+    def is_exhausted(self, claimed: Claimed, publisher: str | None = None) -> bool:
+        """Return whether the row has no attempts left with this publisher, by default its route's."""
+        if claimed.charged <= 1:
+            return False
+        message = claimed.message
+        if publisher is None and (route := self._routes.route_for(message.topic)):
+            publisher = route.target
+        own = own_retry_policies(self._publishers.get(publisher or ""), [message], self._retry)
+        return is_exhausted(claimed.charged, own.get(message.id, self._retry))
+
     def send(self, batch: Batch, publisher: str | None = None) -> None:
         """Split the batch by publisher, and hand each part to a worker thread.
 
@@ -156,7 +167,7 @@ class InFlightBatches:
                 part.waiting.update(
                     each.row_id
                     for each in claimed
-                    if not (each.is_suspect or is_exhausted(each.charged, self._retry))
+                    if not (each.is_suspect or self.is_exhausted(each, alias))
                     and each.row_id not in part.receipts
                 )
                 self._inline.append(part)
@@ -263,7 +274,7 @@ class InFlightBatches:
         claimed = [
             each
             for each in part.batch.claimed
-            if each.row_id not in part.receipts and not is_exhausted(each.charged, self._retry)
+            if each.row_id not in part.receipts and not self.is_exhausted(each, part.publisher)
         ]
         try:
             if part.publisher is None:

@@ -10,6 +10,7 @@ from typing import Any
 
 from django_outbox.conf import OutboxSettings
 from django_outbox.consumers.delivery import retry_policy
+from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
@@ -69,5 +70,10 @@ class DrainedDeliveries:
 
 
 def _retrying_after(consumer: Consumer, delay: timedelta) -> Consumer:
-    attempts = retry_policy(consumer).max_attempts
-    return replace(consumer, max_attempts=attempts, retry=(delay,) if attempts > 1 else ())
+    """Return a copy of the consumer with this retry delay, and the same number of attempts."""
+
+    def delayed(message: Message) -> AttemptOptions:
+        attempts = retry_policy(consumer, message).max_attempts
+        return replace(consumer.options_for(message), max_attempts=attempts, retry=(delay,))
+
+    return replace(consumer, options_of=delayed)

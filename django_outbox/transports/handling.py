@@ -125,7 +125,7 @@ class Received:
     @property
     def max_attempts(self) -> int:
         """Return the highest ``max_attempts`` among the consumers that handle this message."""
-        return max(retry_policy(consumer).max_attempts for consumer in self.consumers)
+        return max(retry_policy(each, self.message).max_attempts for each in self.consumers)
 
     @property
     def identity(self) -> tuple[str, UUID]:
@@ -271,7 +271,10 @@ class Handlers:
         self._source.flush()
         attempt = received.message.attempt
         # A crash in the last attempt dead-letters the message, so no other handler may cause one.
-        is_last = any(attempt >= retry_policy(each).max_attempts for each in received.consumers)
+        is_last = any(
+            attempt >= retry_policy(each, received.message).max_attempts
+            for each in received.consumers
+        )
         with self._turn(received, alone=is_last), record.recorded(attempt):
             return self._run([received])
 
