@@ -6,6 +6,7 @@ from importlib import import_module
 
 from django.apps import AppConfig, apps
 from django.conf import settings
+from django.core.signals import setting_changed
 from django.db.models.signals import post_migrate
 from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
@@ -44,10 +45,8 @@ class OutboxConfig(AppConfig):
 
             publish_on_commit()
         _autodiscover()
-        if task_backends():
-            from django_outbox.django_tasks.calls import register_consumer
-
-            register_consumer()
+        _register_task_consumer()
+        setting_changed.connect(_follow_tasks_setting)
 
 
 def _mail_routes() -> dict[Route, PublisherConfig]:
@@ -56,6 +55,25 @@ def _mail_routes() -> dict[Route, PublisherConfig]:
     from django_outbox.mail.mailers import mail_routes
 
     return mail_routes()
+
+
+def _register_task_consumer() -> bool:
+    """Register the consumer that runs Django tasks if a backend needs it, and return whether one does."""
+    if not task_backends():
+        return False
+    from django_outbox.django_tasks.calls import register_consumer
+
+    register_consumer()
+    return True
+
+
+def _follow_tasks_setting(*, setting: str, **kwargs: object) -> None:
+    """Add or remove the consumer that runs Django tasks when a test overrides ``TASKS``."""
+    if setting == "TASKS" and not _register_task_consumer():
+        from django_outbox.consumers.registry import unregister
+        from django_outbox.deliveries.dispatch import TASK_CONSUMER
+
+        unregister(TASK_CONSUMER)
 
 
 def _autodiscover() -> None:

@@ -7,15 +7,14 @@ inside the transaction of a ``TestCase`` and do not see messages that were rolle
 
 from __future__ import annotations
 
-import json
 import pprint
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
-from copy import deepcopy
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, ClassVar
+from unittest import TestCase
 from uuid import UUID
 
 from django.apps import apps
@@ -24,9 +23,9 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.test import TransactionTestCase
 
 from django_outbox.cancelling import was_cancelled
-from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.conf import TASK_BACKEND, OutboxSettings, outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
-from django_outbox.consumers.registry import all_consumers, consumers_for
+from django_outbox.consumers.registry import all_consumers, consumers_for, is_registered
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked
@@ -35,13 +34,13 @@ from django_outbox.deliveries.destinations import (
     routed_consumers,
     store_consumers,
 )
-from django_outbox.encryption.conf import keyring
-from django_outbox.event_types.adapters import EventInstance, plain_payload
-from django_outbox.event_types.registry import event_types_of, latest_version
-from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.event_types.adapters import EventInstance
+from django_outbox.event_types.registry import latest_version
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.policies import RetryPolicy
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import (
     InProcessPublisher,
@@ -49,16 +48,20 @@ from django_outbox.publishers.base import (
     Publisher,
     Receipt,
     creates_deliveries,
+    own_retry_policies,
 )
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import EVENT_KINDS, Kind
+from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
 from django_outbox.signals import consumer_failed
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to
-from django_outbox.validation import check_class, json_text, topic_of_class
+from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
+from django_outbox.validation import topic_of_class
 
 if TYPE_CHECKING:
+    from django.tasks.base import Task
+
     from django_outbox.webhooks.outgoing.capture import CapturedWebhook
 
 #: Limits on the number of messages and of payload characters that a failed assertion prints.
@@ -68,7 +71,6 @@ _PAYLOAD_SHOWN = 1_000
 #: The publisher options that tests use. They confirm messages that no local consumer handles,
 #: because those are meant for other services, which do not run in a test.
 _LOCAL = {"WITHOUT_CONSUMER": "confirm"}
-_ANYTHING: Any = object()
 #: The upper limit of the random retry delay. It is so high that no retry is due during a test.
 _NEVER_IN_A_TEST = timedelta(days=365)
 _webhooks: list[CapturedWebhook] = []
@@ -100,26 +102,32 @@ class Outbox:
 
     def assert_enqueued(
         self,
-        topic: str | type[Any] | EventInstance,
-        payload: Any = _ANYTHING,
+        topic: str | type[Any] | EventInstance | Task[..., Any],
+        payload: Any = ANYTHING,
         *,
         count: int | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: Mapping[str, Any] | None = None,
     ) -> OutboxMessage:
-        """Assert that a message with this topic was enqueued, and return the last match.
+        """Assert that an event or a Django task was enqueued, and return the last match.
 
-        :param topic: A topic, the class of an event type, or an instance of such a class. With a
-            class or an instance, only messages in that class's version match. An instance is also
-            used as the expected payload.
+        :param topic: A topic, a pattern such as ``"order.#"``, the class of an event type, an
+            instance of such a class, or a Django task. With a class or an instance, only messages
+            in that class's version match. An instance is also used as the expected payload. If you
+            pass ``task.using(…)``, the options that it changes must match too.
         :param payload: The expected payload. A dict needs to contain only the fields that you want
             to check. All other values must be equal. Dates, decimals and UUIDs are compared in
             their JSON form, and encrypted fields are decrypted first. To check the whole payload,
             compare the ``payload`` of the returned message.
         :param count: The exact number of messages that must match. By default, one or more must.
+        :param args: All positional arguments of the task. By default, any arguments match.
+        :param kwargs: All keyword arguments of the task. By default, any arguments match.
         :returns: The matching ``OutboxMessage`` that was enqueued last.
         :raises AssertionError: If no message matches, or if the number of matches is not ``count``.
             The error lists the stored messages, without the values of personal fields.
         :raises EncryptionError: If the key for an encrypted field is missing.
-        :raises ValueError: If ``count`` is less than 1.
+        :raises TypeError: If ``topic`` is something else, or a task that does not use the outbox.
+        :raises ValueError: If ``count`` is less than 1, or ``topic`` is not a valid pattern.
         """
         __tracebackhide__ = True
         if count is not None and count < 1:
@@ -127,39 +135,35 @@ class Outbox:
                 "count must be at least 1. To check that no message was enqueued, use"
                 " assert_nothing_enqueued(topic)."
             )
-        if payload is _ANYTHING and not isinstance(topic, str | type):
-            topic, payload = type(topic), topic
-        topic, versions = _topic_and_versions(topic, payload)
-        wanted = (
-            payload
-            if payload is _ANYTHING
-            else json.loads(json_text(topic, plain_payload(payload)))
-        )
-        enqueued = self.messages
-        found = [
-            message
-            for message in enqueued
-            if _is_of(message, topic, versions)
-            and not was_cancelled(message)
-            and (wanted is _ANYTHING or _matches(wanted, _opened(message)))
-        ]
+        expected, enqueued = expectation(topic, payload, args, kwargs), self.messages
+        found = [each for each in enqueued if not was_cancelled(each) and expected.is_met_by(each)]
         if not found or (count is not None and len(found) != count):
-            raise AssertionError(_not_enqueued(topic, wanted, count, len(found), enqueued))
+            raise AssertionError(_not_enqueued(expected, count, len(found), enqueued))
         return found[-1]
 
-    def assert_nothing_enqueued(self, topic: str | type[Any] | None = None) -> None:
+    def assert_nothing_enqueued(
+        self, topic: str | type[Any] | EventInstance | Task[..., Any] | None = None
+    ) -> None:
         """Assert that no message was enqueued. Cancelled messages are ignored.
 
-        :param topic: A topic, or the class of an event type. If you pass one, only messages with
-            that topic are checked.
+        :param topic: A topic, a pattern, an event class, an event instance or a Django task. If you
+            pass one, only the messages that ``assert_enqueued()`` would find are checked, except
+            that a class stands for all versions of its topic.
         :raises AssertionError: If a message was enqueued.
+        :raises TypeError: If ``topic`` is something else, or a task that does not use the outbox.
+        :raises ValueError: If ``topic`` is a string that is neither a topic nor a pattern.
         """
         __tracebackhide__ = True
         if isinstance(topic, type):
             topic = topic_of_class(topic)
-        found = [m for m in self.messages if topic in (None, m.topic) and not was_cancelled(m)]
+        expected = None if topic is None else expectation(topic)
+        found = [
+            each
+            for each in self.messages
+            if not was_cancelled(each) and (expected is None or expected.is_met_by(each))
+        ]
         if found:
-            what = "Nothing" if topic is None else f"No {topic!r}"
+            what = "Nothing" if expected is None else f"No {expected.name}"
             raise AssertionError(f"{what} should have been enqueued.\n{_listed(found)}")
 
     def drain(
@@ -205,6 +209,8 @@ class Outbox:
         # Query the table first, so that a test without access to this database fails before a relay
         # is created.
         self._leave_to_relays()
+        if publisher is None:
+            self._refuse_tasks_without_backend()
         recorder = _Recorder(
             LocalPublisher("local", _LOCAL) if publisher is None else publisher,
             twice=twice,
@@ -271,6 +277,18 @@ class Outbox:
         MessageKey.objects.using(outbox_alias()).delete()
         forget_captured()
 
+    def _refuse_tasks_without_backend(self) -> None:
+        """Fail if a task is waiting that ``drain()`` would drop, because no consumer runs tasks."""
+        __tracebackhide__ = True
+        if is_registered(TASK_CONSUMER):
+            return
+        tasks = self._rows().pending().filter(topic__startswith=f"{DJANGO_TASKS}.")
+        if tasks.filter(available_at__lte=DatabaseNow()).exists():
+            raise AssertionError(
+                f"A Django task is waiting, but no backend in TASKS is {TASK_BACKEND!r}. If you"
+                " override TASKS, call drain() while the override is active."
+            )
+
     def _leave_to_relays(self) -> bool:
         """Turn messages meant for Debezium into pending events. Return whether there were any."""
         captured = self._rows().published().filter(kind=Kind.DEBEZIUM)
@@ -334,11 +352,31 @@ class OutboxTestMixin:
             remedy = f"Derive {cls.__name__} from django.test.TestCase or TransactionTestCase."
             has_database = issubclass(cls, TransactionTestCase)
             cls.outbox = Outbox() if has_database else _GuardedOutbox(remedy)
+        if issubclass(cls, TestCase):
+            _forget_before_each_test(cls)
 
     def setUp(self) -> None:
-        """Empty ``locmem.outbox`` and the list of captured webhooks before each test."""
+        """Empty ``locmem.outbox`` and the list of captured webhooks.
+
+        That also happens before each test, so your own ``setUp()`` need not call this one.
+        """
         super().setUp()  # type: ignore[misc]
         forget_captured()
+
+
+def _forget_before_each_test(cls: type[Any]) -> None:
+    """Make the class call ``forget_captured()`` at the start of ``run()``.
+
+    The mixin cannot rely on its ``setUp()``, because a test class may not call ``super()``. It
+    cannot define ``run()`` itself either, because it may be listed after ``TestCase``.
+    """
+    own = vars(cls).get("run")
+
+    def run(self: TestCase, *args: Any, **kwargs: Any) -> Any:
+        forget_captured()
+        return own(self, *args, **kwargs) if own else super(cls, self).run(*args, **kwargs)
+
+    cls.run = run
 
 
 class ScriptedPublisher(InProcessPublisher):
@@ -453,6 +491,11 @@ class _Recorder(InProcessPublisher):
         other.failures = self.failures
         return other
 
+    def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
+        """Return a task's own number of attempts, with delays that never pass during a test."""
+        own = own_retry_policies(self._publisher, [message], default).get(message.id, default)
+        return replace(default, max_attempts=own.max_attempts)
+
     def probe(self) -> str:
         return self._publisher.probe()
 
@@ -499,59 +542,12 @@ class _Recorder(InProcessPublisher):
         return receipts
 
 
-def _topic_and_versions(named: Any, payload: Any) -> tuple[str, set[int]]:
-    """Return the topic that an assertion is about, and the schema versions that may match.
-
-    ``named`` is a topic or the class of an event type. The versions are those of that class, or of
-    the payload's class. An empty set means any version.
-    """
-    is_class = isinstance(named, type)
-    topic = topic_of_class(named) if is_class else named
-    kind = named if is_class else type(payload)
-    versions = {each.version for each in event_types_of(kind) if each.topic == topic}
-    check_class(topic, min(versions, default=1), type(payload))
-    return topic, versions
-
-
-def _is_of(message: OutboxMessage, topic: str, versions: set[int]) -> bool:
-    return message.topic == topic and (not versions or message.schema_version in versions)
-
-
-def _opened(message: OutboxMessage) -> Any:
-    """Return a copy of the payload with its encrypted fields decrypted."""
-    payload = deepcopy(message.payload)
-    if members := list(sealed_members(payload)):
-        open_members(members, keyring(), message.topic, message.message_id)
-    return payload
-
-
-def _matches(wanted: Any, found: Any) -> bool:
-    """Return whether ``found`` matches ``wanted``.
-
-    A dict in ``found`` may have additional keys. Lists must have the same length and matching
-    items, and all other values must be equal.
-    """
-    if isinstance(wanted, dict):
-        return isinstance(found, dict) and all(
-            name in found and _matches(value, found[name]) for name, value in wanted.items()
-        )
-    if isinstance(wanted, list):
-        return (
-            isinstance(found, list)
-            and len(found) == len(wanted)
-            and all(_matches(w, f) for w, f in zip(wanted, found, strict=True))
-        )
-    # True == 1 in Python, but not in JSON.
-    return bool(wanted == found) and isinstance(wanted, bool) == isinstance(found, bool)
-
-
 def _not_enqueued(
-    topic: str, wanted: Any, count: int | None, found: int, enqueued: list[OutboxMessage]
+    expected: Expectation, count: int | None, found: int, enqueued: list[OutboxMessage]
 ) -> str:
     times = "" if count is None else f" {count} time{'' if count == 1 else 's'}, but {found} were"
-    lines = [f"{topic!r} should have been enqueued{times}."]
-    if wanted is not _ANYTHING:
-        lines.append(f"Expected payload fields:\n{_indented(masked_payload(topic, wanted))}")
+    lines = [f"{expected.name} should have been enqueued{times}."]
+    lines += [f"Expected {name}:\n{_indented(each)}" for name, each in expected.details.items()]
     lines.append(
         f"Messages in the outbox:\n{_listed(enqueued)}" if enqueued else "Nothing was enqueued."
     )

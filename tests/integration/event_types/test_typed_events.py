@@ -252,5 +252,7 @@ def test_assertions_take_classes_and_instances(versions):
     for other in (first, first(amount=FIVE), second(amount=FIVE, currency="EUR")):
         with pytest.raises(AssertionError):
             outbox.assert_enqueued(other)
-    with pytest.raises(AssertionError):
-        outbox.assert_nothing_enqueued(second)
+    outbox.assert_nothing_enqueued(second(amount=FIVE, currency="EUR"))
+    for named in (second, event):
+        with pytest.raises(AssertionError):
+            outbox.assert_nothing_enqueued(named)

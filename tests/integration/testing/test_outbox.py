@@ -7,6 +7,7 @@ from datetime import timedelta
 from decimal import Decimal
 
 import pytest
+from celery import Celery
 from django.db import transaction
 
 from django_outbox import Event, enqueue, enqueue_many
@@ -287,3 +288,33 @@ def test_clearing_forgets_rows_and_what_was_published(seen):
     seen.clear()
     assert locmem.outbox == []
     assert OutboxMessage.objects.count() == 0
+
+
+@pytest.mark.parametrize("pattern", ["order.*", "order.#", "#", "*.placed"])
+def test_a_pattern_stands_for_the_topics_that_it_matches(seen, pattern):
+    seen.assert_nothing_enqueued(pattern)
+    commit("order.placed", {"id": 1})
+    seen.assert_enqueued(pattern, {"id": 1}, count=1)
+    seen.assert_nothing_enqueued(f"invoice.{pattern}")
+    with pytest.raises(AssertionError, match=r"order\.placed"):
+        seen.assert_nothing_enqueued(pattern)
+    with pytest.raises(AssertionError):
+        seen.assert_enqueued(pattern, {"id": 2})
+
+
+@pytest.mark.parametrize(
+    "named",
+    ["", "order*", "order.", "order placed", b"a.b", ["a.b"], {"id": 1}, Event("a.b", {}), commit],
+)
+def test_an_argument_that_could_match_nothing_is_refused(seen, named):
+    for assertion in (seen.assert_enqueued, seen.assert_nothing_enqueued):
+        with pytest.raises((TypeError, ValueError), match="pattern"):
+            assertion(named)
+
+
+def test_a_celery_task_and_the_arguments_of_a_task_are_refused_with_advice(seen):
+    send = Celery(set_as_current=False).task(name="letters.send", shared=False)(commit)
+    with pytest.raises(TypeError, match=r"'celery-task\.letters\.send'"):
+        seen.assert_nothing_enqueued(send)
+    with pytest.raises(TypeError, match="payload"):
+        seen.assert_enqueued("a.b", kwargs={"id": 1})

@@ -122,3 +122,21 @@ def test_the_plugin_loads_before_django_does(pytestconfig):
     ran = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
     assert ran.stdout.strip() == "False"
     assert pytestconfig.pluginmanager.hasplugin("django_outbox")
+
+
+@pytest.mark.parametrize("bases", [(OutboxTestMixin, TestCase), (TestCase, OutboxTestMixin)])
+def test_nothing_captured_leaks_although_set_up_does_not_call_super(bases, database):
+    found = []
+
+    class Forgetful(*bases):
+        def setUp(self):
+            enqueue("a.b", {})
+
+        def test_first(self):
+            self.outbox.drain(locmem.LocMemPublisher("default", {}))
+            found.append(len(locmem.outbox))
+
+        test_second = test_first
+
+    unittest.defaultTestLoader.loadTestsFromTestCase(Forgetful).run(unittest.TestResult())
+    assert found == [1, 1]

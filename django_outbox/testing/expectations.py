@@ -1,0 +1,199 @@
+"""Turn the argument of an assertion into a test for outbox rows, or refuse it.
+
+An argument that is not understood must raise an error. Otherwise it would match no message, and
+``assert_nothing_enqueued`` could never fail.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
+from dataclasses import dataclass, field
+from datetime import datetime
+from typing import TYPE_CHECKING, Any, Final
+
+from django.utils.module_loading import import_string
+
+from django_outbox.conf import TASK_BACKEND
+from django_outbox.encryption.conf import keyring
+from django_outbox.event_types.adapters import plain_payload
+from django_outbox.event_types.registry import event_types_of
+from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
+from django_outbox.models import OutboxMessage
+from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, fitting_topic, form_problem, matches
+from django_outbox.validation import check_class, json_text, topic_of_class
+
+if TYPE_CHECKING:
+    from django.tasks.base import Task
+
+ANYTHING: Final[Any] = object()
+_ACCEPTED: Final = "a topic, a topic pattern, an event class, an event instance or a Django task"
+
+
+@dataclass(frozen=True, slots=True)
+class Expectation:
+    """The messages that an assertion is about."""
+
+    name: str
+    """The topic, the pattern or the task, as a failed assertion names it."""
+    is_met_by: Callable[[OutboxMessage], bool]
+    details: Mapping[str, Any] = field(default_factory=dict)
+    """What else was expected, by heading and without personal values."""
+
+
+def expectation(
+    named: object,
+    payload: Any = ANYTHING,
+    args: Sequence[Any] | None = None,
+    kwargs: Mapping[str, Any] | None = None,
+) -> Expectation:
+    """Return the expectation for the arguments of ``Outbox.assert_enqueued()``."""
+    if _is_task(named):
+        if payload is not ANYTHING:
+            raise TypeError("A task has no payload. Pass its arguments as args=… and kwargs=….")
+        task: Any = named
+        return _of_task(task, args, kwargs)
+    if not isinstance(named, str) and not event_types_of(_class_of(named)):
+        _refuse(named)
+    if args is not None or kwargs is not None:
+        raise TypeError("args and kwargs are for Django tasks. For an event, pass payload=….")
+    if isinstance(named, str | type):
+        return _of_event(named, payload)
+    if payload is not ANYTHING:
+        raise TypeError("An event instance is the expected payload. Pass its class with payload=….")
+    return _of_event(type(named), named)
+
+
+def _class_of(named: object) -> type[Any]:
+    return named if isinstance(named, type) else type(named)
+
+
+def _is_task(named: object) -> bool:
+    if isinstance(named, str | type) or not hasattr(named, "get_backend"):
+        return False  # Django 5.2 may have no tasks framework to import.
+    from django_outbox.django_tasks.compat import is_task
+
+    return is_task(named)
+
+
+def _refuse(named: object) -> None:
+    if hasattr(named, "apply_async") and isinstance(name := getattr(named, "name", None), str):
+        topic = fitting_topic(CELERY_TASKS, name)
+        raise TypeError(f"For a Celery task, pass the topic of its calls: {topic!r}.")
+    if isinstance(named, type):
+        topic_of_class(named)  # This raises an error that says how to register it.
+    raise TypeError(
+        f"Pass {_ACCEPTED}, not an object of the type {type(named).__name__}."
+        " The class of an event must be registered with @event_type."
+    )
+
+
+def _of_event(named: str | type[Any], payload: Any) -> Expectation:
+    """Expect a topic or a pattern, or the topic and the schema versions of an event class."""
+    topic = named if isinstance(named, str) else topic_of_class(named)
+    if form_problem(".".join("x" if word in ("*", "#") else word for word in topic.split("."))):
+        raise ValueError(
+            f"{topic!r} is neither a topic nor a pattern. Use words separated by dots, where a whole"
+            " word may be '*' (one word) or '#' (any number of words)."
+        )
+    kind = type(payload) if isinstance(named, str) else named
+    own = [each for each in event_types_of(kind) if matches(topic, each.topic)]
+    versions = {each.version for each in own}
+    check_class(own[0].topic if own else topic, min(versions, default=1), type(payload))
+    wanted = payload if payload is ANYTHING else _as_json(topic, plain_payload(payload))
+
+    def is_met_by(message: OutboxMessage) -> bool:
+        return (
+            (matches(topic, message.topic) or _task_path(message) == topic)
+            and (not versions or message.schema_version in versions)
+            and (wanted is ANYTHING or _contains(_opened(message), wanted))
+        )
+
+    if wanted is ANYTHING:
+        return Expectation(repr(topic), is_met_by)
+    # A pattern does not say which fields are personal.
+    shown = list(wanted) if form_problem(topic) and isinstance(wanted, dict) else wanted
+    return Expectation(repr(topic), is_met_by, {"payload fields": masked_payload(topic, shown)})
+
+
+def _of_task(
+    task: Task[..., Any], args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
+) -> Expectation:
+    from django_outbox.django_tasks import OutboxBackend
+    from django_outbox.django_tasks.calls import arguments_of
+    from django_outbox.django_tasks.compat import framework_of
+
+    backend, path = task.get_backend(), task.module_path
+    if not isinstance(backend, OutboxBackend):
+        raise TypeError(
+            f"The task {path} never reaches the outbox, because TASKS[{task.backend!r}] is"
+            f" {type(backend).__name__}. Set its BACKEND to {TASK_BACKEND!r} for this test."
+        )
+    if isinstance(args, str | bytes) or not isinstance(args, Sequence | None):
+        raise TypeError(f"args must be a list or a tuple, but its type is {type(args).__name__}.")
+    if not isinstance(kwargs, Mapping | None):
+        raise TypeError(f"kwargs must be a dict, but its type is {type(kwargs).__name__}.")
+    given = {"args": args, "kwargs": kwargs}
+    normalize = framework_of(task).normalize_json
+    wanted = {name: normalize(value) for name, value in given.items() if value is not None}
+    declared = import_string(path)
+    options = {
+        name: getattr(task, name)
+        for name in ("queue_name", "priority", "run_after", "backend")
+        if getattr(task, name) != getattr(declared, name, None)
+    }
+
+    def is_met_by(message: OutboxMessage) -> bool:
+        if _task_path(message) != path:
+            return False
+        run_after = message.payload["run_after"]
+        stored = {**message.payload, "run_after": run_after and datetime.fromisoformat(run_after)}
+        return all(stored.get(name) == value for name, value in options.items()) and all(
+            _is_same(arguments_of(message)[name], value) for name, value in wanted.items()
+        )
+
+    shown = dict.fromkeys(wanted, "(encrypted)") if backend.seal else wanted
+    return Expectation(repr(path), is_met_by, {**shown, **options})
+
+
+def _task_path(message: OutboxMessage) -> str | None:
+    """Return the import path of the Django task that the message names, if it names one."""
+    is_task = message.topic.startswith(f"{DJANGO_TASKS}.") and isinstance(message.payload, dict)
+    return message.payload.get("task") if is_task else None
+
+
+def _as_json(topic: str, value: Any) -> Any:
+    return json.loads(json_text(topic, value))
+
+
+def _opened(message: OutboxMessage) -> Any:
+    """Return a copy of the payload with its encrypted fields decrypted."""
+    payload = deepcopy(message.payload)
+    if members := list(sealed_members(payload)):
+        open_members(members, keyring(), message.topic, message.message_id)
+    return payload
+
+
+def _is_same(found: Any, wanted: Any) -> bool:
+    return _contains(found, wanted) and _contains(wanted, found)
+
+
+def _contains(found: Any, wanted: Any) -> bool:
+    """Return whether ``found`` matches ``wanted``.
+
+    A dict in ``found`` may have additional keys. Lists must have the same length and matching
+    items, and all other values must be equal.
+    """
+    if isinstance(wanted, dict):
+        return isinstance(found, dict) and all(
+            name in found and _contains(found[name], value) for name, value in wanted.items()
+        )
+    if isinstance(wanted, list):
+        return (
+            isinstance(found, list)
+            and len(found) == len(wanted)
+            and all(_contains(f, w) for f, w in zip(found, wanted, strict=True))
+        )
+    # True == 1 in Python, but not in JSON.
+    return bool(wanted == found) and isinstance(wanted, bool) == isinstance(found, bool)
