@@ -29,7 +29,7 @@ class OutboxConfig(AppConfig):
     default_auto_field = "django.db.models.BigAutoField"
 
     def ready(self) -> None:
-        """Register the checks, and import ``events.py`` and ``consumers.py`` from every app."""
+        """Register the checks, and import the modules in ``DISCOVERED`` from every app."""
         # Every process runs this, so it imports as little as it can: docs/decisions/start-up.md.
         from django_outbox.checks import register_checks
         from django_outbox.operations import installation

@@ -167,7 +167,7 @@ OPTIONS_BY_TASK = "TASK_OPTIONS"
 
 
 #: The modules that are imported from every installed app at start-up.
-DISCOVERED = ("events", "consumers")
+DISCOVERED = ("events", "consumers", "outbox_schedules")
 
 
 def excluded_modules() -> tuple[str, ...]:
@@ -372,7 +372,9 @@ def _discovered_modules(value: Any) -> tuple[str, ...]:
     if not isinstance(value, list | tuple) or not all(
         isinstance(each, str) and each.endswith(endings) for each in value
     ):
-        raise WrongValue('must be a list of events or consumers modules: ["chat.consumers"].')
+        raise WrongValue(
+            'must be a list of events, consumers or outbox_schedules modules: ["chat.consumers"].'
+        )
     return tuple(value)
 
 

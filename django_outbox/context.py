@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
+from datetime import datetime
 from hashlib import sha256
 from typing import Final
 
@@ -32,6 +33,8 @@ class HandlingContext:
     correlation_id: str = ""
     causation_id: str = ""
     consumer: str = ""
+    scheduled_for: datetime | None = None
+    """The time for which a schedule enqueued the message that is being handled, or None."""
 
 
 _NOTHING = HandlingContext()
@@ -53,7 +56,7 @@ def context(
 ) -> Iterator[HandlingContext]:
     """Set the ids for the events that are enqueued and the records that are logged in a block.
 
-    A nested block replaces all values of the outer block until it ends. An id that is too long or
+    A nested block replaces these values of the outer block until it ends. An id that is too long or
     contains control characters is shortened or cleaned and gets a hash appended, so you can pass an
     id that a client sent.
 
@@ -62,7 +65,8 @@ def context(
     :param consumer: The name of the consumer that is running, if any.
     :returns: A context manager that yields the new ``HandlingContext``.
     """
-    with InContext(str(correlation_id or ""), str(causation_id or ""), consumer) as entered:
+    ids = str(correlation_id or ""), str(causation_id or "")
+    with InContext(*ids, consumer, _current.get().scheduled_for) as entered:
         yield entered
 
 
@@ -71,10 +75,16 @@ class InContext:
 
     __slots__ = ("_entered", "_token")
 
-    def __init__(self, correlation_id: str, causation_id: str, consumer: str) -> None:
+    def __init__(
+        self,
+        correlation_id: str,
+        causation_id: str,
+        consumer: str,
+        scheduled_for: datetime | None = None,
+    ) -> None:
         cause = fitted(causation_id)
         correlation = cause if correlation_id is causation_id else fitted(correlation_id)
-        self._entered = HandlingContext(correlation, cause, consumer)
+        self._entered = HandlingContext(correlation, cause, consumer, scheduled_for)
 
     def __enter__(self) -> HandlingContext:
         self._token = _current.set(self._entered)

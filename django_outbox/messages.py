@@ -19,6 +19,9 @@ from uuid import UUID, uuid5
 HeaderValue: TypeAlias = str | int | float | bool | None
 
 JSON_CONTENT_TYPE = "application/json"
+#: The headers of an occurrence of a schedule: the schedule's name, and the time in ISO 8601.
+SCHEDULE_HEADER: Final = "outbox-schedule"
+SCHEDULED_FOR_HEADER: Final = "outbox-scheduled-for"
 
 #: The namespace of ids derived from a source and an event id. They are stored, so never change it.
 _NAMESPACE: Final = UUID("5b0c1f5e-7f0a-4a53-9f0d-6f1c1f0e5d2b")
@@ -124,6 +127,18 @@ class Message:
         except ValueError:
             return None
         return None if found == self.id else found
+
+    @property
+    def scheduled_for(self) -> datetime | None:
+        """The time for which a schedule enqueued this message, or None if no schedule did."""
+        text = self.headers.get(SCHEDULED_FOR_HEADER)
+        if not isinstance(text, str):
+            return None
+        try:
+            found = datetime.fromisoformat(text)
+        except ValueError:  # Another service can send any header.
+            return None
+        return found if found.tzinfo else None
 
     @property
     def is_ordered(self) -> bool:

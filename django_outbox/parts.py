@@ -92,3 +92,8 @@ def uses_kafka() -> bool:
 def uses_topology() -> bool:
     """Return whether ``OUTBOX["TOPOLOGY"]`` describes RabbitMQ's exchanges and queues."""
     return bool(outbox_settings().topology)
+
+
+def uses_schedules() -> bool:
+    """Return whether the project may have declared a schedule."""
+    return "django_outbox.schedules.registry" in sys.modules

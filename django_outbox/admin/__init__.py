@@ -17,6 +17,7 @@ from django_outbox.admin.inbox import (
 )
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.pauses import PauseAdmin
+from django_outbox.admin.schedules import ScheduleAdmin
 from django_outbox.models import (
     AggregateCursor,
     AuditEntry,
@@ -27,6 +28,7 @@ from django_outbox.models import (
     Pause,
     ProcessedMessage,
     RelayProcess,
+    Schedule,
     StoredResponse,
 )
 
@@ -40,6 +42,7 @@ __all__ = [
     "PauseAdmin",
     "ProcessedMessageAdmin",
     "RelayProcessAdmin",
+    "ScheduleAdmin",
     "StoredResponseAdmin",
     "register",
 ]
@@ -54,6 +57,7 @@ def register(site: AdminSite) -> None:
     """
     site.register(OutboxMessage, OutboxMessageAdmin)
     site.register(Pause, PauseAdmin)
+    site.register(Schedule, ScheduleAdmin)
     site.register(RelayProcess, RelayProcessAdmin)
     site.register(Destination, DestinationAdmin)
     site.register(ConsumerProcess, ConsumerProcessAdmin)

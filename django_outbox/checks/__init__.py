@@ -46,6 +46,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.mail.check_backends",
     "rabbitmq.checks.check_partitions",
     "checks.retry_schedules.check_retry_schedules",
+    "checks.schedules.check_schedules",
     "kafka.checks.check_config",
     "checks.deliveries.check_routes",
     "checks.databases.check_database",
@@ -76,6 +77,7 @@ _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "celery.checks": parts.uses_celery,
     "checks.mail": parts.outbox_mailers,
+    "checks.schedules": parts.uses_schedules,
     "kafka.checks": parts.uses_kafka,
     "rabbitmq.checks": parts.uses_topology,
 }

@@ -261,7 +261,7 @@ def handling(consumer: str, message: Message) -> Iterator[HandlingContext]:
 def caused_by(consumer: str, message: Message) -> InContext:
     """Do the same as ``handling()``, but faster. The result cannot be used as a decorator."""
     event_id = message.canonical_event_id
-    return InContext(message.correlation_id or event_id, event_id, consumer)
+    return InContext(message.correlation_id or event_id, event_id, consumer, message.scheduled_for)
 
 
 def inbox_alias(declared: Consumer) -> str:

@@ -127,7 +127,12 @@ class OutboxBackend(BaseTaskBackend):
         return self._enqueue(task, args, kwargs, None).result
 
     def _enqueue(
-        self, task: Task[P, R], args: Any, kwargs: Any, key: Key | None
+        self,
+        task: Task[P, R],
+        args: Any,
+        kwargs: Any,
+        key: Key | None,
+        headers: dict[str, str] | None = None,
     ) -> KeyedResult[TaskResult[P, R]]:
         __traceback_hide__ = True
         from django_outbox.django_tasks.calls import enqueue_task
@@ -135,7 +140,7 @@ class OutboxBackend(BaseTaskBackend):
         self.validate_task(task)
         if self._problems:
             raise ImproperlyConfiguredOutbox(" ".join(self._problems[0]))
-        return enqueue_task(self, task, args, kwargs, seal=self.seal, key=key)
+        return enqueue_task(self, task, args, kwargs, seal=self.seal, key=key, headers=headers)
 
     def check(self, **kwargs: Any) -> list[Any]:
         """Warn if ``django_outbox`` is not in ``INSTALLED_APPS``, because its checks then do not run."""

@@ -123,6 +123,7 @@ def enqueue_task(
     *,
     seal: bool,
     key: Key | None = None,
+    headers: dict[str, str] | None = None,
 ) -> KeyedResult[TaskResult[P, R]]:
     """Write the task message in the current transaction, or in a new one if none is open.
 
@@ -152,7 +153,14 @@ def enqueue_task(
         if attempts := options_for(task, task.module_path, backend.alias).attempts:
             payload["max_attempts"] = attempts
         _task(payload)  # Fail now if a worker would be unable to import the task.
-        message = enqueue(topic, payload, message_id=given_id, available_at=task.run_after, key=key)
+        message = enqueue(
+            topic,
+            payload,
+            message_id=given_id,
+            available_at=task.run_after,
+            key=key,
+            headers=headers,
+        )
         if message.key_outcome is KeyOutcome.DROPPED:
             if not message.topic.startswith(f"{DJANGO_TASKS}."):
                 reason = f"is in use by a {message.topic!r} message. Choose another name."

@@ -51,6 +51,11 @@ TABLES: Final = {
         "pauses",
         "End them with outbox_resume, and let a relay make their messages due again.",
     ),
+    "django_outbox.schedule": Needed(
+        "paused schedules",
+        "Resume them in the admin. Otherwise, they would run again after the next upgrade.",
+        Q(paused_at__isnull=False),
+    ),
     "django_outbox.retiredtenant": Needed(
         "names of deleted tenants",
         "Without them, a new tenant with the same name can get the work of the deleted one.",
@@ -87,6 +92,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.outboxmessage.unroutable_since",
         "django_outbox.processedmessage",
         "django_outbox.relayprocess",
+        "django_outbox.scheduletiming",
         "django_outbox.storedfailure",
         "django_outbox.storedresponse",
         "django_outbox.taskrun",

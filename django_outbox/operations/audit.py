@@ -67,6 +67,9 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "consumers.store": _("Store the consumers"),
     "topology.declare": _("Create exchanges, queues and topics"),
     "tenants.retire": _("Retire a tenant"),
+    "schedules.run": _("Run a schedule now"),
+    "schedules.pause": _("Pause a schedule"),
+    "schedules.resume": _("Resume a schedule"),
     "pause": _("Pause"),
     "resume": _("Resume"),
 }

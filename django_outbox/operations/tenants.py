@@ -16,7 +16,7 @@ from django.db.models.signals import post_delete, pre_save
 from django_outbox.causes import Cause
 from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.context import current_context
+from django_outbox.context import current_context, fitted
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.base import ROWS_PER_STATEMENT
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
@@ -33,6 +33,7 @@ from django_outbox.models import (
     OutboxMessage,
     ProcessedMessage,
     RetiredTenant,
+    Schedule,
     Status,
 )
 from django_outbox.operations.audit import audited
@@ -107,6 +108,8 @@ def _retire(name: str, *, with_keys: bool) -> Retirement:
             done.messages = _end_messages(records.db, name)
             done.deliveries = _end_deliveries(records.db, name)
             _forget_inbox(name)
+            if has_table(Schedule, records.db):  # A successor must not wait for these messages.
+                Schedule.objects.using(records.db).filter(tenant=fitted(name)).delete()
             entry.count = done.messages + done.deliveries
     return done
 

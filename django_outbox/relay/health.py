@@ -31,6 +31,7 @@ from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.settle import Totals
 from django_outbox.routing import TopicSelection
+from django_outbox.schedules.registry import all_schedules
 
 logger = logging.getLogger(__name__)
 
@@ -96,6 +97,7 @@ class Heartbeat:
             # After a rollback, an older relay may take over this row, and it would not clear the column.
             "features": "" if stopped else " ".join(FEATURES),
             "topics": self._topics,
+            "schedules": [each.version for each in all_schedules()],
             "published": totals.published,
             "failed": totals.retried,
             "dead": totals.dead,

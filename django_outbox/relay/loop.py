@@ -29,6 +29,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.fan_out import relaying
+from django_outbox.deliveries.runners import start_thread
 from django_outbox.history.figures import RELAYS
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs.repeats import counting_repeats
@@ -54,6 +55,8 @@ from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
+from django_outbox.schedules.registry import all_schedules
+from django_outbox.schedules.scheduler import Scheduler
 from django_outbox.tenants import claiming
 
 logger = logging.getLogger(__name__)
@@ -63,6 +66,8 @@ _RECEIPTS_WAIT = 0.2
 #: While all remaining messages wait for earlier messages that are in flight, the relay attempts
 #: only one in this many claims, because the others would find nothing.
 BLOCKED_CLAIM_INTERVAL = 16
+#: Seconds that a stopping relay waits for its scheduler. An unfinished occurrence is rolled back.
+_SCHEDULER_WAIT = 2.0
 #: Seconds between two progress records in the log. No record is written if nothing happened.
 _PROGRESS_INTERVAL = 30.0
 
@@ -97,6 +102,7 @@ class Relay:
         watcher: Watcher = lambda condition: None,
         probes: BrokerProbes | None = None,
         label: str = "",
+        runs_schedules: bool = True,
     ) -> None:
         """Create a relay and its publishers.
 
@@ -108,6 +114,7 @@ class Relay:
         :param watcher: A function that receives the relay's condition after each loop iteration.
         :param probes: The broker tests whose results the relay stores with its heartbeat.
         :param label: Added to the relay's name, which tells the relays of one process apart.
+        :param runs_schedules: Whether ``run()`` and ``drain()`` enqueue recurring tasks and events.
         :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
             than the lease allows.
         """
@@ -133,6 +140,8 @@ class Relay:
         self._expects_deliveries = uses_deliveries(self.settings)
         self._heartbeat = Heartbeat(self.database, self._name, topics, probes)
         self._watcher = watcher
+        has_schedules = runs_schedules and all_schedules()
+        self._scheduler = Scheduler(self.database.alias) if has_schedules else None
         self._progress = Progress()
         self._may_find_more = True
         self._blocked_at = inf
@@ -189,6 +198,8 @@ class Relay:
         :raises DatabaseError: If a database query fails.
         """
         before = replace(self.totals)
+        if self._scheduler is not None:
+            self._scheduler.run_due(stop)
         self._breakers.probe(wait=True)
         self._postponed = postponed = Postponements()
         ends = inf if max_seconds is None else monotonic() + max_seconds
@@ -209,13 +220,29 @@ class Relay:
         :raises DatabaseError: If a database error occurs that waiting cannot fix.
         """
         self.database.notice_lost_server()
-        with closing(wakeup_for(self.database, self.settings)) as wakeup:
+        with closing(wakeup_for(self.database, self.settings)) as wakeup, self._scheduling():
             logger.info(
                 "The relay is running.", extra={"event": "relay_started", "relay": self._name}
             )
             self._breakers.probe_first(self._limits.topics)
             self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop, is_daemon=True)
         self._log_progress()
+
+    @contextmanager
+    def _scheduling(self) -> Iterator[None]:
+        """Run the scheduler in its own thread, so that neither it nor a slow handler delays the other."""
+        if self._scheduler is None:
+            yield
+            return
+        stop = Stop()
+        thread = start_thread(partial(self._scheduler.run, stop), "outbox schedules")
+        try:
+            yield
+        finally:
+            stop.set()
+            thread.join(_SCHEDULER_WAIT)
+            if not thread.is_alive():
+                stop.close()
 
     def _loop(
         self,

@@ -67,7 +67,8 @@ def _publish(alias: str, ids: tuple[int, int]) -> None:
 
     _thread.is_publishing = True
     try:
-        runners = [RelayRunner(RelayWithMail(database_for(alias))), *registered_runners(alias)]
+        relay = RelayWithMail(database_for(alias), runs_schedules=False)
+        runners = [RelayRunner(relay), *registered_runners(alias)]
         if consumers := routed_consumers():
             workers = DeliveryWorkers(alias, consumers)
             workers.store_consumers()

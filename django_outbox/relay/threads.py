@@ -53,6 +53,7 @@ class RelayWithMail(Relay):
                 replace(for_mail, routes=Routes((route,))),
                 topics=routes.topics_of([route.publisher]),
                 label=route.publisher,
+                runs_schedules=False,
             )
             for route in routes.routes
             if route.publisher in topics  # A mailer's publisher is named like its topic.

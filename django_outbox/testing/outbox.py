@@ -11,7 +11,7 @@ import pprint
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import replace
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest import TestCase
@@ -21,6 +21,7 @@ from django.apps import apps
 from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.test import TransactionTestCase
+from django.utils import timezone
 
 from django_outbox.cancelling import was_cancelled
 from django_outbox.conf import TASK_BACKEND, OutboxSettings, outbox_settings
@@ -54,6 +55,8 @@ from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
+from django_outbox.schedules.occurrences import prepare
+from django_outbox.schedules.registry import schedule_named
 from django_outbox.signals import consumer_failed
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
@@ -237,6 +240,7 @@ class Outbox:
                 database_for(outbox_alias()),
                 settings=settings,
                 publisher_for=lambda alias: own.get(alias, recorder),
+                runs_schedules=False,
             )
             relay.drain()
             while (
@@ -252,6 +256,29 @@ class Outbox:
             text = "Messages were not published:\n" + "\n".join(recorder.failures)
             raise AssertionError(text) from (errors[0] if errors else None)
         return recorder.published
+
+    def run_schedule(self, name: str, scheduled_for: datetime | None = None) -> list[Message]:
+        """Enqueue one occurrence of a schedule for the active tenant, and then call ``drain()``.
+
+        The schedule's timing, its pause and ``skip_if_unfinished`` are ignored.
+
+        :param name: The name of the schedule.
+        :param scheduled_for: The aware datetime that the task or handler sees. The default is
+            ``timezone.now()``.
+        :returns: The messages that were published.
+        :raises LookupError: If no valid schedule has this name.
+        :raises ValueError: If ``scheduled_for`` has no time zone.
+        :raises AssertionError: If the task or a handler failed.
+        """
+        __tracebackhide__ = True
+        declared = schedule_named(name)
+        if scheduled_for is not None and scheduled_for.utcoffset() is None:
+            raise ValueError("scheduled_for must have a time zone.")
+        alias = self._rows().db
+        write = prepare(declared, (scheduled_for or timezone.now()).astimezone(UTC))
+        with database_for(alias).atomic():
+            write()
+        return self.drain()
 
     def make_due(self) -> int:
         """Make all scheduled messages, and all messages and deliveries that wait for a retry, due

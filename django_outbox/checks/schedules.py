@@ -1,0 +1,98 @@
+"""The system check of recurring tasks and events."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from inspect import signature
+from typing import Any
+
+from django.core import checks
+
+from django_outbox.conf import outbox_settings, task_backends
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, RefusedMessage
+from django_outbox.routing import EVENT_KINDS
+from django_outbox.schedules.occurrences import as_event, is_built
+from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes
+from django_outbox.validation import topic_of
+
+
+def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Check that each schedule is valid, and that a relay can enqueue it."""
+    problems = mistakes()
+    for each in all_schedules():
+        if problem := _of_event(each) if each.task is None else _of_task(each):
+            problems.append((each.name, problem))
+        elif each.task is not None and each.task.backend not in task_backends():
+            yield checks.Warning(
+                f"The task of the schedule {each.name!r} does not use the outbox, so it would run"
+                " inside the relay without retries, or not at all.",
+                hint=f"Outside tests, set TASKS[{each.task.backend!r}]['BACKEND'] to"
+                " 'django_outbox.django_tasks.OutboxBackend'.",
+                id="django_outbox.W171",
+            )
+        if each.is_late:
+            yield checks.Warning(
+                f"The schedule {each.name!r} is declared in a module that is not imported at"
+                " start-up, so relays may not know it.",
+                hint="Move it to the module outbox_schedules.py of an installed app.",
+                id="django_outbox.W172",
+            )
+    for name, problem in problems:
+        yield checks.Error(
+            f"The schedule {name!r} is invalid.", hint=problem, id="django_outbox.E170"
+        )
+
+
+def _of_task(declared: DeclaredSchedule) -> str:
+    task = declared.task
+    not_a_task = "'task' must be a Django task. Decorate the function with Django's @task."
+    if not hasattr(task, "module_path"):
+        return not_a_task
+    from django_outbox.django_tasks import compat  # Only projects with tasks can import it.
+
+    if not compat.is_task(task):
+        return not_a_task
+    is_in_process = compat.framework_of(task).is_for_tests(task.get_backend())
+    if task.backend not in task_backends() and not is_in_process:
+        return (
+            f"TASKS[{task.backend!r}] must be django_outbox.django_tasks.OutboxBackend, because"
+            " another backend cannot enqueue in the relay's transaction."
+        )
+    if task.run_after is not None:
+        return "The task has a fixed 'run_after'. Remove it, because the schedule sets the time."
+    try:
+        context = [None] if getattr(task, "takes_context", False) else []
+        signature(task.func).bind(*context, *declared.args, **declared.kwargs)
+    except TypeError as error:
+        return f"'args' and 'kwargs' do not fit the task {task.module_path}: {error}."
+    try:
+        json.dumps([declared.args, dict(declared.kwargs)], allow_nan=False)
+    except (TypeError, ValueError):
+        return "'args' and 'kwargs' may contain only values that can be stored as JSON."
+    return ""
+
+
+def _of_event(declared: DeclaredSchedule) -> str:
+    if hasattr(declared.event, "module_path"):
+        return "Pass a Django task as 'task', not as 'event'."
+    if is_built(declared):
+        try:
+            signature(declared.event).bind(None)
+        except TypeError:
+            return "The function in 'event' must take one argument, the time of the occurrence."
+        return ""
+    try:
+        event = as_event(declared.event)
+        route = outbox_settings().routes.route_for(topic_of(event.topic))
+    except (ImproperlyConfiguredOutbox, RefusedMessage, TypeError) as error:
+        return str(error)
+    if route is None or route.kind not in EVENT_KINDS:
+        return f"No route matches the topic {event.topic!r}. Add one to OUTBOX['ROUTES']."
+    for name in ("message_id", "available_at", "sequence"):
+        if getattr(event, name) is not None:
+            return (
+                f"Every occurrence would have the same {name!r}. Remove it, or pass a function that"
+                " builds the event."
+            )
+    return ""

@@ -1,0 +1,1 @@
+"""Watch and operate the schedules."""

@@ -1,0 +1,165 @@
+"""The last and next run of each schedule, and its problems, for the dashboard and the statistics."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from datetime import datetime, timedelta
+from typing import Final
+
+from django.db.models import Q
+from django.utils.translation import gettext as _
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.clock import as_moment
+from django_outbox.models import Schedule
+from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
+from django_outbox.schedules.scheduler import next_due
+from django_outbox.schedules.store import Store, store_for
+from django_outbox.schedules.timing import Interval, as_datetime
+from django_outbox.times import in_words
+
+#: The most rows of tenants with a skipped occurrence that one snapshot reads.
+_MOST_SKIPPED: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ScheduleSeen:
+    """A snapshot of one schedule that this process declares. Times are by the database's clock."""
+
+    name: str
+    timing: str
+    last_run: datetime | None
+    next_run: datetime | None
+    """None if the schedule is paused, or if no relay has started it."""
+    overdue: timedelta | None
+    """How long the next run has been due, if it is."""
+    paused_at: datetime | None
+    pause_note: str
+    error: str
+    unfinished_since: datetime | None
+    """When the occurrence was enqueued because of which the latest one was skipped."""
+
+    @property
+    def is_overdue(self) -> bool:
+        """Whether the next run has been due for longer than ``OUTBOX["ALERT_AGE"]``."""
+        return self.overdue is not None and self.overdue > outbox_settings().alert_age
+
+
+def schedules_seen(alias: str) -> tuple[ScheduleSeen, ...]:
+    """Return a snapshot of the schedules of this outbox. Without schedules, no query runs."""
+    if not all_schedules():
+        return ()
+    with store_for(alias) as store:
+        declared = store.schedules()
+        names, now = [each.name for each in declared], store.now()
+        rows = {each.name: each for each in store.rows.filter(name__in=names, tenant="")}
+        timings = {(each.name, each.timing): each for each in store.timings.filter(name__in=names)}
+        skipped = store.rows.filter(~Q(skipped_at=None), name__in=names).order_by("last_run_at")
+        oldest = dict(list(skipped.values_list("name", "last_run_at")[:_MOST_SKIPPED])[::-1])
+        seen = []
+        for each in declared:
+            row = rows.get(each.name) or Schedule(name=each.name)
+            timing = timings.get((each.name, each.timing_key))
+            due = next_due(each, row, timing) if timing and row.paused_at is None else None
+            since = oldest.get(each.name) if each.skip_if_unfinished else None
+            seen.append(_seen(store, each, row, due, since, now))
+    return tuple(seen)
+
+
+def _seen(
+    store: Store,
+    declared: DeclaredSchedule,
+    row: Schedule,
+    due: int | None,
+    unfinished_since: datetime | None,
+    now: float,
+) -> ScheduleSeen:
+    def aware(value: datetime | None) -> datetime | None:
+        return value and as_moment(value, store.database.connection)
+
+    timing = declared.timing.text
+    if isinstance(declared.timing, Interval):
+        timing = _("every %s") % in_words(timedelta(seconds=declared.timing.seconds))
+    overdue = timedelta(seconds=now - due) if due is not None and due <= now else None
+    return ScheduleSeen(
+        name=declared.name,
+        timing=timing,
+        last_run=aware(row.last_run_at),
+        next_run=None if due is None else as_datetime(due),
+        overdue=overdue,
+        paused_at=aware(row.paused_at),
+        pause_note=": ".join(filter(None, (row.paused_by, row.reason))),
+        error=row.last_error if overdue is not None else "",
+        unfinished_since=aware(unfinished_since),
+    )
+
+
+def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) -> Diagnosis | None:
+    """Return the schedule's most urgent problem. ``is_new`` says that this process has just started."""
+    if seen.paused_at is not None:
+        return pause_of(seen)
+    if seen.next_run is None:
+        return Diagnosis(
+            "schedule_not_started",
+            Level.INFO if is_new else Level.WARNING,
+            seen.name,
+            _("No relay has started the schedule '%s'.") % seen.name,
+            _("Start a relay with this version of the code."),
+            _button(),
+        )
+    is_overdue = seen.overdue is not None and seen.overdue > limits.age
+    if seen.error:
+        return Diagnosis(
+            "schedule_failing",
+            Level.ERROR if is_overdue else Level.WARNING,
+            seen.name,
+            _("The schedule '%s' cannot be enqueued.") % seen.name,
+            _("Fix the error. The relays keep trying, and will enqueue the latest occurrence."),
+            _button(),
+            seen.error,
+        )
+    if seen.overdue is not None and is_overdue:
+        words = {"name": seen.name, "time": in_words(seen.overdue)}
+        return Diagnosis(
+            "schedule_overdue",
+            Level.ERROR,
+            seen.name,
+            _("The schedule '%(name)s' is overdue by %(time)s.") % words,
+            _(
+                "Start a relay with this version of the code. If one is running, read its log, and"
+                " check that no function that builds a scheduled event hangs."
+            ),
+            _button(),
+        )
+    if seen.unfinished_since is not None and now - seen.unfinished_since > limits.age:
+        words = {"name": seen.name, "time": in_words(now - seen.unfinished_since)}
+        return Diagnosis(
+            "schedule_skipping",
+            Level.WARNING,
+            seen.name,
+            _("The schedule '%(name)s' was skipped, and last ran %(time)s ago.") % words,
+            _(
+                "Its previous run was unfinished. Check that a worker is running and that the run"
+                " does not keep failing. If its message was lost, run the schedule now."
+            ),
+            _button(),
+        )
+    return None
+
+
+def pause_of(seen: ScheduleSeen) -> Diagnosis:
+    """Return the information that the schedule is paused."""
+    return Diagnosis(
+        "schedule_paused",
+        Level.INFO,
+        seen.name,
+        _("The schedule '%s' is paused.") % seen.name,
+        _("Its occurrences are skipped until somebody resumes it."),
+        _button(),
+        seen.pause_note,
+    )
+
+
+def _button() -> Button:
+    return Button(_("View the schedules"), "django_outbox.schedule")

@@ -1,0 +1,105 @@
+"""Enqueue one occurrence of a schedule, and find out whether an earlier one has finished."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import fields
+from datetime import datetime
+from functools import partial
+from typing import Any
+from uuid import UUID
+
+from django_outbox.context import InContext
+from django_outbox.databases import alias_for
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages import SCHEDULE_HEADER, SCHEDULED_FOR_HEADER
+from django_outbox.models import (
+    Delivery,
+    DeliveryStatus,
+    DestinationKind,
+    OutboxMessage,
+    ProcessedMessage,
+    Status,
+    TaskRun,
+)
+from django_outbox.producer import Event, enqueue
+from django_outbox.schedules.registry import DeclaredSchedule
+
+
+def prepare(declared: DeclaredSchedule, scheduled_for: datetime) -> Callable[[], UUID | None]:
+    """Build an occurrence for the active tenant, and return a function that enqueues it.
+
+    That function needs a transaction, and returns the message id. The project's code that builds an
+    event runs before, so that it holds no lock.
+    """
+    __traceback_hide__ = True
+    headers = {SCHEDULE_HEADER: declared.name, SCHEDULED_FOR_HEADER: scheduled_for.isoformat()}
+    if declared.task is not None:
+        return partial(_enqueue_task, declared, scheduled_for, headers)
+    event = as_event(declared.event(scheduled_for) if is_built(declared) else declared.event)
+    arguments = {each.name: getattr(event, each.name) for each in fields(event)}
+    arguments["headers"] = {**(event.headers or {}), **headers}
+    return lambda: enqueue(**arguments).message_id
+
+
+def is_built(declared: DeclaredSchedule) -> bool:
+    """Return whether a function builds the schedule's event for each occurrence."""
+    return callable(declared.event) and not isinstance(declared.event, type)
+
+
+def as_event(given: Any) -> Event:
+    """Return an ``Event`` for an event or an instance of an event type, or raise an error."""
+    __traceback_hide__ = True
+    if given is None or isinstance(given, str | type | dict | tuple):
+        raise ImproperlyConfiguredOutbox(
+            "'event' must be an Event(topic, payload) or an instance of an event type, or a"
+            " function that returns one of these."
+        )
+    return given if isinstance(given, Event) else Event(given)
+
+
+def _enqueue_task(
+    declared: DeclaredSchedule, scheduled_for: datetime, headers: dict[str, str]
+) -> UUID | None:
+    __traceback_hide__ = True
+    from django_outbox.django_tasks import OutboxBackend  # Only some projects can import it.
+
+    task, backend = declared.task, declared.task.get_backend()
+    if isinstance(backend, OutboxBackend):
+        keyed: Any = backend._enqueue(task, declared.args, dict(declared.kwargs), None, headers)
+        return UUID(keyed.result.id)
+    # Django's immediate and dummy backends, which tests use, write no message.
+    with InContext("", "", "", scheduled_for):
+        task.enqueue(*declared.args, **declared.kwargs)
+    return None
+
+
+def is_unfinished(declared: DeclaredSchedule, message_id: UUID, alias: str) -> bool:
+    """Return whether an occurrence is waiting, running or being retried. A dead one has finished.
+
+    An event that a broker has confirmed counts as finished, because its consumers may belong to
+    other services.
+    """
+    # The tables are read in the order in which a message passes them, so it cannot be missed.
+    messages = OutboxMessage.objects.using(alias).filter(message_id=message_id)
+    status = messages.values_list("status", flat=True).first()
+    if status not in (None, Status.PUBLISHED):
+        return status == Status.PENDING
+    if has_deliveries(alias):
+        deliveries = Delivery.objects.using(alias).filter(
+            message_id=message_id, destination__kind__in=DestinationKind.values
+        )
+        found = list(deliveries.values_list("destination__name", "status"))
+        if any(each in (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED) for _, each in found):
+            return True
+        if any(name == TASK_CONSUMER or each != DeliveryStatus.DONE for name, each in found):
+            return False
+    if declared.task is None:
+        return False
+    runs = TaskRun.objects.using(alias_for(ProcessedMessage)).filter(message_id=message_id)
+    outcome = runs.values_list("status", flat=True).first()
+    if outcome is None:
+        return status is not None  # The task is waiting on a broker.
+    return outcome not in ("SUCCESSFUL", "FAILED")

@@ -1,0 +1,187 @@
+"""The stored state of schedules, and the transaction that makes an occurrence happen once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import datetime, timedelta
+from typing import Any, Final
+from uuid import UUID
+
+from django.db.models import QuerySet
+
+from django_outbox.context import fitted
+from django_outbox.databases import database_for, outbox_alias, serving
+from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
+from django_outbox.schedules.occurrences import is_unfinished, prepare
+from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
+from django_outbox.schedules.timing import as_datetime
+from django_outbox.tenants import claiming, current_tenant, sharing_tenant
+
+#: A schedule counts as removed if relays that do not declare it were still running this long after
+#: an occurrence that nobody enqueued.
+REMOVED_AFTER: Final = timedelta(hours=1)
+
+
+@contextmanager
+def store_for(alias: str) -> Iterator[Store]:
+    """Yield the store of the schedules that a relay for this database runs.
+
+    Without tenants, that is the outbox to which ``enqueue()`` writes, so that an occurrence happens
+    once however many outboxes a project has.
+    """
+    if configured() is None:
+        yield Store(outbox_alias())
+    else:
+        with serving(alias):
+            yield Store(alias)
+
+
+class Store:
+    """The schedules of one outbox.
+
+    Each schedule has a main row, whose ``tenant`` is empty. Tenants that share the outbox have a row
+    each too, so that one tenant's failure neither blocks the others nor repeats their occurrences.
+    """
+
+    def __init__(self, alias: str) -> None:
+        self.database = database_for(alias)
+        self._owner = current_tenant()
+
+    @property
+    def rows(self) -> QuerySet[Schedule]:
+        """The rows of all schedules."""
+        return Schedule.objects.using(self.database.alias)
+
+    @property
+    def timings(self) -> QuerySet[ScheduleTiming]:
+        """The progress of every timing that a schedule has had."""
+        return ScheduleTiming.objects.using(self.database.alias)
+
+    def now(self) -> float:
+        """Return the database's time in seconds since the Unix epoch."""
+        return read_clock(self.database.alias).timestamp()
+
+    def schedules(self) -> list[DeclaredSchedule]:
+        """Return the declared schedules that belong to this outbox."""
+        if self._owner is not None:
+            return [each for each in all_schedules() if each.per_tenant]
+        is_main = outbox_alias() == self.database.alias
+        return [each for each in all_schedules() if each.per_tenant or is_main]
+
+    def main_row(self, name: str) -> QuerySet[Schedule]:
+        """Return a queryset for the schedule's main row."""
+        return self.rows.filter(name=name, tenant="")
+
+    def row(self, name: str, tenant: str | None = None) -> Schedule:
+        """Return the schedule's main row or a tenant's row, and create it if it is missing."""
+        key = {"name": name, "tenant": fitted(tenant or "")}
+        with claiming():
+            if (found := self.rows.filter(**key).first()) is not None:
+                return found
+            self.database.insert_missing([Schedule(**key)])
+            return self.rows.get(**key)
+
+    def recipients(self, declared: DeclaredSchedule) -> list[str | None]:
+        """Return the tenants that may need an occurrence. None stands for the outbox itself."""
+        hook = configured()
+        if hook is None or self._owner is not None or not declared.per_tenant:
+            return [None]
+        return [str(name) for name in hook.names()]
+
+    def enqueue_due(self, declared: DeclaredSchedule, second: int, tenant: str | None) -> str:
+        """Enqueue this occurrence, unless it or a later one has been handled.
+
+        Return ``"enqueued"`` or ``"skipped"``, or an empty string if there was nothing to do.
+        """
+        __traceback_hide__ = True
+        with self._serving(tenant) as is_served:
+            if not is_served:
+                return ""
+            # Only one relay's UPDATE matches this filter, and it commits with the message.
+            while (row := self.row(declared.name, tenant)).handled_until < second:
+                main = row if tenant is None else self.row(declared.name)
+                if main.paused_at is not None or main.handled_until >= second:
+                    break
+                unchanged = self.rows.filter(
+                    pk=row.pk, handled_until=row.handled_until, paused_at=None
+                )
+                previous = row.last_message_id if declared.skip_if_unfinished else None
+                if previous and is_unfinished(declared, previous, self.database.alias):
+                    if unchanged.update(handled_until=second, skipped_at=DatabaseNow()):
+                        return "skipped"
+                elif self._write(declared, as_datetime(second), row, unchanged, second):
+                    return "enqueued"
+        return ""
+
+    def enqueue_extra(
+        self, declared: DeclaredSchedule, scheduled_for: datetime, tenant: str | None
+    ) -> bool:
+        """Enqueue an occurrence outside the timing. Return False if the tenant is not served here."""
+        __traceback_hide__ = True
+        with self._serving(tenant) as is_served:
+            if not is_served:
+                return False
+            row = self.row(declared.name, tenant)
+            return self._write(declared, scheduled_for, row, self.rows.filter(pk=row.pk), None)
+
+    def _write(
+        self,
+        declared: DeclaredSchedule,
+        scheduled_for: datetime,
+        row: Schedule,
+        unchanged: QuerySet[Schedule],
+        handled_until: int | None,
+    ) -> bool:
+        __traceback_hide__ = True
+        write: Callable[[], UUID | None] = prepare(declared, scheduled_for)
+        changes: dict[str, Any] = {"last_run_at": DatabaseNow(), "skipped_at": None}
+        if handled_until is not None:
+            changes["handled_until"] = handled_until
+
+        def commit() -> bool:
+            with self.database.atomic():
+                with claiming(), self.database.lock_timeout():
+                    if not unchanged.update(**changes):
+                        return False
+                self.rows.filter(pk=row.pk).update(last_message_id=write())
+            return True
+
+        return self.database.retrying(commit)
+
+    @contextmanager
+    def _serving(self, tenant: str | None) -> Iterator[bool]:
+        """Activate the tenant, and yield whether it still exists and writes to this outbox."""
+        hook = configured()
+        if hook is None or tenant is None:
+            yield True
+            return
+        is_active = False
+        try:
+            with hook.activate(tenant):
+                is_active = True
+                is_shared = sharing_tenant(OutboxMessage) is not None
+                yield is_shared and outbox_alias() == self.database.alias
+        except UnknownTenant:
+            if is_active:
+                raise
+            yield False
+
+    def was_removed(self, declared: DeclaredSchedule, missed: int, now: float) -> bool:
+        """Return whether an occurrence was missed because the code did not have this schedule.
+
+        Otherwise, it was missed because no relay was running.
+        """
+        connection = self.database.connection
+        since, until = as_datetime(missed) + REMOVED_AFTER, as_datetime(int(now))
+        if since > until:
+            return False
+        relays = RelayProcess.objects.using(self.database.alias).filter(
+            seen_at__gt=as_parameter(since, connection),
+            # After downtime, a relay with other code may be the first to come back.
+            started_at__lt=as_parameter(until - REMOVED_AFTER, connection),
+        )
+        known = [each or () for each in relays.values_list("schedules", flat=True)]
+        return bool(known) and not any(declared.version in each for each in known)
