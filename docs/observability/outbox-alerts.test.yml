@@ -236,6 +236,19 @@ tests:
           - { labels: '{job="billing", alertname="OutboxPausedLong"}', value: 1 }
           - { labels: '{job="shop", alertname="OutboxPauseIgnored"}', value: 1 }
 
+  - name: one schedule is overdue, and another has just been deployed
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="shop", code="schedule_overdue", level="error", subject="report"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="crm", code="schedule_not_started", level="info", subject="sync"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertname=~"OutboxSchedule.*", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{job="shop", alertname="OutboxScheduleNotRunning"}', value: 1 }
+
   - name: webhooks have no sender, are late, or fail at a customer's endpoint
     interval: 1m
     input_series:

@@ -225,6 +225,16 @@ groups:
           description: >-
             It runs an older version or is a Celery worker. Stop or upgrade it.
 
+      - alert: OutboxScheduleNotRunning
+        expr: max by (job, subject) (django_outbox_problems{code=~"schedule_overdue|schedule_failing|schedule_not_started", level!="info"}) > 0
+        for: 1m
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-schedule-does-not-run
+          summary: The schedule {{ $labels.subject }} is not being enqueued.
+          description: >-
+            No relay with this schedule is running, or its message cannot be built. The dashboard shows which.
+
       - alert: OutboxWebhooksNotSent
         expr: max by (job, code) (django_outbox_problems{code=~"no_webhook_sender|webhook_endpoints_unreadable"}) > 0
         for: 1m
