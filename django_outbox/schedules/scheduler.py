@@ -56,6 +56,8 @@ class Scheduler:
         """The database's time at the first check."""
         self._wakes_at = -inf
         """The monotonic time of the next check."""
+        self._failed: dict[str, int] = {}
+        """The latest occurrence of each schedule that could not be built or was refused."""
         self._stop: Stop | None = None
 
     def run(self, stop: Stop) -> None:
@@ -111,8 +113,16 @@ class Scheduler:
             return due
         following = declared.timing.after(int(now))
         is_wanted = row.paused_at is None and not store.was_removed(declared, due, now)
-        for second in self._occurrences(declared, due, now) if is_wanted else ():
-            if (retry := self._enqueue(store, declared, second)) is not None:
+        seconds = list(self._occurrences(declared, due, now)) if is_wanted else []
+        for second in seconds:
+            # An occurrence that has failed is tried again only until the next one is due.
+            is_last = second == seconds[-1]
+            if not is_last and second <= self._failed.get(declared.name, 0):
+                continue
+            retry = self._enqueue(store, declared, second)
+            if retry == RETRY:
+                self._failed[declared.name] = second
+            if retry is not None and (is_last or retry != RETRY):
                 return min(following, now + retry)
         store.timings.filter(pk=timing.pk, next_due__lt=following).update(next_due=following)
         return following

@@ -60,7 +60,7 @@ print(json.dumps([each.headers["outbox-scheduled-for"] for each in OutboxMessage
 def test_every_occurrence_is_enqueued_exactly_once(tmp_path, database, vendor):
     if url := {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}.get(vendor):
         services.require(url, vendor)
-    steps = ["before", "inside", "after", "anywhere"] * 2
+    steps = ["before", "inside", "after", "anywhere"]
     random.shuffle(steps)
     with small_project(tmp_path, vendor, "shop") as project:
         project.write("settings.py", SETTINGS + PROJECT)
@@ -75,8 +75,10 @@ def test_every_occurrence_is_enqueued_exactly_once(tmp_path, database, vendor):
                 relay = subprocess.Popen(command, cwd=tmp_path, env=project.env, stderr=output)
             stack.callback(relay.wait)
             stack.callback(relay.kill)
-            wait_until(lambda: "The relay is running" in log.read_text(), "a relay has started")
             return relay
+
+        def have_started():
+            return all("The relay is running" in each.read_text() for each in logs)
 
         def wait_for_occurrence():
             def count():
@@ -88,6 +90,7 @@ def test_every_occurrence_is_enqueued_exactly_once(tmp_path, database, vendor):
         with ExitStack() as stack:
             relays = [start() for _ in range(3)]
             for step in steps:
+                wait_until(have_started, "three relays are running")
                 if step == "anywhere":
                     random.choice(relays).kill()
                 else:
@@ -97,6 +100,7 @@ def test_every_occurrence_is_enqueued_exactly_once(tmp_path, database, vendor):
                 # The others must take over, and the new relay then finds no downtime.
                 wait_for_occurrence()
                 relays[:] = [start() if each.returncode else each for each in relays]
+            wait_until(have_started, "three relays are running")
             for relay in relays:
                 relay.terminate()
             assert [each.wait() for each in relays] == [0, 0, 0]

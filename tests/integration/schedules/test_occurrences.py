@@ -314,6 +314,12 @@ def test_a_failing_tenant_neither_blocks_nor_repeats_the_others(names):
     assert by_tenant() == [("beta", "10:00"), ("beta", "11:00"), ("acme", "11:00")]
 
 
+def test_a_failing_tenant_does_not_delay_the_others_of_a_frequent_schedule(names):
+    tick(event=lambda time: Event("clock.ticked", {"n": 1 / (current_tenant() != "acme")}), every=2)
+    Process().check("10:00:00", "10:00:02", "10:00:04", "10:00:08")
+    assert enqueued() == times("10:00:02", "10:00:04", "10:00:06", "10:00:08")
+
+
 def test_a_tenant_that_is_deleted_during_an_occurrence_is_left_out(names, monkeypatch):
     tick()
     monkeypatch.setattr(Store, "recipients", lambda self, declared: ["gone", "beta"])

@@ -16,12 +16,15 @@ from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import schedule
 from django_outbox.testing import Outbox
+from tests.integration.admin.conftest import TOPIC, person_registered
 from tests.integration.schedules import tasks
 from tests.integration.schedules.conftest import Process, at, enqueued, tick, times
 from tests.support import deliveries
 from tests.support.messages import received
 from tests.support.tasks import IMMEDIATE, PACKAGE
 from tests.support.threads import wait_until
+
+__all__ = ["person_registered"]
 
 BACKEND = "django_outbox.django_tasks.OutboxBackend"
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
@@ -57,6 +60,16 @@ def test_tasks_and_handlers_see_the_scheduled_time(outbox_settings, options):
     Outbox().drain()
     assert tasks.seen == [("jane@example.com", at("10:00"))]
     assert seen == [at("10:00"), at("10:00"), {"hour": 10}]
+
+
+def test_each_occurrence_encrypts_the_personal_fields_of_the_same_event(person_registered):
+    seen = []
+    consumer(TOPIC, name="diary")(lambda message: seen.append(message.payload))
+    tick(event=Event(TOPIC, {"person": {"name": "Jane"}}))
+    Process().check("09:30", "10:00", "11:00")
+    assert "Jane" not in str(list(OutboxMessage.objects.values()))
+    Outbox().drain()
+    assert seen == [{"person": {"name": "Jane"}}] * 2
 
 
 @pytest.mark.parametrize("value", ["soon", "2024-06-03T10:00:00", 7, None])
