@@ -44,6 +44,11 @@ def form_problem(topic: str) -> str | None:
     )
 
 
+def server_of(publisher: str) -> str:
+    """Return what log lines call the server behind the publisher with this alias."""
+    return "mail server" if publisher.startswith(f"{MAIL}.") else "broker"
+
+
 def fitting_topic(*names: str) -> str:
     """Join the names with dots into a valid topic of at most 255 bytes.
 

@@ -21,6 +21,7 @@ from django_outbox.causes import Cause
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, messages_in_words
 from django_outbox.messages import Message
+from django_outbox.routing import server_of
 
 logger = logging.getLogger("django_outbox.relay")
 
@@ -163,7 +164,8 @@ def send_lease_lost(messages: Sequence[Message]) -> None:
 def send_breaker_opened(publisher: str, reason: str) -> None:
     """Log that the publisher's broker is down, and send ``breaker_opened``."""
     logger.error(
-        "The broker of %r is down: %s. Its messages wait without using up attempts.",
+        "The %s of %r is down: %s. Its messages wait without using up attempts.",
+        server_of(publisher),
         publisher,
         reason,
         extra={"event": "breaker_opened", "publisher": publisher, "reason": reason},
@@ -175,7 +177,8 @@ def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
     """Log that the publisher's broker is back, and send ``breaker_closed``."""
     seconds = open_for.total_seconds()
     logger.warning(
-        "The broker of %r is back after %.1f s.",
+        "The %s of %r is back after %.1f s.",
+        server_of(publisher),
         publisher,
         seconds,
         extra={"event": "breaker_closed", "publisher": publisher, "open_for": seconds},

@@ -23,6 +23,8 @@ WINDOW: Final = 60.0
 _IDLE_GAP: Final = 0.25
 #: The maximum number of characters of an error that a heartbeat stores.
 _ERROR_LENGTH: Final = 200
+#: The transport of a webhook sender. Its report names neither a queue nor a consumer.
+SENDER: Final = "outgoing-webhooks"
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

@@ -18,7 +18,7 @@ from typing import Any, Final
 from django.db import connections
 
 import django_outbox
-from django_outbox.consumers.activity import Activity, Report
+from django_outbox.consumers.activity import SENDER, Activity, Report
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import _storable
 from django_outbox.databases.clock import DatabaseNow
@@ -127,11 +127,13 @@ class _Heartbeat:
         activities = self._activities
         reports = [report for each in activities for report in each.reports()]
         counted = reports + [report for each in list(self._ended.values()) for report in each]
+        # A connected webhook sender must not hide that the process's consumers are disconnected.
+        workers = [each for each in activities if each.transport != SENDER] or activities
         return {
             "seen_at": DatabaseNow(),
             "stopped_at": DatabaseNow() if stopped else None,
             "version": django_outbox.__version__,
-            "is_connected": not stopped and any(each.is_connected for each in activities),
+            "is_connected": not stopped and any(each.is_connected for each in workers),
             "problem": _storable(next((each.problem for each in activities if each.problem), "")),
             "handled": sum(each.handled for each in counted),
             "failed": sum(each.failed for each in counted),

@@ -94,10 +94,9 @@ def grouped(
 
 
 _FIRST_OF_GROUPS = """
-SELECT {by}, members, {oldest}, id FROM (
-    SELECT {by}, {oldest}, id, count(*) OVER (PARTITION BY {by}) AS members,
-        row_number() OVER (PARTITION BY {by} ORDER BY {oldest}, id) AS place
-    FROM ({rows}) AS grouped
+SELECT * FROM (
+    SELECT {by}, {oldest}, id, {aggregates}, row_number() OVER (same ORDER BY {oldest}, id) AS place
+    FROM ({rows}) AS grouped WINDOW same AS (PARTITION BY {by})
 ) AS ranked WHERE place = 1
 """
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
@@ -109,12 +108,13 @@ def oldest_of_groups(
     parts: Sequence[QuerySet[Any, Any]],
     by: Sequence[str],
     oldest: str,
+    aggregates: Sequence[str],
 ) -> list[tuple[Any, ...]]:
     """Group the rows of several querysets together by the columns in ``by``, in one statement.
 
-    Return a tuple for each group: its values of those columns, its number of rows, its minimum of
-    the column ``oldest``, and the id of the row with that minimum. The querysets must select the
-    same columns, including ``id``.
+    Return a tuple for each group: its values of those columns, its minimum of the column ``oldest``,
+    the id of the row with that minimum, and the results of the SQL ``aggregates``. The querysets
+    must select the same columns, including ``id``.
     """
 
     def union(selects: Sequence[str]) -> str:
@@ -124,12 +124,13 @@ def oldest_of_groups(
     selects = [sql for sql, _ in compiled]
     starts = range(0, len(selects), _UNION_PARTS)
     rows = union([union(selects[start : start + _UNION_PARTS]) for start in starts])
+    results = ", ".join(f"{sql} OVER same AS result{n}" for n, sql in enumerate(aggregates))
     with connection.cursor() as cursor:
         cursor.execute(
-            _FIRST_OF_GROUPS.format(rows=rows, by=", ".join(by), oldest=oldest),
+            _FIRST_OF_GROUPS.format(rows=rows, by=", ".join(by), oldest=oldest, aggregates=results),
             [each for _, params in compiled for each in params],
         )
-        return list(cursor.fetchall())
+        return [row[:-1] for row in cursor.fetchall()]
 
 
 def search(

@@ -130,6 +130,8 @@ class QueueDepth:
     attached: int | None = None
     problem: str = ""
     """Why the broker could not report the queue's length, or an empty string."""
+    is_missing: bool = False
+    """Whether the queue does not exist, and the broker therefore drops its messages."""
 
 
 class QueueMonitor(Protocol):

@@ -57,8 +57,9 @@ class RabbitMQMonitor:
         queue = self._topology.queue_of(depth.name)
         counts = _counts(connection, queue.names if queue else [depth.name])
         if isinstance(counts, CloseReason):
-            problem = "the queue does not exist" if counts.code == NOT_FOUND else counts.text
-            return replace(depth, problem=problem)
+            if counts.code == NOT_FOUND:
+                return replace(depth, problem="the queue does not exist", is_missing=True)
+            return replace(depth, problem=counts.text)
         waits = [name for _, name in queue.wait_queues] if queue else []
         return replace(
             depth,

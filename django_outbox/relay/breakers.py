@@ -16,7 +16,7 @@ from time import monotonic
 from django_outbox import signals
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
 from django_outbox.relay.policy import Breaker
-from django_outbox.routing import EVERY_TOPIC, Routes, TopicSelection
+from django_outbox.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 
 logger = logging.getLogger(__name__)
 
@@ -144,7 +144,8 @@ class Breakers:
             signals.send_breaker_closed(alias, open_for)
         else:
             logger.warning(
-                "The broker of %r is still down: %s",
+                "The %s of %r is still down: %s",
+                server_of(alias),
                 alias,
                 problem,
                 extra={"event": "breaker_still_open", "publisher": alias, "reason": problem},

@@ -30,7 +30,7 @@ from django_outbox.progress import is_hanging
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.settle import Totals
-from django_outbox.routing import TopicSelection
+from django_outbox.routing import TopicSelection, server_of
 from django_outbox.schedules.registry import all_schedules
 
 logger = logging.getLogger(__name__)
@@ -155,8 +155,8 @@ class Condition:
         if not self.database_answers:
             return "Waiting for the database."
         if self.brokers_down:
-            names = ", ".join(map(repr, self.brokers_down))
-            return f"Waiting for the broker of {names}."
+            names = ", ".join(f"the {server_of(each)} of {each!r}" for each in self.brokers_down)
+            return f"Waiting for {names}."
         return "Running."
 
 

@@ -14,14 +14,15 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions, temporary_connection
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
+from django_outbox.operations.diagnoses.absence import Absence
 from django_outbox.operations.monitoring.stats import Stats, collect_stats
 from django_outbox.operations.monitoring.status import collect_status
 
 #: The codes of the problems that fail the health check by default, in the order in which the
 #: response lists them.
 _BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
-#: Warnings that are a normal part of retrying, and never fail the check.
-_HARMLESS: Final = ("retrying", "blocked", "schedule_skipping")
+#: Warnings that are a normal part of retrying or that delay no message, and never fail the check.
+_HARMLESS: Final = ("retrying", "blocked", "schedule_skipping", "not_pruned")
 
 
 def stats_and_problems(
@@ -51,11 +52,14 @@ def stats_and_problems(
     ignored = set(_HARMLESS)
     if not (require_relay and outbox_settings().routes.are_relayed):
         ignored |= {"no_relay", "relay_missing"}
+    # The information that no relay is running fails the check, except during a restart.
+    last = next(iter(stats.relays), None)
+    is_restart = Absence(None, last, stats.taken_at).stopped_for <= outbox_settings().alert_lag
     found = [
         each
         for each in diagnose(stats, max_age=max_age, max_dead=max_dead)
         if each.code not in ignored
-        and each.level is not Level.INFO
+        and (each.level is not Level.INFO or (each.code == "no_relay" and not is_restart))
         and (each.code, each.level) != ("calls_unresolved", Level.WARNING)
     ]
     basic = [each for code in _BASIC for each in found if each.code == code]
@@ -89,7 +93,10 @@ class HealthView(View):
     max_dead: int | None = None
     """The number of dead messages that is allowed. If it is None, there is no limit."""
     require_relay: bool = True
-    """Whether the check fails if no relay is running or a relay has disappeared."""
+    """Whether the check fails if no relay is running or a relay has disappeared.
+
+    After a clean shutdown, the next relay has ``OUTBOX["ALERT_LAG"]`` to start.
+    """
     whole_flow: bool = False
     """Whether the check also covers consumers, their queues, and idle connections to brokers.
 

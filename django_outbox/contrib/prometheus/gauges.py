@@ -20,6 +20,7 @@ def gauges(stats: Stats) -> Iterator[Gauge]:
     """
     yield from _of_outbox(stats, outbox_settings().publishers)
     yield from _of_flow(stats)
+    yield from _of_deliveries(stats)
     yield _problems(diagnose(stats))
     for extension in extensions():
         yield from extension.gauges(stats)
@@ -33,6 +34,7 @@ def described() -> Iterator[Gauge]:
     empty = Stats(datetime.now(UTC), {}, None, None, None, (), (), OpenCalls(Count(0), None))
     yield from _of_outbox(empty, ())
     yield from _of_flow(empty)
+    yield from _of_deliveries(empty)
     yield _problems([])
 
 
@@ -142,6 +144,27 @@ def _of_flow(stats: Stats) -> Iterator[Gauge]:
         "failed_per_minute",
         "Attempts that failed in the last minute.",
         lambda row: row.failed_per_minute,
+    )
+
+
+def _of_deliveries(stats: Stats) -> Iterator[Gauge]:
+    labels = ("kind", "name", "state")
+    tallies = [
+        ((each.kind, each.name, state), tally)
+        for each in stats.tallies.values()
+        for state, tally in each.items()
+    ]
+    yield Gauge(
+        "deliveries",
+        "Stored deliveries of each consumer, task and publisher, by state.",
+        labels,
+        {key: tally.count.number for key, tally in tallies},
+    )
+    yield Gauge(
+        "deliveries_oldest_seconds",
+        "The age of the oldest delivery in each state that has any.",
+        labels,
+        {key: in_seconds(tally.oldest) for key, tally in tallies},
     )
 
 

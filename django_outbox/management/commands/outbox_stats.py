@@ -106,7 +106,7 @@ _WIDTH: Final = 80
 
 def stats_text(stats: Stats) -> str:
     """Return the statistics as text for a terminal."""
-    parts = (_head, _problems, _counts, _failures, _relays, _flow, _consumers)
+    parts = (_head, _problems, _counts, _failures, _relays, _flow, _deliveries, _consumers)
     return lines([line for part in parts for line in part(stats)])
 
 
@@ -211,6 +211,22 @@ def _figures(row: FlowRow) -> Iterator[str]:
         yield "" if row.queue else "?" if value is None else str(value)
     for number in (row.attached, row.handled_per_minute, row.failed_per_minute):
         yield "?" if number is None else f"{number:,.0f}"
+
+
+def _deliveries(stats: Stats) -> Iterator[str]:
+    found = [
+        (each, used)
+        for each in stats.tallies.values()
+        if (used := [(state, tally) for state, tally in each.items() if tally.count.number])
+    ]
+    if found:
+        yield ""
+        yield "Deliveries"
+    for each, used in found:
+        yield from _wrapped(f"{each.kind} {each.name}", 2)
+        for state, tally in used:
+            age = in_words(tally.oldest or timedelta(0))
+            yield f"{tally.count!s:>14}  {state:<10}  the oldest for {age}"
 
 
 def _consumers(stats: Stats) -> Iterator[str]:

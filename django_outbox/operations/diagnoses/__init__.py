@@ -7,12 +7,21 @@ function and add it to ``CONDITIONS``. Other apps use a ``StatusExtension``.
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Final
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.conf import outbox_settings
-from django_outbox.operations.diagnoses import consuming, debezium, pauses, publishing, vacuum
+from django_outbox.operations.diagnoses import (
+    consuming,
+    debezium,
+    deliveries,
+    pauses,
+    publishing,
+    retention,
+    vacuum,
+)
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
@@ -27,12 +36,17 @@ CONDITIONS: tuple[Condition, ...] = (
     debezium.connector,
     publishing.broker_down,
     publishing.broker_unreachable,
+    consuming.queue_missing,
     consuming.no_consumer,
     publishing.missing_key,
+    deliveries.worker_killed,
     consuming.consumer_failing,
+    deliveries.handler_hangs,
+    deliveries.consumer_blocked,
     publishing.too_old,
     consuming.unknown_to_workers,
     consuming.consumer_behind,
+    deliveries.postponed,
     publishing.relay_missing,
     consuming.consumer_missing,
     consuming.queue_unknown,
@@ -41,10 +55,14 @@ CONDITIONS: tuple[Condition, ...] = (
     consuming.dead_letters,
     publishing.retrying,
     consuming.forwarding_fails,
+    deliveries.retrying,
     publishing.blocked,
     vacuum.vacuum_blocked,
+    retention.not_pruned,
     pauses.paused,
 )
+#: What earlier failures have left behind. These come last in their level, even after the problems of other apps.
+_LEFTOVERS: Final = ("dead", "dead_letters")
 
 
 def diagnose(
@@ -63,7 +81,7 @@ def diagnose(
     limits = Limits(age=age, lag=min(settings.alert_lag, age), dead=max_dead)
     conditions = [*CONDITIONS, *(each.diagnose for each in extensions())]
     found = [diagnosis for condition in conditions for diagnosis in condition(stats, limits)]
-    return sorted(found, key=lambda each: list(Level).index(each.level))
+    return sorted(found, key=lambda each: (list(Level).index(each.level), each.code in _LEFTOVERS))
 
 
 def headline(diagnoses: list[Diagnosis]) -> tuple[Level | None, str]:

@@ -71,7 +71,8 @@ class Diagnosis:
     def as_json(self) -> dict[str, str]:
         """Return the diagnosis, without its button, as a JSON-serialisable dictionary."""
         names = ("code", "level", "subject", "summary", "details", "advice")
-        return {name: str(getattr(self, name)) for name in names}
+        places = ("consumer", "task", "state", "message")
+        return {name: str(getattr(self, name) or "") for name in (*names, *places)}
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,7 +84,10 @@ class Limits:
     age: timedelta
     """How long a due message, a consumer's backlog or an unknown outcome may wait before that is an error."""
     lag: timedelta
-    """How long a message may wait for its consumer before that is worth a warning."""
+    """How long a message may wait for its consumer before that is worth a warning.
+
+    If no process is running, it is an error.
+    """
     dead: int | None
     """The number of dead messages to tolerate, or None to tolerate any number."""
 

@@ -4,14 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Final
+from typing import Any, Final
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
 from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses import deliveries
+from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
 from django_outbox.operations.monitoring.figures import Count
@@ -19,7 +22,6 @@ from django_outbox.operations.monitoring.flow import (
     CONSUMER,
     PUBLISHER,
     QUEUE,
-    ConsumerSeen,
     FlowRow,
 )
 from django_outbox.operations.monitoring.stats import Stats
@@ -45,12 +47,52 @@ def _waiting(row: FlowRow) -> Count:
     return Count(sum(each.number for each in counts), any(each.is_estimate for each in counts))
 
 
+def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue that does not exist, because the broker drops the messages meant for it."""
+    for row in stats.flow:
+        if row.is_missing:
+            summary = _("The queue '%s' does not exist, so its consumers miss every new message.")
+            advice = _(
+                "Create the queue with manage.py outbox_topology. The broker has not kept its messages, so"
+                " then replay them in the service that publishes them: manage.py outbox_replay"
+                " --new-consumer NAME --queue %s --since TIME. Choose a time at which the queue was still"
+                " empty. Consumers skip the messages that they have already handled."
+            )
+            yield Diagnosis(
+                "queue_missing", Level.ERROR, row.name, summary % row.name, advice % row.name
+            )
+
+
+def _is_unserved(row: FlowRow, stats: Stats, limits: Limits) -> bool:
+    """Return whether messages have waited for so long without a process that it is an outage."""
+    if row.attached != 0 or row.kind == PUBLISHER:
+        return False
+    waited = row.oldest
+    if tallies := stats.tallies.get((row.kind, row.name)):
+        waited = deliveries.wait_for_worker(tallies)
+    elif not (row.backlog and row.backlog.number):
+        return False
+    return Absence(waited, row.last_process, stats.taken_at).is_outage(limits)
+
+
 def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue or consumer to which no process is connected, unless it is paused."""
+    """Report each queue or consumer to which no process is connected, unless it is paused.
+
+    It is an error once messages have waited, and a warning if a process was killed or cannot
+    connect. A process that was stopped or has not started yet is no problem until then.
+    """
     for row in _with_backlog(stats):
-        if row.attached != 0 or row.kind == PUBLISHER:
+        if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
-        waiting = _waiting(row)
+        waiting, last = _waiting(row), row.last_process
+        if _is_unserved(row, stats, limits):
+            level = Level.ERROR
+        elif row.missing or (last and last.problem and last.is_expected(stats.taken_at)):
+            level = Level.WARNING
+        elif waiting.number:
+            level = Level.INFO
+        else:
+            continue
         summary = _("No process is consuming '%(name)s', so new messages will wait.")
         if waiting.number:
             summary = ngettext(
@@ -70,27 +112,22 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "This code does not declare the consumer. Start a worker with the code that does, or"
                 " remove the consumer with manage.py outbox_consumers --remove."
             )
-        last = next((each for each in stats.consumers if row.name in each.consumes), None)
         yield Diagnosis(
             "no_consumer",
-            Level.ERROR if waiting.number else Level.WARNING,
+            level,
             row.name,
             summary % {"name": row.name, "number": waiting},
             advice,
             _processes(),
-            _fate(last) if last else "",
+            fate(last) if last else "",
+            **_place(row, "due"),
         )
 
 
-def _fate(process: ConsumerSeen) -> str:
-    sentences = {
-        "killed": _("%(name)s was killed or lost its host, and was last seen at %(time)s."),
-        "stopped": _("%(name)s was stopped at %(time)s."),
-        "disconnected": _("%(name)s is running but is not connected."),
-        "running": _("%(name)s was last seen at %(time)s."),
-    }
-    sentence = sentences[process.state] % {"name": process.name, "time": with_zone(process.seen_at)}
-    return f"{sentence} ({process.problem})" if process.problem else sentence
+def _place(row: FlowRow, state: str) -> dict[str, Any]:
+    """Return the fields of a ``Diagnosis`` that lead to a consumer's deliveries in this state."""
+    has_deliveries = row.kind == CONSUMER and row.transport == "database"
+    return {"consumer": row.name, "state": state} if has_deliveries else {}
 
 
 def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -126,7 +163,10 @@ def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each consumer that lacks an encryption key, or whose attempts often fail."""
     queues = {row.name: row for row in stats.flow if row.kind == QUEUE}
-    reported: set[str] = set()
+    # Stored failures come first, because they name the message and the task.
+    stored = list(deliveries.failing(stats))
+    yield from stored
+    reported = {each.subject for each in stored}
     # A queue is reported only for failures that belong to none of its consumers, such as malformed messages.
     for row in [*(each for each in stats.flow if each.kind == CONSUMER), *queues.values()]:
         if row.name in reported or (row.kind == QUEUE and f"queue {row.name}" in reported):
@@ -149,9 +189,9 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         else:
             continue
         reported |= {f"queue {row.queue}", row.name} if row.kind == CONSUMER else set()
-        yield Diagnosis(
-            code, level, row.name, summary, advice_for(row.cause), _processes(), row.error
-        )
+        place = _place(row, "retrying" if row.retrying and row.retrying.number else "dead")
+        advice = advice_for(row.cause)
+        yield Diagnosis(code, level, row.name, summary, advice, _processes(), row.error, **place)
 
 
 def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -175,6 +215,7 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 summary % {"name": row.name, "number": count},
                 advice % row.name,
                 _processes(),
+                **_place(row, "postponed"),
             )
 
 
@@ -204,16 +245,17 @@ def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue, consumer or publisher that is slow or stuck although a process serves it.
+    """Report each queue, consumer or publisher that is slow or stuck, unless ``no_consumer()`` does.
 
     A wait above ``limits.lag`` is a warning, and one above ``limits.age`` is an error. Paused work
     is not reported.
     """
     none = timedelta(0)
     for row in _with_backlog(stats):
-        if row.attached == 0:
+        if _is_unserved(row, stats, limits):
             continue
-        oldest, stuck_for = row.oldest or none, row.without_progress or none
+        oldest = row.oldest or none
+        stuck_for = none if row.attached == 0 else row.without_progress or none
         if oldest > limits.lag:
             summary = _("'%(name)s' is falling behind: its messages wait for %(time)s.")
             summary %= {"name": row.name, "time": in_words(oldest)}
@@ -229,17 +271,21 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.name == TASK_CONSUMER:
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:
-            advice = _("Check the publisher's broker. If it is up, start more relays.")
+            advice = _(
+                "Check that this publisher is up and that relays run. If so, start more relays."
+            )
             button = Button(_("View the relays"), "django_outbox.relayprocess")
         is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
-        yield Diagnosis("consumer_behind", level, row.name, summary, advice, button)
+        yield Diagnosis(
+            "consumer_behind", level, row.name, summary, advice, button, **_place(row, "due")
+        )
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each queue whose length the broker refuses to report or cannot report."""
     for row in stats.flow:
-        if row.unknown:
+        if row.unknown and not row.is_missing:
             yield Diagnosis(
                 "queue_unknown",
                 Level.WARNING,
@@ -281,6 +327,9 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "'%(name)s' has %(number)s dead letters.",
             count.number,
         )
+        tallies = stats.tallies.get((CONSUMER, name)) if queue == f"{CONSUMER}:{name}" else None
+        dead = [each for each in (tallies.cohorts if tallies else ()) if each.state is State.DEAD]
+        latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
         yield Diagnosis(
             "dead_letters",
             Level.ERROR,
@@ -288,6 +337,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary % {"name": name, "number": count},
             advice_for(cause) or _("Fix the cause, then requeue or discard the dead letters."),
             Button(_("Requeue or discard"), view="dead_letters", query={"queue": queue}),
+            **(deliveries.naming(tallies, latest) if tallies and latest else {}),
         )
 
 

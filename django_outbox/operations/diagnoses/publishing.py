@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
+from datetime import timedelta
 
+from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -11,45 +14,47 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.publishers.base import InProcessPublisher
+from django_outbox.routing import MAIL
 from django_outbox.times import in_words, with_zone
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
 
 
 def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report that no relay is running, although a route or a ready message needs one."""
+    """Report that no relay is running, although a route or a ready message needs one.
+
+    This is only information until a message has waited for ``limits.lag``, or a relay was killed.
+    """
     ready, retrying = stats.counts[MessageState.READY], stats.counts[MessageState.RETRYING]
     if stats.relays_alive or not (outbox_settings().routes.are_relayed or ready.number):
         return
     waiting = Count(ready.number + retrying.number, ready.is_estimate or retrying.is_estimate)
-    summary = _("No relay is running, so new messages will not be sent.")
+    summary = _("No relay is running, and no message is waiting.")
     if waiting.number:
         summary = ngettext(
             "No relay is running, and %s message is waiting.",
             "No relay is running, and %s messages are waiting.",
             waiting.number,
         ) % str(waiting)
-    details = ""
-    if stats.relays:
-        last = stats.relays[0]
-        details = (
-            _("The relay %(name)s was stopped at %(time)s.")
-            if last.has_stopped
-            else _("The relay %(name)s was killed or lost its host, and was last seen at %(time)s.")
-        ) % {"name": last.name, "time": with_zone(last.seen_at)}
+    last = next(iter(stats.relays), None)
+    level = Level.WARNING if stats.relays_missing else Level.INFO
+    if Absence(stats.oldest_due or timedelta(0), last, stats.taken_at).is_outage(limits):
+        level = Level.ERROR
     yield Diagnosis(
         "no_relay",
-        Level.ERROR if waiting.number else Level.WARNING,
+        level,
         "",
         summary,
         _("Start manage.py outbox_relay. No messages are lost."),
         _relays(),
-        details,
+        fate(last) if last else "",
     )
 
 
@@ -114,18 +119,40 @@ def broker_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         since = min((r.open_since[alias] for r in seen if alias in r.open_since), default=None)
         if since is not None:
             reason = _("Since %(time)s: %(reason)s") % {"time": with_zone(since), "reason": reason}
+        summary, check = _without_broker(alias) or (
+            _("The broker of '%s' is not accepting messages."),
+            _("Check the broker, its resource alarms and your credentials."),
+        )
+        advice = _(
+            "You do not need to requeue anything: no attempts are counted, and the relays resume"
+            " automatically."
+        )
         yield Diagnosis(
             "broker_down",
             Level.ERROR,
             alias,
-            _("The broker of '%s' is not accepting messages.") % alias,
-            _(
-                "Check the broker, its resource alarms and your credentials. You do not need to requeue"
-                " anything: no attempts are counted, and the relays resume automatically."
-            ),
+            summary % alias,
+            f"{check} {advice}",
             _relays(),
             reason,
         )
+
+
+def _without_broker(alias: str) -> tuple[str, str] | None:
+    """Return a summary and advice for the outage of a publisher that has no broker, or else None."""
+    if alias.startswith(f"{MAIL}."):
+        return (
+            _("The mail server of '%s' is not accepting mail."),
+            _("Check the mail server, your credentials and your quota."),
+        )
+    with suppress(KeyError, ImportError):  # The relay may have other settings than this process.
+        backend = import_string(outbox_settings().publishers[alias].backend)
+        if isinstance(backend, type) and issubclass(backend, InProcessPublisher):
+            return (
+                _("The publisher '%s' is not accepting messages."),
+                _("Check the relay's log for the reason."),
+            )
+    return None
 
 
 def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -149,6 +176,7 @@ def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice = _(
                 "Check the broker and your credentials. New messages wait in the outbox until it is back."
             )
+            summary, advice = _without_broker(alias) or (summary, advice)
         yield Diagnosis(
             "broker_unreachable", level, alias, summary % alias, advice, _relays(), problem
         )

@@ -44,7 +44,7 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
 
     def is_retrying(each: Cohort) -> bool:
         # A message for which the broker has no queue has failed, although it has used no attempt.
-        return each.state in waiting and (each.was_tried or (each.is_unknown and is_publisher))
+        return each.state in waiting and (each.attempts > 0 or (each.is_unknown and is_publisher))
 
     def is_backlog(each: Cohort) -> bool:
         states = (State.DUE, State.CLAIMED, State.BLOCKED, State.PAUSED)
@@ -130,6 +130,7 @@ def _queue_row(name: str, transport: str, depth: QueueDepth, dead_letter_queue: 
         dead_letter_queue=dead_letter_queue,
         attached=depth.attached,
         unknown=depth.problem,
+        is_missing=depth.is_missing,
     )
 
 

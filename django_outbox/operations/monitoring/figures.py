@@ -9,11 +9,15 @@ from dataclasses import dataclass
 from datetime import datetime, timedelta
 from typing import Any, Protocol, TypeVar
 
+from django_outbox.conf import outbox_settings
+
 #: The maximum number of rows that are counted per state. Counting one takes about a microsecond.
 COUNTED = 10_000
 
 #: How long a process that vanished is reported as missing.
 MISSED = timedelta(hours=1)
+#: For how long a rolling deployment may run a new process beside the old one, before it asks that to stop.
+_OVERLAP = timedelta(minutes=2)
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,15 +63,18 @@ _P = TypeVar("_P", bound=_Process)
 def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:
     """Return the processes that disappeared within the last hour and have not been replaced.
 
-    A process has disappeared if its heartbeats ended without a clean shutdown. Each process that
-    started after that replaces one that has disappeared.
+    A process has disappeared if its heartbeats ended without a clean shutdown. Each younger process
+    replaces one that has disappeared, if it started afterwards or shortly before, as in a rolling
+    deployment.
     """
+    overlap = _OVERLAP + outbox_settings().shutdown_timeout
     started = sorted(each.started_at for each in processes)
     missing = []
     for each in sorted(processes, key=lambda each: each.seen_at):
         if each.is_alive or each.has_stopped or each.seen_at < now - MISSED:
             continue
-        successor = next((moment for moment in started if moment > each.seen_at), None)
+        earliest = max(each.started_at, each.seen_at - overlap)
+        successor = next((moment for moment in started if moment > earliest), None)
         if successor is None:
             missing.append(each)
         else:

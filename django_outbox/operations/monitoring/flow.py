@@ -13,7 +13,7 @@ from typing import Any, Final, TypeAlias
 
 from django.db import connections
 
-from django_outbox.consumers.activity import Report
+from django_outbox.consumers.activity import SENDER, Report
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import ConsumerProcess
 from django_outbox.operations.monitoring.figures import MISSED, Count, in_seconds, missing_processes
@@ -55,9 +55,15 @@ class ConsumerSeen:
     @property
     def consumes(self) -> list[str]:
         """Return what the process reads: the names of its broker queues and of its database
-        consumers.
+        consumers, and ``outgoing webhooks`` if it sends them.
         """
-        return sorted({each.queue or each.consumer for each in self.reports} - {""})
+        names = sorted({each.queue or each.consumer for each in self.reports} - {""})
+        return [*names, "outgoing webhooks"] if self.sends_webhooks else names
+
+    @property
+    def sends_webhooks(self) -> bool:
+        """Return whether the process runs a webhook sender."""
+        return any(each.transport == SENDER for each in self.reports)
 
     def is_expected(self, now: datetime) -> bool:
         """Return whether the queues that this process has read should still be monitored.
@@ -160,8 +166,12 @@ class FlowRow:
     error: str = field(default="", repr=False)
     missing: tuple[ConsumerSeen, ...] = ()
     """The consumer processes that died within the last hour and have not been replaced."""
+    last_process: ConsumerSeen | None = field(default=None, repr=False)
+    """The process that has most recently reported this queue or consumer."""
     unknown: str = ""
     """Why the backlog could not be read, although the broker answered."""
+    is_missing: bool = False
+    """Whether the queue does not exist, and the broker therefore drops its messages."""
     paused: str = ""
     """Who paused this queue or consumer and why, or an empty string if it is not paused.
 
@@ -257,7 +267,8 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     attached = row.attached
     if attached is None and (processes or row.transport == "database"):
         attached = sum(each.state == "running" for each in processes)
-    row = replace(row, attached=attached, missing=missing_processes(processes, now))
+    missing, last = missing_processes(processes, now), next(iter(processes), None)
+    row = replace(row, attached=attached, missing=missing, last_process=last)
     if not reports:
         # Consumers that send no heartbeat, such as those of another service, have unknown rates.
         if attached != 0:
@@ -267,24 +278,30 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
             row = replace(row, oldest=timedelta(0))
         return replace(row, handled_per_minute=0.0, failed_per_minute=0.0, without_progress=gone)
     worst = max(reports, key=lambda each: (each.streak, each.recently_failed))
+    failure = worst
+    if row.transport != "database" and not any(each.handled or each.failed for each in reports):
+        # A broker stores no failures, so those of the previous process count until there is a new result.
+        failure = next((each for _, each in found if each.handled or each.failed), worst)
     handled = sum(_per_minute(each.recently_handled, each) for each in reports)
     stuck_for = _stuck_for(row, reports)
     is_waiting = any(count and count.number for count in (row.backlog, row.retrying))
     # In an ordered queue, a failing message blocks the others while the worker looks idle.
     is_blocked = is_waiting and not handled and worst.streak
     oldest = row.oldest
+    connected = [report for process, report in found if process.state == "running"]
     if oldest is None and not is_blocked:
-        oldest = _estimated_wait(row, reports, handled)
+        oldest = _estimated_wait(row, connected, handled)
+    stuck_for = max(stuck_for, worst.failing_for if is_blocked else 0)
     return replace(
         row,
         oldest=oldest,
-        without_progress=timedelta(seconds=max(stuck_for, worst.failing_for if is_blocked else 0)),
+        without_progress=timedelta(seconds=stuck_for) if connected or stuck_for else None,
         handled_per_minute=handled,
         failed_per_minute=sum(_per_minute(each.recently_failed, each) for each in reports),
         recently_failed=sum(each.recently_failed for each in reports),
-        streak=worst.streak,
-        cause=worst.cause,
-        error=worst.error,
+        streak=failure.streak,
+        cause=failure.cause,
+        error=failure.error,
     )
 
 
@@ -312,9 +329,11 @@ def _per_minute(number: int, report: Report) -> float:
 def _estimated_wait(row: FlowRow, reports: Sequence[Report], per_minute: float) -> timedelta | None:
     """Estimate from the consumers' heartbeats how long messages wait in a broker's queue.
 
-    ``per_minute`` is the rate at which the queue's messages are handled. Return None if no
-    heartbeat reports a waiting time and the backlog is unknown.
+    ``reports`` are those of the connected processes, and ``per_minute`` is the rate at which the
+    queue's messages are handled. Return None if the heartbeats give no basis for an estimate.
     """
+    if row.backlog and row.backlog.number and not any(each.busy_for for each in reports):
+        return None  # An idle worker knows nothing about the messages that it is not getting.
     if waits := [each.wait for each in reports if each.wait is not None]:
         return timedelta(seconds=max(waits))
     if row.backlog is None:

@@ -7,7 +7,8 @@ estimate.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, TypeAlias
@@ -42,7 +43,7 @@ from django_outbox.operations.monitoring.figures import (
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
 from django_outbox.operations.monitoring.tallies import Tallies
 from django_outbox.pauses.messages import held_back, rows_of
-from django_outbox.routing import Kind, TopicSelection
+from django_outbox.routing import MAIL, Kind, TopicSelection
 
 # How many messages are in which state.
 
@@ -280,7 +281,7 @@ class RelaySeen:
     """The status that one relay process last reported."""
 
     name: str
-    """The relay's ``host:pid``, as stored in the ``leased_by`` column."""
+    """The process's ``host:pid``, with which the ``leased_by`` column begins."""
     started_at: datetime
     seen_at: datetime
     is_alive: bool
@@ -398,6 +399,8 @@ class Stats:
     """The state of the Debezium connector, or None if no route uses Debezium."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)
     """What has kept PostgreSQL from removing old row versions for a long time, the oldest first."""
+    unpruned_for: timedelta | None = field(default=None, kw_only=True)
+    """For how long the oldest row has outlived its retention, if pruning should have deleted it by now."""
     extra: Mapping[str, Any] = field(default_factory=dict)
     """Values that ``StatusExtension`` objects have added, each under a key of its own."""
 
@@ -498,6 +501,10 @@ class Stats:
             "dead_letters": dict(self.dead_letters),
             "brokers": self.broker_problems,
             "flow": [row.as_json() for row in self.flow],
+            "deliveries": [
+                {"kind": each.kind, "name": each.name, **each.as_json()}
+                for each in self.tallies.values()
+            ],
             "consumers": [each.as_json() for each in self.consumers],
         }
 
@@ -592,7 +599,7 @@ def _open_calls(now: datetime) -> OpenCalls:
 def _relays(alias: str) -> tuple[RelaySeen, ...]:
     relays = RelayProcess.objects.using(alias)
     known = relays.with_is_alive().order_by("-seen_at", "name")[:_RELAYS]
-    return tuple(
+    return _by_process(
         RelaySeen(
             each.name,
             as_moment(each.started_at, connections[alias]),
@@ -610,3 +617,22 @@ def _relays(alias: str) -> tuple[RelaySeen, ...]:
         )
         for each in known
     )
+
+
+def _by_process(rows: Iterable[RelaySeen]) -> tuple[RelaySeen, ...]:
+    """Merge the rows of each process. A thread that sends e-mail has its own, named ``host:pid label``."""
+    threads = defaultdict[str, list[RelaySeen]](list)
+    for row in rows:
+        threads[row.name.partition(f" {MAIL}.")[0]].append(row)
+    merged = []
+    for name, own in threads.items():
+        main = next((each for each in own if each.name == name), own[0])
+        for other in [each for each in own if each is not main and each.is_alive]:
+            main = replace(
+                main,
+                open_breakers={**main.open_breakers, **other.open_breakers},
+                open_since={**main.open_since, **other.open_since},
+                probes={**other.probes, **main.probes},
+            )
+        merged.append(main)
+    return tuple(merged)

@@ -20,6 +20,8 @@ from django_outbox.operations.monitoring.flow import (
     reported_queues,
     with_reports,
 )
+from django_outbox.operations.monitoring.queues import with_configured_queues
+from django_outbox.operations.monitoring.retention import unpruned_for
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.pauses.targets import broker_queues
@@ -43,12 +45,14 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     reported = reported_queues(stats.consumers, stats.taken_at)
     brokers = read_brokers(reported) if with_brokers else BrokerReadings()
     stats = replace(stats, pauses=tuple(map(_with_queues, stats.pauses)))
-    rows = with_reports([*deliveries, *brokers.rows], stats.consumers, stats.taken_at)
+    rows = list(with_reports([*deliveries, *brokers.rows], stats.consumers, stats.taken_at))
+    rows = with_configured_queues(rows, alias, stats.taken_at)
     stats = replace(
         stats,
         flow=tuple(_with_pause(row, stats) for row in rows),
         dead_letters=brokers.dead_letters,
         brokers=brokers.problems,
+        unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
     )
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:

@@ -10,11 +10,24 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Final, TypeAlias
+from typing import Any, Final, NamedTuple, TypeAlias
+from uuid import UUID
 
 from django.db import connections
-from django.db.models import BooleanField, Case, CharField, F, OuterRef, Q, QuerySet, Value, When
-from django.db.models.functions import Coalesce, Concat
+from django.db.models import (
+    BooleanField,
+    Case,
+    CharField,
+    Exists,
+    F,
+    IntegerField,
+    OuterRef,
+    Q,
+    QuerySet,
+    Value,
+    When,
+)
+from django.db.models.functions import Coalesce, Concat, Least, Left
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
@@ -59,27 +72,52 @@ TASK: Final = "task"
 
 #: The maximum number of blocked deliveries that are counted, for all destinations together.
 _BLOCKED: Final = 20_000
+#: The number of most recently finished deliveries that show which consumers and tasks succeed.
+_DONE: Final = 1_000
+#: The maximum number of deliveries whose details are read, so that a problem can name them.
+_EXAMPLES: Final = 5_000
+#: Deliveries with at least this many attempts are in the same cohort.
+MANY_ATTEMPTS: Final = 3
 _KINDS: Final = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
 _Rows: TypeAlias = QuerySet[Any, Any]
 
 
-@dataclass(frozen=True, slots=True)
+class Example(NamedTuple):
+    """The details of one delivery, by which a problem names it."""
+
+    message_id: UUID
+    topic: str
+    attempts: int
+    worker: str
+    """The process that claimed the delivery last."""
+    error: str
+    """The beginning of the last error."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
 class Cohort:
     """The deliveries of one destination and task that have the same state and a similar past."""
 
     state: State
-    was_tried: bool
-    """Whether they have used an attempt."""
-    was_started: bool
-    """Whether a handler or publisher has ever been given them."""
+    attempts: int
+    """The number of attempts that each has used, up to ``MANY_ATTEMPTS``. A running attempt is included."""
     was_interrupted: bool
-    """Whether an attempt has no result, because its process died or lost the lease."""
+    """Whether the last attempt that ended has no result, because its process died or lost the lease."""
     is_unknown: bool
     """Whether a worker or broker did not know what to do with them."""
+    is_blocking: bool
+    """Whether each has been attempted, and later deliveries of its aggregate wait for it."""
     cause: str
+    """The ``Cause`` of the last attempt that has a result."""
     number: int
     age: timedelta
     oldest_id: int
+    since_first_attempt: timedelta
+    """The time since the earliest attempt of any of them began, or 0 if there was none."""
+    since_last_attempt: timedelta
+    """The time since the latest attempt of any of them began, or 0 if there was none."""
+    example: Example | None = None
+    """The oldest delivery. It is None if the deliveries are done or have never been attempted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +234,7 @@ def _consumer_pauses(alias: str) -> QuerySet[Pause]:
 def count_deliveries(
     *, database: str | None = None, consumer: str | None = None
 ) -> dict[tuple[str, str], Tallies]:
-    """Return the tallies of each stored consumer and publisher, and of each task that has deliveries.
+    """Return the tallies of each stored consumer and publisher, and of each task with recent deliveries.
 
     The keys are ``(kind, name)``, in sorted order. The deliveries of tasks are counted twice: under
     the name of their task, and under the consumer ``django-tasks``. Up to ``COUNTED`` pending and as
@@ -266,12 +304,14 @@ def _parts(alias: str, destinations: Sequence[Any], *, is_one: bool) -> Iterator
     # No index lists the blocked deliveries of one destination.
     blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
     yield (blocked.filter(destination_id=destinations[0].id) if is_one else blocked)[:_BLOCKED]
+    yield deliveries.filter(status=DeliveryStatus.DONE).order_by("-finished_at")[:_DONE]
 
 
 _KEY: Final = (
-    *("owner", "task_topic", "task_queue", "is_blocked", "state"),
-    *("was_tried", "was_started", "is_interrupted", "is_unknown", "cause"),
+    *("owner", "task_topic", "task_queue", "has_blocked_status", "state"),
+    *("tries", "is_interrupted", "is_unknown", "is_blocking", "cause"),
 )
+_AGGREGATES: Final = ("count(*)", "min(started_at)", "max(last_attempted_at)")
 
 
 def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
@@ -283,17 +323,30 @@ def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
         return Case(When(is_task, then=F(column)), default=Value(""), output_field=CharField())
 
     is_started = State.STARTED.condition
-    states = (State.DEAD, State.DUE, State.STARTED, State.CLAIMED, State.BLOCKED, State.PAUSED)
+    ended = (State.DONE, State.DEAD)
+    states = (*ended, State.DUE, State.STARTED, State.CLAIMED, State.BLOCKED, State.PAUSED)
+    may_block = Q(
+        Q(status__in=(DeliveryStatus.PENDING, DeliveryStatus.BLOCKED))
+        | Q(State.DEAD.condition, blocks_when_dead=True),
+        Q(started_at__isnull=False) | ~Q(last_cause=""),
+        ordering_key__isnull=False,
+    )
+    followers = Delivery.objects.filter(
+        ~Q(id=OuterRef("id")),
+        destination_id=OuterRef("destination_id"),
+        ordering_key=OuterRef("ordering_key"),
+        status=DeliveryStatus.BLOCKED,
+    )
     rows: _Rows = deliveries.annotate(
         owner=F("destination_id"),
         task_topic=of_task("topic"),
         task_queue=of_task("queue"),
-        is_blocked=flag(Q(status=DeliveryStatus.BLOCKED)),
+        has_blocked_status=flag(Q(status=DeliveryStatus.BLOCKED)),
         state=State.among(*states, State.RETRYING, default=State.POSTPONED),
-        was_tried=flag(Q(attempts__gt=0)),
-        was_started=flag(Q(started_at__isnull=False)),
+        tries=Least("attempts", MANY_ATTEMPTS, output_field=IntegerField()),
         is_interrupted=flag(Q(was_interrupted=True) | Q(~is_started, is_running=True)),
         is_unknown=flag(Q(unroutable_since__isnull=False)),
+        is_blocking=Case(When(may_block, then=Exists(followers)), default=False),
         cause=F("last_cause"),
         since=Case(
             When(State.DEAD.condition, then=Coalesce("finished_at", "created_at")),
@@ -303,7 +356,7 @@ def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
             default=Coalesce("started_at", "created_at"),
         ),
     )
-    return rows.values("id", *_KEY, "since")
+    return rows.values("id", *_KEY, "since", "started_at", "last_attempted_at")
 
 
 def _cohorts(
@@ -312,15 +365,40 @@ def _cohorts(
     """Return the cohorts by destination and task name, and the number of blocked rows that were read."""
     connection = connections[alias]
     now: datetime = as_moment(destinations[0].now, connection)
+
+    def age(moment: Any) -> timedelta:
+        return max(now - as_moment(moment, connection), timedelta(0)) if moment else timedelta(0)
+
     parts = list(_parts(alias, destinations, is_one=is_one))
+    columns = (*_KEY, "since", "id", "number", "first_attempt", "last_attempt")
+    rows = [
+        dict(zip(columns, row, strict=True))
+        for row in oldest_of_groups(connection, parts, _KEY, "since", _AGGREGATES)
+    ]
+    tried = [row for row in rows if row["first_attempt"] or row["cause"] or row["tries"]]
+    examples = _examples(alias, [row["id"] for row in tried if row["state"] != State.DONE])
     found: dict[int, dict[str, list[Cohort]]] = defaultdict(lambda: defaultdict(list))
-    blocked = 0
-    for row in oldest_of_groups(connection, parts, _KEY, "since"):
-        owner, topic, queue, is_blocked, state, *flags, cause, number, since, oldest_id = row
-        was_tried, was_started, was_interrupted, is_unknown = map(bool, flags)
-        age = max(now - as_moment(since, connection), timedelta(0))
-        past = (was_tried, was_started, was_interrupted, is_unknown, cause)
-        cohort = Cohort(State(state), *past, number, age, oldest_id)
-        found[owner][task_name(topic, queue)].append(cohort)
-        blocked += number if is_blocked else 0
-    return found, blocked
+    for row in rows:
+        cohort = Cohort(
+            state=State(row["state"]),
+            attempts=int(row["tries"]),
+            was_interrupted=bool(row["is_interrupted"]),
+            is_unknown=bool(row["is_unknown"]),
+            is_blocking=bool(row["is_blocking"]),
+            cause=row["cause"],
+            number=row["number"],
+            age=age(row["since"]),
+            oldest_id=row["id"],
+            since_first_attempt=age(row["first_attempt"]),
+            since_last_attempt=age(row["last_attempt"]),
+            example=examples.get(row["id"]),
+        )
+        found[row["owner"]][task_name(row["task_topic"], row["task_queue"])].append(cohort)
+    return found, sum(row["number"] for row in rows if row["has_blocked_status"])
+
+
+def _examples(alias: str, ids: Sequence[int]) -> dict[int, Example]:
+    # The query runs even without ids, so that the number of queries never depends on the data.
+    rows = Delivery.objects.using(alias).filter(id__in=ids[:_EXAMPLES] or [0])
+    columns = ("id", "message_id", "topic", "attempts", "leased_by", Left("last_error", 200))
+    return {pk: Example(*details) for pk, *details in rows.values_list(*columns)}

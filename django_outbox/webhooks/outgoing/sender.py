@@ -11,7 +11,7 @@ import os
 import selectors
 import socket
 from collections.abc import Callable
-from contextlib import closing, suppress
+from contextlib import closing, nullcontext, suppress
 from datetime import timedelta
 from time import monotonic
 from typing import Final
@@ -19,6 +19,8 @@ from typing import Final
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import SENDER, Activity
+from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.base import WorkListener, chunks
 from django_outbox.databases.claims import Lease
@@ -101,6 +103,7 @@ class Sender:
         self._is_idle = self._until_empty = False
         self._outages = 0
         self._progress = Progress()
+        self._activity = Activity(SENDER, [("", "")])
         try:
             tls_context(self._settings.ca_file)
         except OSError as error:
@@ -120,6 +123,7 @@ class Sender:
         with (
             self._progress.expected(),
             serving(self._database.alias),
+            nullcontext() if until_empty else heartbeat(self._activity),
             closing(_Alarm(self._store.listener())) as self._alarm,
             closing(Dispatcher(self._settings, self._alarm.ring)) as self._dispatcher,
         ):
@@ -166,6 +170,7 @@ class Sender:
                 )
             self._outages += 1
             self._database.connection.close()
+        self._activity.set_connected(not self._outages)
         return not self._outages
 
     def _sleep(self, is_stopping: bool) -> None:
@@ -192,6 +197,7 @@ class Sender:
             for each in sent:
                 turn = self._turns[each.target.id]
                 turn.settled(each.delivery)
+                self._activity.count("", "", each.result.error)
                 turn.is_unhealthy = each.result.error is not None
                 if turn.is_unhealthy:
                     self._watch_at = 0.0  # It may have been disabled.

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Final
@@ -16,7 +16,10 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.monitoring.extensions import Gauge, StatusExtension
+from django_outbox.operations.monitoring.figures import missing_processes
+from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.times import in_words
 from django_outbox.webhooks.outgoing.flow import flow_row
@@ -55,6 +58,8 @@ class _Figures:
     """
     oldest: timedelta
     """How long the oldest due delivery has waited, among endpoints that answer and have no rate limit."""
+    senders: Sequence[ConsumerSeen]
+    """The sending processes of the last day, most recently seen first."""
 
 
 class WebhookStatus(StatusExtension):
@@ -91,22 +96,25 @@ class WebhookStatus(StatusExtension):
                     :_INSPECTED
                 ]
             )
+        senders = [each for each in stats.consumers if each.sends_webhooks]
         figures = _Figures(
             counts,
             _age(unserved.values_list("since", flat=True).first(), now),
             _age(min(filter(None, firsts), default=None), now),
+            senders,
         )
-        flow = (*stats.flow, flow_row(_KEY, database, max(figures.unserved, figures.oldest)))
+        row = flow_row(_KEY, database, max(figures.unserved, figures.oldest))
+        flow = (*stats.flow, replace(row, attached=sum(e.state == "running" for e in senders)))
         return replace(stats, flow=flow, extra={**stats.extra, _KEY: figures})
 
     def diagnose(self, stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         """Yield a diagnosis for each problem with outgoing webhooks.
 
-        The problems are that no process is sending, that sending is slow, and that endpoints are
+        The problems are that no process is sending, that a sender was killed, that sending is slow, and that endpoints are
         failing, paused, cannot be decrypted, or were disabled automatically within the last day.
         """
         if (figures := stats.extra.get(_KEY)) is not None:
-            yield from _of_senders(figures, limits)
+            yield from _of_senders(figures, stats.taken_at, limits)
             yield from _of_endpoints(figures.endpoints)
 
     def pauses(self, database: str) -> Iterator[Diagnosis]:
@@ -140,14 +148,36 @@ def _button(**query: str) -> Button:
     return Button(_("Show the endpoints"), "django_outbox_webhooks.endpoint", query=query)
 
 
-def _of_senders(figures: _Figures, limits: Limits) -> Iterator[Diagnosis]:
-    if figures.unserved > limits.age:
+def _of_senders(figures: _Figures, now: datetime, limits: Limits) -> Iterator[Diagnosis]:
+    senders = figures.senders
+    last = next(iter(senders), None)
+    is_absent = not any(each.state == "running" for each in senders)
+    is_unserved = figures.unserved > limits.age or (
+        is_absent and Absence(figures.unserved, last, now).is_outage(limits)
+    )
+    if not is_unserved and (missing := missing_processes(senders, now)):
+        summary = ngettext(
+            "%d webhook sender has disappeared without shutting down.",
+            "%d webhook senders have disappeared without shutting down.",
+            len(missing),
+        )
+        yield Diagnosis(
+            "webhook_sender_missing",
+            Level.WARNING,
+            _KEY,
+            summary % len(missing),
+            _("Check for out-of-memory kills and failed hosts, and start replacements."),
+            Button(_("View the processes"), "django_outbox.consumerprocess"),
+            " ".join(map(fate, missing)),
+        )
+    if is_unserved:
         yield Diagnosis(
             "no_webhook_sender",
             Level.ERROR,
             _KEY,
             _("Webhooks have been waiting for a sender for %s.") % in_words(figures.unserved),
             _("Start manage.py outbox_webhooks. No events are lost."),
+            details=fate(last) if last and is_absent else "",
         )
     elif figures.oldest > limits.age:
         yield Diagnosis(

@@ -1,0 +1,274 @@
+"""Detect problems of consumers and tasks in their stored deliveries.
+
+These problems outlast a restart of the workers, and each names a message to look at.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from datetime import timedelta
+from typing import Any, Final
+
+from django.utils.translation import gettext as _
+from django.utils.translation import ngettext
+
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
+from django_outbox.operations.monitoring.figures import Count
+from django_outbox.operations.monitoring.flow import CONSUMER
+from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import MANY_ATTEMPTS, STATES, TASK, Cohort, Tallies
+from django_outbox.times import in_words
+
+#: A consumer that has succeeded within this time is judged by the rates in its heartbeats.
+_RECENTLY: Final = timedelta(minutes=1)
+_WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
+_ACTIVE: Final = (*_WAITING, State.STARTED)
+_NAMES: Final = {state: name for name, state in STATES.items()} | {State.CLAIMED: "due"}
+_NONE: Final = timedelta(0)
+
+
+def _handlers(stats: Stats) -> Iterator[Tallies]:
+    """Yield the tallies of each consumer and task that is not paused. No delivery is in two of them."""
+    for each in stats.tallies.values():
+        is_own = each.kind == TASK or (each.kind == CONSUMER and each.name != TASK_CONSUMER)
+        if is_own and not each.is_paused:
+            yield each
+
+
+def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
+    """Return the fields of a ``Diagnosis`` that name the oldest delivery of the cohort."""
+    is_task, example = tallies.kind == TASK, cohort.example
+    details = ""
+    if example is not None:
+        details = _("Message %(id)s (%(topic)s), attempts: %(attempts)d.") % {
+            "id": example.message_id,
+            "topic": example.topic,
+            "attempts": example.attempts,
+        }
+        if cohort.state is State.STARTED or cohort.was_interrupted:
+            words = {"handler": _handler_of(tallies), "worker": example.worker}
+            details += " " + _("Handler: %(handler)s, in the worker %(worker)s.") % words
+        if error := example.error.partition("\n")[0]:
+            details += " " + _("Last error: %s") % error
+    return {
+        "details": details,
+        "consumer": TASK_CONSUMER if is_task else tallies.name,
+        "task": tallies.name if is_task else "",
+        "state": _NAMES[cohort.state],
+        "message": example and example.message_id,
+    }
+
+
+def _declared(tallies: Tallies) -> Consumer | None:
+    is_declared = tallies.kind == CONSUMER and is_registered(tallies.name)
+    return consumer_named(tallies.name) if is_declared else None
+
+
+def _handler_of(tallies: Tallies) -> str:
+    handler = declared.handler if (declared := _declared(tallies)) else None
+    name = getattr(handler, "__qualname__", "")
+    return f"{handler.__module__}.{name}" if name else tallies.name
+
+
+def _problem(
+    code: str, level: Level, tallies: Tallies, cohort: Cohort, summary: str, advice: str
+) -> Diagnosis:
+    fields = naming(tallies, cohort)
+    return Diagnosis(code, level, fields["consumer"], summary, advice, **fields)
+
+
+def _first_tried(cohorts: Iterable[Cohort]) -> Cohort | None:
+    return max(cohorts, key=lambda each: each.since_first_attempt, default=None)
+
+
+def _count(tallies: Tallies, cohorts: Iterable[Cohort]) -> Count:
+    return Count(sum(each.number for each in cohorts), "due" in tallies.capped)
+
+
+def wait_for_worker(tallies: Tallies) -> timedelta:
+    """Return how long the oldest delivery has waited that a worker could handle now."""
+    states = [State.DUE, State.CLAIMED]
+    # A delivery stays blocked after its predecessor has finished, until a worker notices that.
+    if not any(each.is_blocking or each.state is State.PAUSED for each in tallies.cohorts):
+        states.append(State.BLOCKED)
+    return tallies.tally(lambda each: each.state in states).oldest or _NONE
+
+
+def _is_killer(cohort: Cohort) -> bool:
+    """Return whether at least two attempts have ended, and none of them with a result."""
+    ended = cohort.attempts - (cohort.state is State.STARTED)
+    return cohort.state in _ACTIVE and cohort.was_interrupted and not cohort.cause and ended >= 2
+
+
+def worker_killed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each consumer or task with a message whose worker has died more than once."""
+    for tallies in _handlers(stats):
+        if cohort := _first_tried(filter(_is_killer, tallies.cohorts)):
+            summary = _("Workers keep dying while '%s' handles the same message.") % tallies.name
+            advice = _(
+                "Check the worker's log for a crash or an out-of-memory kill. Fix the handler, or discard"
+                " the message. It becomes a dead letter after its last attempt."
+            )
+            yield _problem("worker_killed", Level.ERROR, tallies, cohort, summary, advice)
+
+
+def _has_failed(cohort: Cohort) -> bool:
+    """Return whether the last attempt of these unfinished deliveries has failed."""
+    if cohort.is_unknown or cohort.cause == Cause.HANDLER_POSTPONED or _is_killer(cohort):
+        return False
+    if cohort.state is State.STARTED:  # A requeued delivery keeps its cause, but not its attempts.
+        return bool(cohort.cause) and cohort.attempts > 1
+    if cohort.state in (State.DUE, State.CLAIMED):
+        return bool(cohort.cause) and cohort.attempts > 0
+    # The outage of a database or a key provider counts no attempt.
+    return cohort.state is State.RETRYING or (
+        cohort.state is State.POSTPONED and bool(cohort.cause)
+    )
+
+
+def _succeeds(stats: Stats, tallies: Tallies, failed: list[Cohort]) -> bool:
+    """Return whether the handler has succeeded within the last minute, or since its last failure."""
+    within = max(min(each.since_last_attempt for each in failed), _RECENTLY)
+    if any(e.state is State.DONE and e.since_last_attempt < within for e in tallies.cohorts):
+        return True
+    # Only the latest done deliveries were read, and they may all belong to busier consumers.
+    row = next((e for e in stats.flow if (e.kind, e.name) == (tallies.kind, tallies.name)), None)
+    return row is not None and bool(row.handled_per_minute)
+
+
+def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
+    failed = list(filter(_has_failed, tallies.cohorts))
+    if cohort := _first_tried(each for each in failed if each.cause in KEY_CAUSES):
+        summary = _("'%(name)s' cannot decrypt messages, because a key is missing.")
+        summary %= {"name": tallies.name}
+        advice = advice_for(cohort.cause)
+        return _problem("missing_key", Level.ERROR, tallies, cohort, summary, advice)
+    attempts = sum(
+        each.number * max(each.attempts - (each.state is State.STARTED), 1) for each in failed
+    )
+    if attempts < MANY_ATTEMPTS or _succeeds(stats, tallies, failed):
+        return None
+    count, cohort = _count(tallies, failed), max(failed, key=lambda each: each.number)
+    summary = ngettext(
+        "'%(name)s' is failing: %(number)s message waits for a retry, and none has been handled since.",
+        "'%(name)s' is failing: %(number)s messages wait for a retry, and none has been handled since.",
+        count.number,
+    ) % {"name": tallies.name, "number": count}
+    advice = advice_for(cohort.cause)
+    return _problem("consumer_failing", Level.ERROR, tallies, cohort, summary, advice)
+
+
+def failing(stats: Stats) -> Iterator[Diagnosis]:
+    """Report each consumer or task that lacks a key, or has failed repeatedly and not succeeded since."""
+    return filter(None, (_failing(stats, tallies) for tallies in _handlers(stats)))
+
+
+def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that failed more than ``limits.lag`` ago, unless ``failing()`` does."""
+    for tallies in _handlers(stats):
+        failed = list(filter(_has_failed, tallies.cohorts))
+        cohort = _first_tried(failed)
+        if cohort and cohort.since_first_attempt > limits.lag and not _failing(stats, tallies):
+            count = _count(tallies, failed)
+            summary = ngettext(
+                "%(number)s message for '%(name)s' has failed and is being tried again.",
+                "%(number)s messages for '%(name)s' have failed and are being tried again.",
+                count.number,
+            ) % {"name": tallies.name, "number": count}
+            advice = advice_for(cohort.cause)
+            yield _problem("retrying", Level.WARNING, tallies, cohort, summary, advice)
+
+
+def _blocked_for(tallies: Tallies, cohort: Cohort) -> timedelta:
+    """Return for how long later deliveries have waited for one of this cohort, at most."""
+    if not cohort.is_blocking:
+        return _NONE
+    return min(max(cohort.since_first_attempt, cohort.age), tallies["blocked"].oldest or _NONE)
+
+
+def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each handler that runs for longer than ``limits.age`` and its time limit.
+
+    If later messages of its aggregate wait for it, their waiting time decides instead.
+    """
+    for tallies in _handlers(stats):
+        running = [each for each in tallies.cohorts if each.state is State.STARTED]
+        if not running:
+            continue
+        cohort = max(running, key=lambda each: min(each.age, _blocked_for(tallies, each)))
+        waited = min(cohort.age, _blocked_for(tallies, cohort))
+        summary = _(
+            "'%(name)s' has been handling one message for %(time)s, and later ones wait for it."
+        )
+        if waited <= limits.lag:
+            cohort = max(running, key=lambda each: each.age)
+            if cohort.age <= limits.age or cohort.age <= _time_limit(tallies):
+                continue
+            summary = _("'%(name)s' has been handling one message for %(time)s.")
+        summary %= {"name": tallies.name, "time": in_words(cohort.age)}
+        advice = _(
+            "Look for a database lock or a request without a timeout, and restart the worker. With a time"
+            " limit, a handler is interrupted automatically."
+        )
+        level = Level.ERROR if waited > limits.age else Level.WARNING
+        yield _problem("handler_hangs", level, tallies, cohort, summary, advice)
+
+
+def _time_limit(tallies: Tallies) -> timedelta:
+    own = declared.timeout if (declared := _declared(tallies)) else None
+    return own or outbox_settings().consumers.timeout or _NONE
+
+
+def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that wait behind a failed, postponed or dead one of their aggregate.
+
+    A wait above ``limits.lag`` is a warning, and one above ``limits.age`` is an error.
+    """
+    for tallies in _handlers(stats):
+        blockers = [
+            each
+            for each in tallies.cohorts
+            if each.is_blocking
+            and not each.is_unknown
+            and (each.state is State.DEAD or _has_failed(each) or _is_postponed(each))
+        ]
+        cohort = max(blockers, key=lambda each: _blocked_for(tallies, each), default=None)
+        if cohort is None or (waited := _blocked_for(tallies, cohort)) <= limits.lag:
+            continue
+        summary = _(
+            "Messages for '%(name)s' have waited for %(time)s behind an earlier one of their aggregate."
+        ) % {"name": tallies.name, "time": in_words(waited)}
+        advice = _("Retry or discard the earlier message. The others then follow.")
+        if cohort.state is State.DEAD:
+            advice = _(
+                "The earlier message is dead. Requeue or discard it. The others then follow."
+            )
+        level = Level.ERROR if waited > limits.age else Level.WARNING
+        yield _problem("consumer_blocked", level, tallies, cohort, summary, advice)
+
+
+def _is_postponed(cohort: Cohort) -> bool:
+    """Return whether the last attempt that ended was postponed, even if the next one is due or running."""
+    return cohort.state in _ACTIVE and cohort.cause == Cause.HANDLER_POSTPONED
+
+
+def postponed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the messages that are still postponed more than ``limits.age`` after their first attempt."""
+    for tallies in _handlers(stats):
+        cohort = _first_tried(filter(_is_postponed, tallies.cohorts))
+        if cohort and cohort.since_first_attempt > limits.age:
+            summary = _("A message for '%(name)s' has been postponed for %(time)s.")
+            summary %= {"name": tallies.name, "time": in_words(cohort.since_first_attempt)}
+            advice = _(
+                "A postponed message uses no attempts, so it never becomes a dead letter. If the handler"
+                " postpones it, fix the reason or discard the message. If it waits for another transaction,"
+                " end the database session that holds the lock, which may be that of a lost worker."
+            )
+            yield _problem("postponed", Level.WARNING, tallies, cohort, summary, advice)
