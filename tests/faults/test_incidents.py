@@ -28,7 +28,13 @@ from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.history.figures import TOTAL, Series
-from django_outbox.models import CONSUMER_SILENCE, SILENCE, ConsumerProcess, RelayProcess
+from django_outbox.models import (
+    CONSUMER_SILENCE,
+    SILENCE,
+    ConsumerProcess,
+    OutboxMessage,
+    RelayProcess,
+)
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.measuring import measure
@@ -264,6 +270,8 @@ def test_a_relay_is_killed(workers: Workers):
     let_silence_pass(RelayProcess, SILENCE)
     with transaction.atomic():
         enqueue("invoice.issued", {})
+    assert f":{relay.pid} " in diagnosed("no_relay", "warning").details
+    OutboxMessage.objects.update(available_at=F("available_at") - SILENCE)
     assert f":{relay.pid} " in diagnosed("no_relay", "error").details
     assert [each.state for each in collect_status().relays] == ["killed"]
 

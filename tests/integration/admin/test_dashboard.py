@@ -85,8 +85,8 @@ def test_a_broker_that_is_down_is_named_with_its_reason_and_since_when(browse):
 
 
 def test_without_a_relay_it_says_what_to_start(browse):
-    assert problems(browse("view").get(DASHBOARD))["no_relay"].level == "warning"
-    make(Status.PENDING)
+    assert problems(browse("view").get(DASHBOARD))["no_relay"].level == "info"
+    make(Status.PENDING, available_at=timezone.now() - timedelta(minutes=1))
     page = browse("view").get(DASHBOARD)
     assert problems(page)["no_relay"].level == "error"
     assert "1 message" in problems(page)["no_relay"].summary

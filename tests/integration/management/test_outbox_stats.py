@@ -66,6 +66,7 @@ def test_json_has_the_documented_keys(database):
         "broker_down",
         "brokers",
         "flow",
+        "deliveries",
         "consumers",
         "problems",
     }

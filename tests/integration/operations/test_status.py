@@ -119,7 +119,7 @@ def test_each_consumer_has_its_own_figures():
     found = {each.code: each for each in diagnose(collect_status())}
     assert found["dead_letters"].advice == advice_for(Cause.INVALID)
     assert found["consumer_behind"].level is Level.ERROR
-    assert (found["no_consumer"].level, found["no_consumer"].subject) == (Level.WARNING, "mail")
+    assert "no_consumer" not in found
 
 
 def test_a_large_backlog_is_a_lower_bound_and_hides_no_other(monkeypatch):
@@ -341,9 +341,12 @@ def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
         backlog.close_monitors()
 
 
-def test_a_queue_that_does_not_exist_is_unknown(plant: Plant, outbox_settings):
+def test_a_queue_that_does_not_exist_has_no_backlog(plant: Plant, outbox_settings):
     outbox_settings(TOPOLOGY={**plant.settings, "QUEUES": {"absent": {"BINDINGS": ["#"]}}})
     assert collect_status().flow[0].backlog is None
+    assert problems() == [("queue_missing", "error", "absent")]
+    outbox_settings(TOPOLOGY={**plant.settings, "QUEUES": {}})  # It was removed on purpose.
+    process(row={"stopped_at": timezone.now()}, transport="rabbitmq", queue="absent")
     assert problems() == [("queue_unknown", "warning", "absent")]
 
 

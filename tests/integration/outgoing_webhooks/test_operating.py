@@ -1,5 +1,6 @@
 """Diagnoses, metrics, pruning, erasure, and capturing webhooks in tests."""
 
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -12,14 +13,17 @@ from standardwebhooks import Webhook
 
 from django_outbox import webhooks
 from django_outbox.contrib import prometheus
-from django_outbox.models import Delivery, Destination, OutboxMessage
+from django_outbox.models import ConsumerProcess, Delivery, Destination, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
+from django_outbox.relay.process import Stop
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.models import Attempt, Endpoint
+from django_outbox.webhooks.outgoing.sender import Sender
 from tests.conftest import EVERY_DATABASE
+from tests.support.threads import Worker, wait_until
 from tests.support.webhooks import OUTBOX, place, send
 
 
@@ -43,6 +47,26 @@ def test_a_missing_or_slow_sender_is_diagnosed(endpoint):
     assert problems() == ["webhooks_behind"]
     send()
     assert problems() == []
+
+
+def test_a_sender_has_a_heartbeat_and_is_reported_if_it_is_killed(endpoint):
+    def senders():
+        return [row.attached for row in collect_status().flow]
+
+    endpoint()
+    with closing(Stop()) as stop:
+        thread = Worker(lambda: Sender().run(stop))
+        try:
+            wait_until(lambda: senders() == [1], "the sender is seen", every=0.1)
+        finally:
+            stop.set()
+            thread.result()
+    assert (senders(), problems()) == ([0], [])
+    ConsumerProcess.objects.update(stopped_at=None, seen_at=ago(minutes=2))
+    assert problems() == ["webhook_sender_missing"]
+    place(), Relay().drain()
+    Destination.objects.update(due_at=ago(minutes=1))
+    assert problems() == ["no_webhook_sender"]
 
 
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
