@@ -267,3 +267,119 @@ tests:
         eval_time: 16m
         exp_samples:
           - { labels: '{job="shop"}', value: 1 }
+
+  - name: an outage alerts although its diagnosis changes, but a short one and dead letters do not
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="no_relay", level="error", subject=""}'
+        values: 1 1 1 stale _ _ 1 1 1 stale
+      - series: 'django_outbox_problems{job="billing", code="broker_down", level="error", subject="default"}'
+        values: _ _ _ 1 1 stale _ _ _ 1 1
+      - series: 'django_outbox_database_up{job="billing"}'
+        values: 1x20
+      - series: 'django_outbox_problems{job="shop", code="no_consumer", level="error", subject="ledger"}'
+        values: 1 1 stale
+      - series: 'django_outbox_problems{job="shop", code="dead_letters", level="error", subject="ledger"}'
+        values: 1x20
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxOutage", alertstate="firing"})
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: an outage alerts although the process that served the metrics dies, but its restart does not
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="no_consumer", level="error", subject="ledger"}'
+        values: 1 1 stale
+      - series: 'django_outbox_database_up{job="billing"}'
+        values: 1 1 stale
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1 1 stale _ _ _ 1x20
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxOutage", alertstate="firing"})
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxUnwatched", alertstate="firing"})
+        eval_time: 2m15s
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: the process that serves the metrics keeps dying
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_database_up{job="billing"}'
+        values: 1x20 stale _ _ 1 stale _ _ 1 stale _ _ 1 stale _ _ 1 stale _ _ 1 stale _ _ 1 stale _ _ 1 stale _ _ 1
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1x60
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxUnwatched", alertstate="firing"})
+        eval_time: 11m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+
+  - name: an idle system has scaled to zero
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_relays_alive{job="shop"}'
+        values: 0x40
+      - series: 'django_outbox_oldest_due_seconds{job="shop"}'
+        values: 0x40
+      - series: 'django_outbox_problems{job="shop", code="no_relay", level="info", subject=""}'
+        values: 1x40
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1x40
+    promql_expr_test:
+      - expr: ALERTS
+        eval_time: 9m
+        exp_samples: []
+
+  - name: problems that are found in stored rows, and a deleted queue
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="queue_missing", level="error", subject="ledger"}'
+        values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="worker_killed", level="error", subject="ledger"}'
+        values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="handler_hangs", level="warning", subject="ledger"}'
+        values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="consumer_blocked", level="warning", subject="ledger"}'
+        values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="postponed", level="warning", subject="ledger"}'
+        values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="not_pruned", level="warning", subject="ledger"}'
+        values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="webhook_sender_missing", level="warning", subject="ledger"}'
+        values: 1x70
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxQueueMissing", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxWorkerKilled", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxHandlerHangs", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxConsumerBlocked", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxPostponed", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxNotPruned", alertstate="firing"})
+        eval_time: 61m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxSenderMissing", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }

@@ -6,6 +6,23 @@
 groups:
   - name: django-outbox
     rules:
+      - alert: OutboxOutage
+        # The other rules start their timers again when an outage changes its code or its subject. This one does
+        # not. It also bridges gaps of a minute, and keeps the last known outage if no process serves the metrics.
+        expr: |
+          max by (job) (max_over_time(django_outbox_problems{level="error", code!~"dead|dead_letters"}[1m])) > 0
+            or (
+              max by (job) (max_over_time(django_outbox_problems{level="error", code!~"dead|dead_letters"}[5m])) > 0
+                unless max by (job) (django_outbox_database_up) == 1
+            )
+        for: 2m
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#fix-stuck-messages
+          summary: Messages have not been getting through for two minutes.
+          description: >-
+            The dashboard in the Django admin and manage.py outbox_stats list the current problems.
+
       - alert: OutboxMessagesWait
         expr: max by (job) (django_outbox_oldest_due_seconds) > 300
         for: 1m
@@ -19,12 +36,13 @@ groups:
             failing, or the relays are too slow.
 
       - alert: OutboxNoRelay
-        expr: max by (job) (django_outbox_relays_alive) < 1
+        # A system that has scaled to zero needs no relay until a message is due.
+        expr: max by (job) (django_outbox_relays_alive) < 1 and max by (job) (django_outbox_oldest_due_seconds) > 0
         for: 2m
         labels: { severity: page }
         annotations:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#no-relay-is-running
-          summary: No relay is running.
+          summary: No relay is running, and messages are waiting.
           description: >-
             New messages are stored but not published. Start manage.py outbox_relay. No messages are lost.
 
@@ -137,6 +155,76 @@ groups:
           summary: Most attempts of {{ $labels.subject }} fail.
           description: >-
             The dashboard shows the last error. Fix the handler, and then requeue any dead letters.
+
+      - alert: OutboxQueueMissing
+        expr: max by (job, subject) (django_outbox_problems{code="queue_missing"}) > 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-queue-was-deleted
+          summary: The queue {{ $labels.subject }} does not exist, and its messages are lost.
+          description: >-
+            Run manage.py outbox_topology, and then replay the messages that the queue has missed.
+
+      - alert: OutboxWorkerKilled
+        expr: max by (job, subject) (django_outbox_problems{code="worker_killed"}) > 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-message-kills-its-worker
+          summary: Workers keep dying while {{ $labels.subject }} handles the same message.
+          description: >-
+            The dashboard names the message. Fix the handler, or discard the message.
+
+      - alert: OutboxHandlerHangs
+        expr: max by (job, subject) (django_outbox_problems{code="handler_hangs"}) > 0
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-handler-hangs
+          summary: A handler of {{ $labels.subject }} has been running for too long.
+          description: >-
+            The dashboard names the handler, its worker and the message. Look for a lock or a request without a timeout.
+
+      - alert: OutboxConsumerBlocked
+        expr: max by (job, subject) (django_outbox_problems{code="consumer_blocked"}) > 0
+        for: 5m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#messages-are-blocked
+          summary: Messages for {{ $labels.subject }} wait behind an earlier one of their aggregate.
+          description: >-
+            The dashboard names the earlier message. Retry, requeue or discard it.
+
+      - alert: OutboxPostponed
+        expr: max by (job, subject) (django_outbox_problems{code="postponed"}) > 0
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-message-is-postponed-for-too-long
+          summary: A message for {{ $labels.subject }} has been postponed for longer than ALERT_AGE.
+          description: >-
+            The dashboard names the message and the reason. It never becomes a dead letter by itself.
+
+      - alert: OutboxNotPruned
+        expr: max by (job, subject) (django_outbox_problems{code="not_pruned"}) > 0
+        for: 1h
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#old-messages-are-not-pruned
+          summary: Old messages are not being pruned.
+          description: >-
+            Add --prune to outbox_relay or outbox_consume, or run manage.py outbox_prune daily.
+
+      - alert: OutboxSenderMissing
+        expr: max by (job, subject) (django_outbox_problems{code="webhook_sender_missing"}) > 0
+        for: 2m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-process-has-disappeared
+          summary: Webhook senders have disappeared and have not been replaced.
+          description: >-
+            These processes were killed, or their machine is down. Start replacements.
 
       - alert: OutboxMissingKey
         expr: max by (job, subject) (django_outbox_problems{code="missing_key"}) > 0
@@ -256,15 +344,19 @@ groups:
             Raise the endpoint's concurrency limit, or start another manage.py outbox_webhooks.
 
       - alert: OutboxUnwatched
-        # The second line detects a job that reported within the last day and no longer does.
+        # The second line detects a job that reported within the last day and no longer does. The next two detect
+        # a job that has reported for less than half of the last five minutes, because its process keeps dying.
         expr: |
           max by (job) (django_outbox_database_up) < 1
             or (max by (job) (max_over_time(django_outbox_database_up[1d])) unless max by (job) (django_outbox_database_up))
+            or (sum_over_time((max by (job) (django_outbox_database_up))[5m:15s]) < 10
+              and max by (job) (max_over_time(django_outbox_database_up[1d] offset 5m)))
             or absent_over_time(django_outbox_database_up[1d])
-        for: 5m
+        for: 90s
         labels: { severity: page }
         annotations:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#the-status-is-unknown
           summary: The outbox metrics are unavailable.
           description: >-
-            Either no process is serving the outbox metrics, or no process can read the outbox tables.
+            Either no process is serving the outbox metrics, or no process can read the outbox tables. If a relay
+            served them, that relay may have died, so that no messages are published.
