@@ -6,9 +6,11 @@ These problems outlast a restart of the workers, and each names a message to loo
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
 
+from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
@@ -223,6 +225,12 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def _time_limit(tallies: Tallies) -> timedelta:
     own = declared.timeout if (declared := _declared(tallies)) else None
+    if tallies.kind == TASK:
+        with suppress(Exception):  # This process may lack the task, or its module may be broken.
+            from django_outbox.django_tasks.options import options_for
+
+            task = import_string(tallies.name)
+            own = options_for(task, tallies.name, task.backend).timeout
     return own or outbox_settings().consumers.timeout or _NONE
 
 

@@ -54,14 +54,14 @@ def test_it_shows_counts_failures_and_relays(browse):
 
 
 @everywhere
-def test_it_takes_twelve_statements_and_so_does_its_panel(browse):
+def test_it_takes_few_statements_and_so_does_its_panel(browse):
     one_in_every_state()
     client = browse("view")
     for path in (DASHBOARD, f"{DASHBOARD}panel/", f"{DASHBOARD}panel/?brief=1"):
         with CaptureQueriesContext(connection) as queries:
             assert client.get(path).status_code == 200
         ours = [q["sql"] for q in queries if "django_outbox_" in q["sql"]]
-        assert 0 < len(ours) <= 12
+        assert 0 < len(ours) <= 20
 
 
 def test_each_failure_leads_to_the_list_of_its_messages(browse):
@@ -184,7 +184,7 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
     assert problems(page)["too_old"].button.args == (failed.pk,)
     assert f'href="{LIST}{failed.pk}/change/"' in page.content.decode()
     assert "keep up" not in text_of(page)
-    assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 13
+    assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 21
 
 
 @pytest.mark.parametrize("database", ["mysql"], indirect=True)

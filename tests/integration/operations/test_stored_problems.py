@@ -13,6 +13,7 @@ from django.utils import timezone
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.django_tasks import task_options
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import (
     ConsumerProcess,
@@ -37,6 +38,7 @@ from tests.integration.operations.test_status import deliver, health, problems, 
 from tests.support.deliveries import SETTINGS, consume, make_due, send
 from tests.support.messages import received
 from tests.support.plants import plant
+from tests.support.tasks import task
 from tests.support.threads import wait_until
 
 __all__ = ["plant"]
@@ -129,6 +131,21 @@ def test_a_long_call_that_delays_nothing_is_a_warning_unless_its_time_limit_allo
     assert problems() == []
     let_pass(30)
     assert problems() == [(code, "warning", "ledger") for code in expected]
+
+
+@task
+@task_options(timeout=7200)
+def export():
+    pass
+
+
+def test_a_task_may_run_until_its_own_time_limit():
+    process(consumer="django-tasks")
+    deliver("django-tasks", queue="default", **running(45))
+    Delivery.objects.update(topic=f"django-task.default.{export.module_path}")
+    assert problems() == []
+    let_pass(90)
+    assert problem("handler_hangs").task == export.module_path
 
 
 @everywhere
