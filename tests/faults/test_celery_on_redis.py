@@ -33,10 +33,8 @@ __all__ = ["redis_server", "workers"]
 
 @pytest.fixture
 def redis_url() -> Iterator[str]:
-    services.require(services.REDIS_URL, "Redis")
-    url = services.own_redis_url()
-    yield url
-    redis.Redis.from_url(url).flushdb()
+    with services.own_redis() as url:
+        yield url
 
 
 def test_an_event_takes_effect_once_and_a_task_that_raises_is_tried_again(

@@ -13,7 +13,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-import redis
 from celery import Celery
 from django.contrib.auth.models import User
 from django.core.management import call_command
@@ -94,19 +93,18 @@ def stage(
 ) -> Iterator[Stage]:
     transport = getattr(request, "param", "database")
     if transport == "celery":
-        services.require(services.REDIS_URL, "Redis")
-        url, queue = services.own_redis_url(), f"ledger.{uuid4().hex[:8]}"
-        app = Celery("project", broker=url, set_as_current=False)
-        monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
-        options = {"APP": f"{__name__}:app", "QUEUE": queue, "TASKS": {"#": "ledger.book"}}
-        backend = "django_outbox.publishers.celery.CeleryPublisher"
-        outbox_settings(PUBLISHERS={"default": {"BACKEND": backend, **options}}, ALERT_LAG=1)
-        yield Stage(
-            partial(workers.celery, {"CONSUMERS": RETRIES}, url, queue, **QUICKLY),
-            queue,
-            "ledger.book",
-        )
-        redis.Redis.from_url(url).flushdb()
+        with services.own_redis() as url:
+            queue = f"ledger.{uuid4().hex[:8]}"
+            app = Celery("project", broker=url, set_as_current=False)
+            monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
+            options = {"APP": f"{__name__}:app", "QUEUE": queue, "TASKS": {"#": "ledger.book"}}
+            backend = "django_outbox.publishers.celery.CeleryPublisher"
+            outbox_settings(PUBLISHERS={"default": {"BACKEND": backend, **options}}, ALERT_LAG=1)
+            yield Stage(
+                partial(workers.celery, {"CONSUMERS": RETRIES}, url, queue, **QUICKLY),
+                queue,
+                "ledger.book",
+            )
         return
     outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
     if transport != "database":

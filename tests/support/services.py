@@ -6,9 +6,14 @@ reason; where ``CI`` is set it is an error instead.
 
 from __future__ import annotations
 
+import fcntl
 import os
 import shutil
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import lru_cache
+from pathlib import Path
+from tempfile import gettempdir
 from typing import NoReturn
 from urllib.parse import urlsplit
 
@@ -62,7 +67,21 @@ def session_name(prefix: str = "outbox_test") -> str:
     return f"{prefix}_{os.getpid()}"
 
 
-def own_redis_url() -> str:
-    """A database of Redis that this process may empty, while up to three others run tests too."""
-    number = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw"))
-    return f"{REDIS_URL.rpartition('/')[0]}/{12 + number % 4}"
+@contextmanager
+def own_redis() -> Iterator[str]:
+    """The URL of a database of Redis that no other test uses meanwhile. It is emptied afterwards.
+
+    The tests empty only the last four databases, so further processes wait for their turn.
+    """
+    import redis
+
+    require(REDIS_URL, "Redis")
+    number = 12 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
+    url = f"{REDIS_URL.rpartition('/')[0]}/{number}"
+    with Path(gettempdir(), f"outbox-test-redis-{os.getuid()}-{number}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        try:
+            yield url
+        finally:
+            with redis.Redis.from_url(url) as client:
+                client.flushdb()

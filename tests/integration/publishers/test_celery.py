@@ -61,10 +61,8 @@ def app_on(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
 @pytest.fixture
 def redis_url() -> Iterator[str]:
     """A database of the Redis server that no worker of another test reads."""
-    services.require(services.REDIS_URL, "Redis")
-    url = services.own_redis_url()
-    yield url
-    redis.Redis.from_url(url).flushdb()
+    with services.own_redis() as url:
+        yield url
 
 
 def task_queue(rabbitmq: Broker) -> str:

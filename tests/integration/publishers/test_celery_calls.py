@@ -13,7 +13,6 @@ from typing import Any
 from uuid import uuid4
 
 import pytest
-import redis
 from celery import Celery, chain, chord, group
 from celery.app.amqp import AMQP
 from celery.app.trace import trace_task
@@ -67,10 +66,8 @@ pytestmark = pytest.mark.usefixtures("no_app_stays")
 @pytest.fixture
 def results() -> Iterator[str]:
     """Where results are kept."""
-    services.require(services.REDIS_URL, "Redis")
-    url = services.own_redis_url()
-    yield url
-    redis.Redis.from_url(url).flushdb()
+    with services.own_redis() as url:
+        yield url
 
 
 @pytest.fixture(params=["rabbitmq", pytest.param("redis", marks=pytest.mark.thorough)])
