@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import argparse
+import re
 from collections.abc import Iterator
+from typing import Any
 
 import django
 from django.conf import settings
@@ -70,5 +72,23 @@ def _options(parser: argparse.ArgumentParser, prefix: str = "") -> Iterator[tupl
             yield prefix + name, action.help or " or ".join(action.choices or ())
 
 
+_TABLE = re.compile(r"<table.*?</table>", re.DOTALL)
+#: A long word of code, which Sphinx keeps on one line.
+_LONG_WORD = re.compile(r'<span class="pre">([^<]{22,})</span>')
+
+
+def wrap_long_names(
+    app: Sphinx, page: str, template: str, context: dict[str, Any], doctree: object
+) -> None:
+    """Let long names in tables wrap after a separator, so that the tables fit the page."""
+
+    def breakable(word: re.Match[str]) -> str:
+        return re.sub(r"(?<=[_./,=(\[])", "<wbr>", word[1])
+
+    if "body" in context:
+        context["body"] = _TABLE.sub(lambda t: _LONG_WORD.sub(breakable, t[0]), context["body"])
+
+
 def setup(app: Sphinx) -> None:
     app.add_directive("command", Command)
+    app.connect("html-page-context", wrap_long_names)
