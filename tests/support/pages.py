@@ -77,7 +77,7 @@ class Reader:
         """Run each command of a block, and compare its output with what stands below it."""
         for command in text.removeprefix("$ ").split("\n$ "):
             line, _, expected = command.partition("\n")
-            if "outbox_consume" in line:
+            if "outbox_consume" in line and "--once" not in line:
                 self._consume(line, expected)
             elif line:
                 output = self._run(["bash", "-c", line], fails="\nCommandError: " in expected)
