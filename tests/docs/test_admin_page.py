@@ -7,10 +7,12 @@ from pathlib import Path
 
 from django.contrib import admin
 
-from django_outbox.admin import OutboxMessageAdmin, actions, dashboard, lists
+from django_outbox.admin import OutboxMessageAdmin, actions, dashboard, lists, problems
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.models import ExternalCall, OutboxMessage
 from django_outbox.operations.messages.changes import CHUNK
+from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
+from django_outbox.operations.pauses.status import RECENT
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
 
@@ -36,6 +38,11 @@ def test_the_numbers_are_the_real_ones() -> None:
     assert f"up to {lists.COUNTED:,}" in text
     assert f"at most {actions.MOST:,} matches" in text
     assert (CHUNK, "a thousand messages each" in text) == (1_000, True)
+    assert f"the {dashboard.STEPS} that most need attention" in text
+    assert (problems.ALIKE, "the first three are shown" in text) == (3, True)
+    assert f"first {GROUPED:,} retrying and the latest {GROUPED:,} dead" in text
+    assert f"latest {SEARCHED:,} of all consumers" in text
+    assert f"latest {RECENT:,} messages" in text
     assert (dashboard.SECONDS, "every five seconds" in text) == (5, True)
 
 
