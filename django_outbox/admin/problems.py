@@ -11,6 +11,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
+from django_outbox.admin.steps import Step
 from django_outbox.operations.diagnoses import Button, Diagnosis
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import CONSUMER
@@ -31,16 +32,24 @@ class Problem:
     """The number of further problems of this kind, which are not shown."""
 
 
-def problems(admin: MessagesAdmin, links: Links, diagnoses: Sequence[Diagnosis]) -> list[Problem]:
-    """Return the first few problems of each kind, in the order of ``diagnoses``."""
-    total, seen = Counter((each.code, each.level) for each in diagnoses), Counter[object]()
-    found = []
+def problems(
+    admin: MessagesAdmin, links: Links, diagnoses: Sequence[Diagnosis], steps: Sequence[Step] = ()
+) -> list[Problem]:
+    """Return the problems in the order of ``diagnoses``.
+
+    Of those that the pages of ``steps`` also show, only the first few of each kind are returned.
+    """
+    elsewhere = {id(each) for step in steps for each in step.problems}
+    total = Counter((each.code, each.level) for each in diagnoses if id(each) in elsewhere)
+    found, seen = [], Counter[object]()
     for each in diagnoses:
-        kind = (each.code, each.level)
-        seen[kind] += 1
-        if seen[kind] <= ALIKE:
+        kind, more = (each.code, each.level), 0
+        if id(each) in elsewhere:
+            seen[kind] += 1
+            if seen[kind] > ALIKE:
+                continue
             more = total[kind] - ALIKE if seen[kind] == ALIKE else 0
-            found.append(Problem(each, _links(admin, links, each), more))
+        found.append(Problem(each, _links(admin, links, each), more))
     return found
 
 

@@ -235,8 +235,9 @@ def _by_step(diagnoses: Sequence[Diagnosis]) -> dict[tuple[str, str], list[Diagn
     for each in diagnoses:
         if each.task:
             found[TASK, each.task].append(each)
-        if each.subject and not each.code.startswith("broker_"):
-            found["", each.subject].append(each)
+        if (each.consumer or each.subject) and not each.code.startswith("broker_"):
+            for name in {each.consumer, each.subject} - {""}:
+                found["", name].append(each)
         elif each.code in _OF_THE_OUTBOX:
             found[OUTBOX, ""].append(each)
     return found

@@ -110,7 +110,7 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
     assert f"ValueError: {ESCAPED}" in page_of(row, revealed=True)
 
     letter = f"{LIST}dead-letters/?queue=consumer%3Aledger&id={row.message_id}"
-    assert letter.replace("&", "&amp;") in page
+    assert f"{LIST}consumers/consumer/?name=ledger" in page
     shown = viewer.get(letter).content.decode()
     assert LOCATION in shown
     assert "Lovelace" not in shown

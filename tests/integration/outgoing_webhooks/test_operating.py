@@ -80,7 +80,7 @@ def test_all_endpoints_share_one_row_of_the_flow(endpoint, receiver, client):
 
     page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard"))
 
-    [(row, _)] = page.context["flow"]
+    [row] = [each.flow for each in page.context["steps"] if each.flow]
     assert (row.kind, row.name) == ("outgoing", "webhooks")
     assert [each.number for each in (row.backlog, row.retrying, row.dead)] == [2, 1, 1]
     assert (row.handled_per_minute, row.failed_per_minute) == (2, 1)
@@ -98,11 +98,12 @@ def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receive
     page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard"))
 
     linked = {
-        each.code.removeprefix("webhook_endpoints_"): list(
+        each.diagnosis.code.removeprefix("webhook_endpoints_"): list(
             client.get(url).context["cl"].result_list
         )
-        for each, url in page.context["problems"]
-        if each.code != "no_relay"
+        for each in page.context["problems"]
+        if each.diagnosis.code != "no_relay"
+        for _label, url in each.links
     }
     assert linked == {
         "unreadable": [unreadable],
