@@ -17,6 +17,7 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import active_pauses, pause
 from django_outbox.relay.loop import Relay
+from tests.integration.admin.conftest import make
 from tests.support.deliveries import send
 
 pytestmark = pytest.mark.usefixtures("database")
@@ -105,6 +106,7 @@ def test_the_commands_pause_list_and_resume():
 
 def test_an_older_relay_is_reported():
     Relay().drain()
+    make("published", topic="order.placed")
     assert command("outbox_pause", "--topic", "order.#", "--reason", "why")[1] == ""
     RelayProcess.objects.create(name="old-host:1")
     assert "old-host:1" in command("outbox_pause", "--topic", "order.#", "--reason", "why")[1]
