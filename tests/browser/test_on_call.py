@@ -164,7 +164,7 @@ def test_who_is_logged_out_is_told_that_the_figures_are_old(sit_down: Any):
 def test_a_refresh_leaves_the_focus_where_it_is(sit_down: Any):
     RelayProcess.objects.create(name="host:1")
     make()
-    page = sit_down("view").visit(f"{LIST}dashboard/")
+    page = sit_down("view", "requeue").visit(f"{LIST}dashboard/")
     link = page.get_by_role("link", name="Requeue or discard")
     link.focus()
     make()
@@ -189,7 +189,7 @@ def test_what_failed_in_one_way_is_requeued_from_the_dashboard(sit_down: Any):
 def test_a_problem_is_reached_and_acted_on_by_keyboard(sit_down: Any):
     RelayProcess.objects.create(name="host:1")
     make()
-    page = sit_down("view").visit(f"{LIST}dashboard/")
+    page = sit_down("view", "requeue").visit(f"{LIST}dashboard/")
     page.get_by_role("link", name="What to do").focus()
     page.keyboard.press("Enter")
     page.keyboard.press("Tab")
