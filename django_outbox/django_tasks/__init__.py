@@ -158,7 +158,7 @@ class OutboxBackend(BaseTaskBackend):
         return find_result(result_id, framework_of_backend(self))
 
     def save_metadata(self, result_id: str, metadata: dict[str, Any]) -> None:
-        """Refuse to store metadata, which only versions 0.10 and 0.11 of the backport have."""
+        """Refuse to store metadata, which only version 0.11 of the backport has."""
         raise NotImplementedError(
             "OutboxBackend does not store the metadata of tasks, because Django's tasks have none."
             " Store it in a model of your own."

@@ -74,7 +74,7 @@ class Framework:
     ) -> TaskResult[..., Any]:
         """Build a ``TaskResult`` from a stored status, stored errors and Django's other fields."""
         values["status"] = self._statuses[status]
-        if "metadata" in self._fields:  # Versions 0.10 and 0.11.
+        if "metadata" in self._fields:  # Only version 0.11.
             values["metadata"] = {}
         result: TaskResult[..., Any]
         if "errors" in self._fields:

@@ -14,12 +14,16 @@ DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.s
 
 
 @pytest.mark.thorough
-def test_the_consumer_of_another_teams_event_is_tested_with_the_keys_of_the_page(tmp_path):
+def test_the_example_tests_pass_with_the_keys_of_the_page(tmp_path):
     (tmp_path / "manage.py").touch()  # by which pytest-django finds the project
     (tmp_path / "ledger").mkdir()
     (tmp_path / "ledger/__init__.py").touch()
     (tmp_path / "ledger/settings.py").write_text(SETTINGS)
-    headings = ("Test settings with keys", "Test a consumer of another team's event")
+    headings = (
+        "Test settings with keys",
+        "Test a consumer of another team's event",
+        "Test delayed work",
+    )
     text = "\n".join(section("howto/test-your-code.md", heading) for heading in headings)
     blocks = Reader(tmp_path).do(text)
     assert blocks[-1].text.startswith("$ pytest")
