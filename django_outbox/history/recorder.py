@@ -7,6 +7,7 @@ handling of a message.
 from __future__ import annotations
 
 import logging
+import os
 import random
 import threading
 from collections import defaultdict, deque
@@ -49,6 +50,8 @@ _TASK_PREFIX: Final = f"{DJANGO_TASKS}."
 #: The names of the Django tasks, by topic.
 _tasks: dict[str, str] = {}
 _current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", default=None)
+if hasattr(os, "register_at_fork"):  # A child has no thread that writes, and the lock may be held.
+    os.register_at_fork(after_in_child=lambda: _current.set(None))
 
 
 class Recorder:
