@@ -93,7 +93,12 @@ def pattern_regex(pattern: str) -> str:
 @lru_cache(maxsize=4096)
 def matches(pattern: str, topic: str) -> bool:
     """Return whether the topic matches the pattern."""
-    return re.match(pattern_regex(pattern), topic) is not None
+    return _compiled(pattern).match(topic) is not None
+
+
+@lru_cache(maxsize=16_384)  # The re module keeps only 512, and a project may have more consumers.
+def _compiled(pattern: str) -> re.Pattern[str]:
+    return re.compile(pattern_regex(pattern))
 
 
 def subscribes(pattern: str, topic: str) -> bool:
