@@ -11,9 +11,13 @@ from django.utils import timezone, translation
 
 from django_outbox.databases.clock import EPOCH
 from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, Figures, Series
+from django_outbox.models import Destination
 from django_outbox.operations.monitoring import charts
 from django_outbox.operations.monitoring.charts import history_of, round_number, round_seconds
+from tests.integration.admin.conftest import LIST, browse
 from tests.support.history import store
+
+__all__ = ["browse"]
 
 pytestmark = pytest.mark.usefixtures("database")
 NOON = 30_000_000 - 30_000_000 % 1440 + 720
@@ -95,3 +99,11 @@ def test_an_axis_holds_the_highest_value_and_has_a_whole_middle(most):
     for top in (round_number(most), round_seconds(most)):
         assert most <= top <= max(3 * most, 2)
         assert top % 2 == 0
+
+
+def test_the_dashboard_and_a_consumer_s_page_each_show_their_own_figures(browse):
+    store(NOON, {TOTAL: Figures(backlog=75), Series("consumer", "ledger"): Figures(backlog=42)})
+    client = browse("view")
+    assert "Backlog: latest 75" in client.get(f"{LIST}dashboard/").text
+    Destination.objects.create(kind="consumer", name="ledger")
+    assert "Backlog: latest 42" in client.get(f"{LIST}consumers/consumer/?name=ledger").text
