@@ -131,7 +131,7 @@ class Recorder:
                 self._store(now, measure)
         except Exception as error:
             if not self._is_failing:
-                logger.info(
+                logger.debug(
                     "The history for the admin's charts could not be stored (%s). Messages are not"
                     " affected. If the database is up, run migrate.",
                     class_name(error),

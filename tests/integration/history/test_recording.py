@@ -186,14 +186,16 @@ def test_a_missing_table_disturbs_nothing_and_the_counts_are_stored_later(caplog
     try:
         send(1, 2)
         assert "2 messages" in consume()
-        with caplog.at_level(logging.INFO, "django_outbox"):
+        with caplog.at_level(logging.DEBUG, "django_outbox"):
             caplog.clear()
             write(writer, is_last=True)
             write(writer, is_last=True)
     finally:
         with connection.cursor() as cursor:
             cursor.execute(f"ALTER TABLE no_history RENAME TO {table}")
-    assert [each.event for each in caplog.records] == ["history_failed"]
+    assert [each.event for each in caplog.records if each.name == recorder.__name__] == [
+        "history_failed"
+    ]
     write(writer, is_last=True)
     assert recorded(RELAYS) == Figures(0, 2)
 
