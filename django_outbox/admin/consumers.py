@@ -96,7 +96,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         "subject": step,
         "patterns": patterns,
         "problems": [
-            replace(each, links=[link for link in each.links if link[1] != step.url])
+            replace(each, links=[link for link in each.links if not link[1].startswith(step.url)])
             for each in problems(admin, links, step.problems)
         ],
         "pauses": [*own, *of_topics],

@@ -137,6 +137,7 @@ class _Group:
     count: Count
     url: str
     advice: str
+    actions: list[str]
 
 
 def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
@@ -156,7 +157,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         for each in FAILED
         if step.number(each)
     }
-    groups = _groups(links, step, failed)
+    groups = _groups(admin, links, step, failed)
     number = _page_number(request)
     part = slice((number - 1) * PER_PAGE, number * PER_PAGE + 1)
     if key:
@@ -212,7 +213,7 @@ def _sample(
 
 
 def _groups(
-    links: Links, step: Step, failed: dict[str, list[tuple[Delivery, Fault]]]
+    admin: MessagesAdmin, links: Links, step: Step, failed: dict[str, list[tuple[Delivery, Fault]]]
 ) -> list[_Group]:
     groups = [
         _Group(
@@ -223,9 +224,11 @@ def _groups(
             links.consumer(step.kind, step.name, state, fault=fault.key),
             # The advice for an ordinary exception only says where to find its traceback.
             "" if fault.cause == Cause.RAISED else str(advice_for(fault.cause)),
+            actions_on(admin, links.request, state),
         )
         for state, sample in failed.items()
         for fault, number in Counter(fault for _delivery, fault in sample).items()
+        if fault.error or state != "due"
     ]
     return sorted(groups, key=lambda each: -each.count.number)
 

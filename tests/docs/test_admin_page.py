@@ -40,7 +40,7 @@ def test_the_numbers_are_the_real_ones() -> None:
     assert (CHUNK, "a thousand messages each" in text) == (1_000, True)
     assert f"the {dashboard.STEPS} that most need attention" in text
     assert (problems.ALIKE, "the first three are shown" in text) == (3, True)
-    assert f"first {GROUPED:,} retrying and the latest {GROUPED:,} dead" in text
+    assert f"up to {GROUPED:,} retrying, due and dead" in text
     assert f"latest {SEARCHED:,} of all consumers" in text
     assert f"latest {RECENT:,} messages" in text
     assert (dashboard.SECONDS, "every five seconds" in text) == (5, True)

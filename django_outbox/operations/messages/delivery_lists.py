@@ -25,8 +25,8 @@ from django_outbox.tenants import bound_to_outbox
 
 #: The lists of finished deliveries, which are not counted, by the names that URLs use.
 FINISHED: Final = {"handled": State.DONE, "discarded": State.DISCARDED}
-#: The states whose deliveries are grouped by their failure.
-FAILED: Final = ("retrying", "dead")
+#: The states whose deliveries are grouped by their failure. A retry that is due counts as due.
+FAILED: Final = ("retrying", "dead", "due")
 #: How many deliveries of one state are inspected to group their failures.
 GROUPED = 1_000
 #: How many of the latest finished deliveries, of all destinations, are searched for one list.

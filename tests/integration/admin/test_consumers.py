@@ -159,6 +159,9 @@ def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(bro
     assert ids(*to("ledger").due()) == ids(failing[1], failing[2])
     entry = AuditEntry.objects.get(action="deliveries.requeue")
     assert (entry.count, entry.outcome, LogEntry.objects.count()) == (2, "done", 1)
+    publish(0)
+    groups = client.get(LEDGER).context["groups"]
+    assert [(it.state, it.count.number) for it in groups] == [("due", 2), ("retrying", 1)]
 
 
 @everywhere

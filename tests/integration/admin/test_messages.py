@@ -87,7 +87,7 @@ def test_times_are_asked_for_and_shown_in_the_current_time_zone(browse, settings
     assert shown(client, "?since=2026-06-01T13:00") == {"a.b"}
     assert shown(client, "?since=2026-06-01T13:01") == set()
     page = client.get(LIST).content.decode()
-    assert re.search(r'<time datetime="2026-06-01T10:00:00\+00:00">[^<]* 13:00:00</time>', page)
+    assert re.search(r'<time datetime="2026-06-01T10:00:00\+00:00">[^<]* 13:00:00 \S+</time>', page)
 
 
 @pytest.mark.parametrize("query", ["?topic=in*oice", "?since=tomorrow", "?state=unheard-of"])
