@@ -8,6 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import closing
+from math import inf
+from time import monotonic
 from typing import Any, ClassVar, Final, Protocol, TypeAlias
 
 #: Values that tell a session from all others, including those of another server. It is None if the
@@ -31,10 +33,14 @@ class Sessions(Protocol):
     def is_between_transactions(self, driver: Any) -> bool:
         """Return False if the connection is certainly in a transaction."""
 
-    def is_working(self, driver: Any, session: Session) -> bool:
+    def is_working(
+        self, driver: Any, session: Session, since: float = -inf, is_stalled: bool = False
+    ) -> bool:
         """Return whether ``session`` runs a statement, or has finished one within the last second.
 
-        For an unknown session, return whether any statement has been running for a second or more.
+        For an unknown session, return whether any statement has been running for a second or more,
+        and began after the monotonic time ``since``. If the client ``is_stalled``, which means that
+        it receives nothing, a session that waits to send its result does not count.
         """
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
@@ -48,6 +54,12 @@ def _rows(driver: Any, sql: str, params: Sequence[Any] | None = None) -> list[tu
     with closing(driver.cursor()) as cursor:
         cursor.execute(sql, params)
         return list(cursor.fetchall())
+
+
+def _has_any_begun(ages: list[tuple[Any, ...]], since: float) -> bool:
+    # The clock is read after the server's, so a delayed answer cannot make a statement seem older.
+    # MySQL counts in whole seconds.
+    return any(float(age) <= monotonic() - since + 1 for (age,) in ages)
 
 
 class _PostgreSQL:
@@ -80,14 +92,22 @@ class _PostgreSQL:
     def _same(self, session: tuple[Any, ...]) -> str:
         return self._SAME_TRANSACTION if len(session) == 1 else self._SAME
 
-    def is_working(self, driver: Any, session: Session) -> bool:
+    def is_working(
+        self, driver: Any, session: Session, since: float = -inf, is_stalled: bool = False
+    ) -> bool:
+        runs = self._RUNS
+        if is_stalled:
+            runs += " AND wait_event IS DISTINCT FROM 'ClientWrite'"
         if session is None:
-            condition = (
-                "datname = current_database() AND backend_type = 'client backend' AND"
-                f" {self._RUNS} AND coalesce(state_change < {self._RECENT}, TRUE)"
+            ages = _rows(
+                driver,
+                "SELECT coalesce(extract(epoch FROM clock_timestamp() - state_change), 0)"
+                " FROM pg_stat_activity WHERE datname = current_database()"
+                f" AND backend_type = 'client backend' AND {runs}"
+                f" AND coalesce(state_change < {self._RECENT}, TRUE)",
             )
-        else:
-            condition = f"{self._same(session)} AND ({self._RUNS} OR state_change > {self._RECENT})"
+            return _has_any_begun(ages, since)
+        condition = f"{self._same(session)} AND ({runs} OR state_change > {self._RECENT})"
         return bool(_rows(driver, f"SELECT 1 FROM pg_stat_activity WHERE {condition}", session))
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
@@ -117,12 +137,17 @@ class _MySQL:
     def is_between_transactions(self, driver: Any) -> bool:
         return True
 
-    def is_working(self, driver: Any, session: Session) -> bool:
+    def is_working(
+        self, driver: Any, session: Session, since: float = -inf, is_stalled: bool = False
+    ) -> bool:
+        sessions = self._SESSIONS
+        if is_stalled:
+            sessions += " COALESCE(state, '') NOT IN ('Writing to net', 'Sending to client') AND"
         if session is None:
             condition = "db = DATABASE() AND command IN ('Query', 'Execute') AND time >= 1"
-        else:
-            condition = f"{self._SAME} AND (command <> 'Sleep' OR time < 1)"
-        return bool(_rows(driver, f"SELECT 1 {self._SESSIONS} {condition}", session))
+            return _has_any_begun(_rows(driver, f"SELECT time {sessions} {condition}"), since)
+        condition = f"{self._SAME} AND (command <> 'Sleep' OR time < 1)"
+        return bool(_rows(driver, f"SELECT 1 {sessions} {condition}", session))
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         for (number,) in _rows(driver, f"SELECT id {self._SESSIONS} {self._SAME}", session):

@@ -18,6 +18,8 @@ from __future__ import annotations
 import logging
 import os
 import socket
+import struct
+import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -47,6 +49,8 @@ _SLOW_FAILURE: Final = 1.5
 _IDLE_TICKS: Final = 40
 #: For this many seconds, a thread tries to reach the server in order to end an abandoned session.
 _KEEP_TRYING: Final = 600.0
+#: Linux's ``struct tcp_info``, up to the milliseconds since data was last received.
+_TCP_INFO: Final = struct.Struct("52xI")
 
 T = TypeVar("T")
 #: The alias, host and port of a database.
@@ -104,6 +108,14 @@ class _Link:
         with suppress(OSError), self._socket() as borrowed:
             self.address = borrowed.getsockname()
 
+    def quiet_for(self) -> float:
+        """Return the seconds since data last arrived, or zero if the system does not tell."""
+        if sys.platform == "linux":
+            with suppress(OSError, struct.error), self._socket() as borrowed:
+                info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                return float(_TCP_INFO.unpack(info)[0] / 1000)
+        return 0.0
+
     def cut(self) -> None:
         """Shut the socket down, which ends a wait in another thread. The driver still closes it."""
         with suppress(OSError), self._socket() as borrowed:
@@ -130,6 +142,7 @@ class _Wait:
     """A call that is waiting for the server."""
 
     link: _Link
+    began: float
     since: float
     """The monotonic time at which it began, or at which the server was last asked about it."""
 
@@ -206,7 +219,8 @@ class _Watch:
         waits = _watchdog.waits
         outer = waits.get(self)
         try:
-            waits[self] = _Wait(link, monotonic())
+            now = monotonic()
+            waits[self] = _Wait(link, now, now)
             if not _watchdog.is_running:
                 _watchdog.start()
             return call(*args)
@@ -256,7 +270,11 @@ class _Watch:
                 return False
             with self._second_connection() as driver:
                 is_connected = True
-                is_working = self._sessions.is_working(driver, wait.link.known_session)
+                session, is_stalled = (
+                    wait.link.known_session,
+                    wait.link.quiet_for() > self._patience,
+                )
+                is_working = self._sessions.is_working(driver, session, wait.began, is_stalled)
         except self._error as error:
             # If the server or a pooler is only too busy to answer, nothing is known.
             is_working = is_connected or self._sessions.is_refusal(error)

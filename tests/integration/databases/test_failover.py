@@ -1,9 +1,10 @@
 """Connections that go silent, and servers that become read-only."""
 
 import socket
+import sys
 import threading
 import time
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 
 import pytest
 from django.core.management import call_command
@@ -89,6 +90,52 @@ def test_a_slow_statement_is_left_alone(database, monkeypatch):
     sleep_in_server(4)
 
     assert answers[0] is True
+
+
+@pytest.mark.thorough
+@pytest.mark.skipif(sys.platform != "linux", reason="Only Linux tells when data last arrived.")
+@servers
+def test_a_statement_fails_if_its_large_result_does_not_arrive(database, proxy):
+    LedgerEntry.objects.bulk_create(LedgerEntry(account="ledger", amount=1) for _ in range(64))
+    table = LedgerEntry._meta.db_table
+    database.notice_lost_server()
+    if database.vendor == "mysql":
+        execute("SET net_write_timeout = 3600")
+    execute("SELECT 1")
+    pause = "pg_sleep(2)" if database.vendor == "postgresql" else "SLEEP(2)"
+    silence = threading.Timer(1, proxy.silence)
+    silence.start()
+
+    with pytest.raises(DatabaseError) as raised:
+        execute(f"SELECT repeat('x', 1000000), late.* FROM (SELECT {pause} AS p) late, {table}")
+
+    silence.join()
+    assert is_disconnect(raised.value)
+
+
+@pytest.mark.thorough
+@servers
+def test_an_older_statement_is_not_taken_for_that_of_an_unknown_session(database):
+    sessions, began = SESSIONS[database.vendor], time.monotonic()
+    connection.ensure_connection()
+    found = []
+
+    def report():
+        connection.ensure_connection()
+        found.append(sessions.identify(connection.connection))
+        with suppress(DatabaseError):
+            sleep_in_server(PATIENCE)
+
+    def is_working(since):
+        return sessions.is_working(connection.connection, None, since)
+
+    with ExitStack() as cleanup:
+        cleanup.callback(elsewhere(report).result)
+        cleanup.callback(lambda: sessions.end(connection.connection, found[0]))
+        wait_until(lambda: is_working(began), "the report is slow", every=0.1)
+
+        wait_until(lambda: not is_working(time.monotonic()), "the report is too old", every=0.1)
+        assert is_working(began)
 
 
 @pytest.mark.deep
