@@ -147,6 +147,9 @@ WHERE id IN {{ids}}
 _READ = "SELECT {columns} FROM {table} WHERE id IN {ids}"
 _AS = {"unroutable_for": f"TIMESTAMPDIFF(MICROSECOND, unroutable_since, {NOW}) / 1000000"}
 
+_LIMIT_IDLING = "SET @django_outbox_idling = @@SESSION.wait_timeout, SESSION wait_timeout = %s"
+_RESTORE_IDLING = "SET SESSION wait_timeout = @django_outbox_idling"
+
 _HELD = """
 SELECT id FROM {table} FORCE INDEX (PRIMARY) WHERE id IN {ids} AND lease_token = %s FOR UPDATE
 """
@@ -353,7 +356,7 @@ class MySQL(Database):
         return MARIADB if compat.is_mariadb(self.connection) else MYSQL
 
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
-        with self._one_relay_claims() as mine, self.transaction() as cursor:
+        with self._one_relay_claims(lease.seconds) as mine, self.transaction() as cursor:
             ids = self._lock(cursor, self._candidates(cursor, limits)) if mine else []
             if not ids:
                 return []
@@ -530,11 +533,26 @@ class MySQL(Database):
         return execute(hinted, params, many, context)
 
     @contextmanager
-    def _one_relay_claims(self) -> Iterator[bool]:
-        with self._named_lock("claim", CLAIM_LOCK_TIMEOUT) as mine:
+    def _one_relay_claims(self, lease: float) -> Iterator[bool]:
+        # A relay that is cut off while it claims would otherwise keep all others out for hours.
+        with (
+            self._ended_if_idle(max(ceil(lease), CLAIM_LOCK_TIMEOUT)),
+            self._named_lock("claim", CLAIM_LOCK_TIMEOUT) as mine,
+        ):
             if not mine:
                 self.warn_of_stuck_claim()
             yield mine
+
+    @contextmanager
+    def _ended_if_idle(self, seconds: int) -> Iterator[None]:
+        """Make the server end the session if it gets no statement for this long during the block."""
+        with self.connection.cursor() as cursor:
+            cursor.execute(_LIMIT_IDLING, [seconds])
+        try:
+            yield
+        finally:
+            if self.connection.connection is not None:
+                self._undo(_RESTORE_IDLING)
 
     @contextmanager
     def _named_lock(self, name: str, timeout: int) -> Iterator[bool]:
@@ -554,9 +572,12 @@ class MySQL(Database):
                 self._release(key)
 
     def _release(self, key: str) -> None:
+        self._undo("DO RELEASE_LOCK(%s)", key)
+
+    def _undo(self, sql: str, *params: str) -> None:
         try:
             with self.connection.cursor() as cursor:
-                cursor.execute("DO RELEASE_LOCK(%s)", [key])
+                cursor.execute(sql, params)
         except Error:
-            # The connection is broken. Closing it ends the session, which releases the lock.
+            # The connection is broken. Closing it ends the session, with its locks and settings.
             self.connection.close()

@@ -5,10 +5,10 @@ from __future__ import annotations
 import pytest
 from django.db import OperationalError, connection, transaction
 
-from django_outbox.databases import Database
+from django_outbox.databases import Database, mysql
 from django_outbox.models import OutboxMessage
 from tests.support.rows import LIMITS, new_message, write
-from tests.support.threads import elsewhere
+from tests.support.threads import elsewhere, wait_until
 
 LONG = 60.0
 
@@ -37,3 +37,27 @@ def test_who_loses_the_connection_under_a_named_lock_is_told_so(database: Databa
 
     with pytest.raises(OperationalError):
         elsewhere(end_of_session).result(LONG)
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_a_relay_that_falls_silent_while_it_claims_lets_others_claim(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(mysql, "CLAIM_LOCK_TIMEOUT", 1)
+    write(database, new_message())
+
+    def another_relay_claims() -> bool:
+        return elsewhere(lambda: database.claim(LIMITS, "relay")).result(LONG) is not None
+
+    with database._one_relay_claims(lease=1) as mine:  # type: ignore[attr-defined]
+        assert mine
+        wait_until(another_relay_claims, "the server has ended the silent session")
+
+
+@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+def test_a_claim_leaves_the_sessions_idle_timeout_as_it_was(database: Database) -> None:
+    with connection.cursor() as cursor:
+        cursor.execute("SET SESSION wait_timeout = 12345")
+        database.claim(LIMITS, "relay")
+        cursor.execute("SELECT @@SESSION.wait_timeout")
+        assert cursor.fetchone() == (12345,)
