@@ -93,11 +93,12 @@ def grouped(
         ]
 
 
+# The aggregates are not window functions, because MariaDB reads the whole window again for each row.
 _FIRST_OF_GROUPS = """
-SELECT * FROM (
-    SELECT {by}, {oldest}, id, {aggregates}, row_number() OVER (same ORDER BY {oldest}, id) AS place
-    FROM ({rows}) AS grouped WINDOW same AS (PARTITION BY {by})
-) AS ranked WHERE place = 1
+SELECT {by}, min({oldest}), min(CASE WHEN place = 1 THEN id END), {aggregates} FROM (
+    SELECT grouped.*, row_number() OVER (PARTITION BY {by} ORDER BY {oldest}, id) AS place
+    FROM ({rows}) AS grouped
+) AS ranked GROUP BY {by}
 """
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
 _UNION_PARTS = 400
@@ -124,13 +125,13 @@ def oldest_of_groups(
     selects = [sql for sql, _ in compiled]
     starts = range(0, len(selects), _UNION_PARTS)
     rows = union([union(selects[start : start + _UNION_PARTS]) for start in starts])
-    results = ", ".join(f"{sql} OVER same AS result{n}" for n, sql in enumerate(aggregates))
+    results = ", ".join(aggregates)
     with connection.cursor() as cursor:
         cursor.execute(
             _FIRST_OF_GROUPS.format(rows=rows, by=", ".join(by), oldest=oldest, aggregates=results),
             [each for _, params in compiled for each in params],
         )
-        return [row[:-1] for row in cursor.fetchall()]
+        return list(cursor.fetchall())
 
 
 def search(
