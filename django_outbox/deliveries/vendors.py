@@ -135,12 +135,14 @@ class MySQLStore(DeliveryStore):
 
 
 # The settings for one transaction on deliveries. They make the planner use indexes, because the
-# statistics of a queue table are always out of date.
+# statistics of a queue table are always out of date. With any kind of sort, it could look for an
+# aggregate's first blocked delivery in the index of all that are not pending.
 _SETTINGS: Final = f"""
 SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('idle_in_transaction_session_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('enable_seqscan', 'off', TRUE), set_config('enable_bitmapscan', 'off', TRUE),
     set_config('enable_sort', 'off', TRUE), set_config('jit', 'off', TRUE),
+    set_config('enable_incremental_sort', 'off', TRUE),
     set_config('plan_cache_mode', 'force_generic_plan', TRUE)
 """
 # With these settings, the commit waits neither for the disk nor for a standby. If a crash loses a

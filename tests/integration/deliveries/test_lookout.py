@@ -10,7 +10,7 @@ from django.db.models import F
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import lifecycle, lookout
+from django_outbox.deliveries import lifecycle, lookout, vendors
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Dispatcher, Pace
 from django_outbox.deliveries.vendors import store_for
@@ -79,7 +79,7 @@ def pages_of_deliveries():
     """
     pages = []
     with transaction.atomic(), connection.cursor() as cursor:
-        cursor.execute("SET LOCAL enable_seqscan = off; SET LOCAL enable_bitmapscan = off")
+        cursor.execute(vendors._SETTINGS)
         cursor.execute(query)
         before = cursor.fetchone()[0]
         yield pages
@@ -114,6 +114,16 @@ def test_an_event_costs_the_same_after_many_have_passed_under_a_snapshot(
         pages_for_an_event(dispatcher, aggregate=aggregate)
         assert pages_for_an_event(dispatcher, aggregate=aggregate) < 150
     connections["postgresql"].close()
+
+
+def test_no_other_index_competes_with_that_of_an_aggregates_deliveries():
+    # Half of the order would be enough for an incremental sort, which reads every blocked row.
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("DROP INDEX django_outbox_delivery_order")
+        cursor.execute(vendors._SETTINGS)
+        cursor.execute(f"EXPLAIN {store_for()._sql(lifecycle.NEXT)}", ["[[1, 1]]"])
+        assert "Incremental Sort" not in str(cursor.fetchall())
+        transaction.set_rollback(True)
 
 
 @pytest.mark.parametrize("dispatcher", [("auto", 300)], indirect=True)
