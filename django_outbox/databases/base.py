@@ -22,7 +22,7 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, NotSupportedError, connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
-from django.db.models import Model, QuerySet
+from django.db.models import Model, Q, QuerySet
 
 from django_outbox.batches import (
     Batch,
@@ -540,6 +540,19 @@ class Database(ABC):
         )
         return float(rows[0][0]) if rows else None
 
+    def earliest_skipped(self, limits: Limits) -> tuple[datetime | None, float]:
+        """Find the due time from which a claim must scan in order to miss no message.
+
+        That is ``limits.due_since``, unless an unleased message of its topics is due earlier. It is
+        None if a claim should scan from the first row. Return it together with the seconds that the
+        server needed to find it.
+        """
+        return None, 0.0
+
+    def has_any(self, rows: QuerySet[Any]) -> bool:
+        """Return whether the queryset has a row. Use this if an index has many rows to rule out."""
+        return rows.values_list("pk", flat=True).first() is not None
+
     def claimable_ids(self, limits: Limits) -> list[int]:
         """Return the row ids of the messages that a claim would take now, without leasing them.
 
@@ -810,6 +823,10 @@ class Database(ABC):
         messages of the same aggregate. Only PostgreSQL needs this. On other databases, this method
         does nothing.
         """
+
+    def has_pk_in(self, keys: Sequence[Any]) -> Q:
+        """Return a filter for the rows with these primary keys, of which there may be many."""
+        return Q(pk__in=keys)
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:  # noqa: B027 - most need not be told
         """Make PostgreSQL's planner prefer index scans for the rest of the transaction.

@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
+from datetime import datetime
 from functools import cached_property, lru_cache, partial
 from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from uuid import UUID
@@ -18,6 +19,7 @@ from weakref import WeakSet
 from django.db import DataError, NotSupportedError, OperationalError, connections
 from django.db import Error as DatabaseError
 from django.db.backends.utils import CursorWrapper
+from django.db.models import BooleanField, F, Func, Q, QuerySet, Value
 from django.db.transaction import atomic
 
 from django_outbox.batches import Limits
@@ -39,7 +41,7 @@ from django_outbox.databases.base import (
 )
 from django_outbox.databases.bounded import ScalarQuery, scalars_sql
 from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
-from django_outbox.databases.clock import MICROSECONDS, as_model_value, as_stored
+from django_outbox.databases.clock import MICROSECONDS, as_aware, as_model_value, as_stored
 from django_outbox.databases.connecting import (
     leads_to_server,
     own_connection,
@@ -56,7 +58,7 @@ from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.databases.sessions import TRANSACTION
 from django_outbox.databases.watchdog import note_transaction
-from django_outbox.routing import Kind
+from django_outbox.routing import EVERY_TOPIC, Kind
 
 if TYPE_CHECKING:
     from django.db.backends.postgresql.base import DatabaseWrapper
@@ -342,12 +344,35 @@ _UNPOOL = "Connect the relay directly to the server, or set OUTBOX['WAKEUP'] to 
 _IDENTITY = """
 SELECT extract(epoch FROM pg_postmaster_start_time()), current_database(), to_regclass(%s)::oid
 """
+# An index scan fetches a page for each entry, including those of old row versions that an open
+# snapshot keeps. A bitmap scan fetches each page once.
+_BY_PAGE = (
+    "SELECT set_config('jit', 'off', TRUE), set_config('enable_seqscan', 'off', TRUE),"
+    " set_config('enable_indexscan', 'off', TRUE), set_config('enable_bitmapscan', 'on', TRUE),"
+    " set_config('max_parallel_workers_per_gather', '0', TRUE)"
+)
+#: With this many rows before a relay's cursor, it is the rows that are costly, not their old versions.
+MANY_SKIPPED = 1000
+_SKIPPED = f"""
+SELECT count(*), {MICROSECONDS.format("min(available_at)")}, date_part('epoch', clock_timestamp() - {NOW})
+FROM (
+    SELECT available_at FROM {{table}} WHERE status = 'pending' AND {{free}} AND available_at < %s
+    LIMIT {MANY_SKIPPED}
+) AS skipped
+"""
 _WALK_INDEXES = f"SELECT {_PLANNER_SETTINGS}"
 _READ_IN_ORDER = (
     "SELECT set_config('jit', 'off', TRUE), set_config('enable_seqscan', 'off', TRUE),"
     " set_config('enable_bitmapscan', 'off', TRUE), set_config('enable_sort', 'off', TRUE),"
     " set_config('work_mem', '64MB', TRUE), set_config('max_parallel_workers_per_gather', '0', TRUE)"
 )
+
+
+class _IsAny(Func):
+    """Whether the first expression is in the second, which is the text of an array of integers."""
+
+    template, arg_joiner = "(%(expressions)s::bigint[]))", " = ANY("
+    output_field = BooleanField()
 
 
 class PostgreSQL(Database):
@@ -382,11 +407,26 @@ class PostgreSQL(Database):
         0``, so the planner misjudges how many pending rows meet that condition. Without the
         settings, it would read and sort all pending rows instead of stopping at a query's LIMIT.
         """
-        sql, params = scalars_sql(self.connection, queries)
+        return self._read_with(_READ_IN_ORDER, *scalars_sql(self.connection, queries))[0]
+
+    def _read_with(self, settings: str, sql: str, params: Sequence[Any]) -> list[tuple[Any, ...]]:
+        """Run a query with the planner settings that the statement ``settings`` makes."""
         # In autocommit mode, statements that are sent together form a transaction, which ends the settings.
         is_alone = self.connection.get_autocommit()
         with nullcontext() if is_alone else self.rolled_back(), self.connection.cursor() as cursor:
-            return run_together(cursor, [_READ_IN_ORDER, sql], params)[0]
+            return run_together(cursor, [settings, sql], params)
+
+    def earliest_skipped(self, limits: Limits) -> tuple[datetime | None, float]:
+        blocked_or_not = replace(limits, due_since=None, unordered=EVERY_TOPIC)
+        sql, params = self._claiming(_SKIPPED, blocked_or_not, only_due=False)
+        [(rows, earliest, seconds)] = self._read_with(_BY_PAGE, sql, (*params, limits.due_since))
+        if rows == MANY_SKIPPED:
+            return None, seconds
+        return as_aware(earliest) if rows else limits.due_since, seconds
+
+    def has_any(self, rows: QuerySet[Any]) -> bool:
+        query = rows.order_by().values("pk")[:1].query
+        return bool(self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql()))
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:
@@ -782,6 +822,12 @@ class PostgreSQL(Database):
         key = lock_key(self._oid(), HELD_ROWS_LOCK)
         with self.connection.cursor() as cursor:
             cursor.execute(f"SELECT pg_advisory_xact_lock_shared({key})")
+
+    def has_pk_in(self, keys: Sequence[Any]) -> Q:
+        # Django and the server take longer to prepare each value of an IN list than to delete its row.
+        if not all(type(each) is int for each in keys):
+            return super().has_pk_in(keys)
+        return Q(_IsAny(F("pk"), Value(plain_array(keys))))
 
     def walk_indexes(self, cursor: CursorWrapper) -> None:
         cursor.execute(_WALK_INDEXES)

@@ -38,8 +38,19 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID
 
 from django.db.backends.utils import CursorWrapper
-from django.db.models import Case, CharField, Exists, OuterRef, Q, QuerySet, TextField, Value, When
+from django.db.models import (
+    Case,
+    CharField,
+    OuterRef,
+    Q,
+    QuerySet,
+    Subquery,
+    TextField,
+    Value,
+    When,
+)
 from django.db.models.functions import Concat
+from django.db.models.lookups import IsNull
 
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease, _storable
@@ -136,7 +147,15 @@ def may_be_pruned() -> Q:
     """
     same = {"message_id": OuterRef("message_id")}
     may_repeat = OutboxMessage.objects.filter(**same, status__in=(Status.PENDING, Status.DEAD))
-    return Q(~Exists(may_repeat), ~Exists(Delivery.objects.filter(_NEVER_STARTED, **same)))
+    return has_none(may_repeat) & has_none(Delivery.objects.filter(_NEVER_STARTED, **same))
+
+
+def has_none(related: QuerySet[Any]) -> Q:
+    """Return a filter like ``~Exists(related)``, for which each row is looked up in an index.
+
+    PostgreSQL turns NOT EXISTS into a join, and may then read all of the other table for each chunk.
+    """
+    return Q(IsNull(Subquery(related.order_by().values("pk")[:1]), True))
 
 
 @dataclass(slots=True, eq=False)  # A frozen class is three times slower to create.
@@ -677,17 +696,22 @@ class Lifecycle(DeliveryTable):
     def delete(self, deliveries: QuerySet[Delivery]) -> int:
         """Delete done, dead and discarded deliveries. Those that a dead one blocked can proceed.
 
-        Pruning must pass only deliveries that match ``may_be_pruned()``.
+        Pruning must delete only deliveries that match ``may_be_pruned()``.
         """
-        count = 0
-        for chunk in self._chunks(deliveries.filter(~_OPEN)):
-            deleted, has_rest = self._delete_unless_awaited(chunk)
-            if has_rest:
-                self.discard(chunk.filter(_BLOCKING))
-                self.unblock_after(chunk)
-                deleted += self._delete_unless_awaited(chunk)[0]
-            count += deleted
-        return count
+        return sum(map(self._delete, self._chunks(deliveries.filter(~_OPEN))))
+
+    def delete_by_id(self, ids: Sequence[int]) -> int:
+        """Do the same as ``delete()`` for the deliveries with these ids."""
+        conditions = map(self.database.has_pk_in, chunks(sorted(ids)))
+        return sum(self._delete(self._rows.filter(each)) for each in conditions)
+
+    def _delete(self, chunk: QuerySet[Delivery]) -> int:
+        deleted, has_rest = self._delete_unless_awaited(chunk)
+        if has_rest:
+            self.discard(chunk.filter(_BLOCKING))
+            self.unblock_after(chunk)
+            deleted += self._delete_unless_awaited(chunk)[0]
+        return deleted
 
     def _delete_unless_awaited(self, chunk: QuerySet[Delivery]) -> tuple[int, bool]:
         """Delete the finished deliveries, except those for which a later one may still be waiting.
@@ -701,7 +725,7 @@ class Lifecycle(DeliveryTable):
             with self.database.transaction():
                 finished = [row for row in locked.all() if row[1] not in _OPEN_STATUSES]
                 ids = [row_id for row_id, _, awaited in finished if not awaited]
-                self._rows.filter(id__in=ids).only("id").delete()
+                self._rows.filter(self.database.has_pk_in(ids)).only("id").delete()
             return len(ids), len(ids) < len(finished)
 
         return self.database.retrying(delete_rows)
@@ -722,7 +746,7 @@ class Lifecycle(DeliveryTable):
         ids = deliveries.using(self.database.alias).order_by("id").values_list("id", flat=True)
         last = 0
         while chunk := list(ids.filter(id__gt=last)[:ROWS_PER_STATEMENT]):
-            yield self._rows.filter(id__in=chunk)
+            yield self._rows.filter(self.database.has_pk_in(chunk))
             if len(chunk) < ROWS_PER_STATEMENT:
                 return
             last = chunk[-1]

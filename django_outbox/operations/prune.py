@@ -20,7 +20,7 @@ from typing import Any
 
 from django.db import Error as DatabaseError
 from django.db import connections, router
-from django.db.models import Exists, OuterRef, Q, QuerySet
+from django.db.models import OuterRef, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
@@ -29,7 +29,7 @@ from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import may_be_pruned
+from django_outbox.deliveries.lifecycle import has_none, may_be_pruned
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import (
     database_identity,
@@ -327,7 +327,7 @@ def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
         for expired in _expired_deliveries():
             deliveries = deliveries.exclude(expired)
     resumes_at = "published_at" if messages.name == "published" else "id"
-    return replace(messages, due=messages.due.filter(~Exists(deliveries)), resumes_at=resumes_at)
+    return replace(messages, due=messages.due.filter(has_none(deliveries)), resumes_at=resumes_at)
 
 
 def _due_rows(
@@ -429,8 +429,7 @@ def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
     """Delete one chunk of expired rows. Return their number and whether more may remain."""
     if rows.due.model is Delivery:
         due = _first_values(rows.due, "pk", chunk)
-        deliveries = Delivery.objects.using(rows.due.db).filter(pk__in=due)
-        return store_for(rows.due.db).delete(deliveries), len(due) == chunk
+        return store_for(rows.due.db).delete_by_id(due), len(due) == chunk
     if rows.archive is None:
         gone = _delete_rows(rows.due, chunk, rechecks=bool(rows.resumes_at))
         return gone, gone == chunk
@@ -456,10 +455,11 @@ def _delete_rows(due: QuerySet[Any], most: int, *, rechecks: bool) -> int:
             ids = sorted(locked[:most])
             if ids and rechecks:
                 # A replay may have created a delivery between this statement's snapshot and its lock.
-                ids = sorted(due.filter(pk__in=ids).order_by().values_list("pk", flat=True))
+                still_due = due.filter(database.has_pk_in(ids)).order_by()
+                ids = sorted(still_due.values_list("pk", flat=True))
             if ids:
                 # With a receiver of delete signals Django loads the rows: load only their keys.
-                rows = due.model._base_manager.using(due.db).filter(pk__in=ids)
+                rows = due.model._base_manager.using(due.db).filter(database.has_pk_in(ids))
                 rows.only("pk").delete()
         return len(ids)
 

@@ -347,6 +347,8 @@ class Relay:
         no message can be claimed now, or if every publisher's broker is down or has too many
         batches in flight.
         """
+        if self._cursor.expire(monotonic()):
+            self._cursor.renew(*self.database.earliest_skipped(self._limits_now()), monotonic())
         began = monotonic()
         limits = self._limits_now(self._in_flight.full_publishers)
         if limits.reachable.is_nothing:
@@ -361,7 +363,7 @@ class Relay:
         if batch is None and not limits.unroutable_apart and self._unroutable.search():
             self._cursor = ClaimCursor()
             return self._claim()
-        self._move_cursor(batch, began)
+        self._move_cursor(batch, began, limits.rows)
         if batch is None:
             self._may_find_more = False
             self._blocked_at = max(2, in_flight) if in_flight else inf
@@ -441,14 +443,18 @@ class Relay:
             self._heartbeat.beat(self.totals, self._breakers.outages)
             self._report_condition()
 
-    def _move_cursor(self, batch: Batch | None, began: float) -> None:
+    def _move_cursor(self, batch: Batch | None, began: float, most: int) -> None:
         """If the last claim was slow, make the next claims skip the rows that it has already scanned.
 
-        Claims scan rows in order of due time. ``batch`` is what the last claim returned, and
-        ``began`` is the monotonic time at which it started.
+        Once there is a cursor, it also follows every claim that has caught up with the producers.
+        ``batch`` is what the last claim returned, ``began`` is the monotonic time at which it
+        started, and ``most`` is the number of rows that it asked for.
         """
-        now = monotonic()
-        if not self._moves_cursor or not self._cursor.record_claim(len(batch or ()), began, now):
+        now, rows = monotonic(), len(batch or ())
+        if not self._moves_cursor:
+            return
+        is_slow = self._cursor.record_claim(rows, began, now)
+        if not is_slow and (self._cursor.due_since is None or rows in (0, most)):
             return
         if self._in_flight.full_publishers:
             return  # The claim skipped those publishers' rows, and they will be needed soon.
@@ -458,13 +464,16 @@ class Relay:
         else:
             reached = read_clock(self.database.alias) - timedelta(seconds=now - began)
             self._cursor.record_round_trip(monotonic() - now)
-        self._cursor.advance(reached, began, now)
+        if is_slow:
+            self._cursor.advance(reached, began, now)
+        else:
+            self._cursor.follow(reached)
 
     def _limits_now(self, full_publishers: Collection[str] = ()) -> Limits:
         return replace(
             self._limits,
             rows=self._batch_size.rows(full_publishers),
-            due_since=self._cursor.due_since(monotonic()),
+            due_since=self._cursor.due_since,
             reachable=self._breakers.reachable(full_publishers),
             unroutable_apart=self._unroutable.are_expected,
         )
@@ -535,7 +544,7 @@ class Relay:
                 pause=self._pause,
                 before=partial(self._in_flight.confirm_deliveries, part),
             )
-            self._cursor.rewind(claimed, decided, monotonic())
+            self._cursor.rewind(claimed, decided)
             self._unroutable.record(claimed, decided)
         self._forwarder.look_again()
         self.totals.add(settled)

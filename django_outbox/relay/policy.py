@@ -109,6 +109,12 @@ _STREAK, _STREAK_SHARE = 3, 0.2
 #: After a slow claim, later claims skip the rows that it has already scanned. They do so for the
 #: slow claim's duration times the factor, but for at most the cap in seconds.
 _REREAD_FACTOR, _REREAD_CAP = 50, 5.0
+#: A search for the skipped rows renews the cursor for its own duration times this factor, up to the
+#: same cap. If it takes less than this share of SLOW_CLAIM, the cursor is no longer needed.
+_RENEWAL_FACTOR, _QUICK_SHARE = 200, 0.15
+#: A claim scans from the first row at least once in this many seconds. Only such a scan tells
+#: PostgreSQL which index entries are obsolete, for example after a backup has ended.
+_LONGEST_CURSOR = 300.0
 #: A row is due from its INSERT but visible only after its commit. Most transactions commit within
 #: this time.
 _LATE_COMMIT = timedelta(seconds=1)
@@ -120,17 +126,29 @@ class ClaimCursor:
 
     This avoids scanning the same rows repeatedly: blocked rows, rows of other relays' topics, and
     old row versions that cannot be vacuumed. Rows that become available before the cursor's
-    position are found when the cursor expires.
+    position are found when the cursor expires, and ``renew()`` moves it back to them.
     """
 
-    _due_since: datetime | None = None
+    due_since: datetime | None = None
+    """The earliest due time that the next claim scans, or None to scan from the first row."""
     ends: float = 0.0
+    _began: float = 0.0
     _round_trip: float = 0.0
     _streak: int = 0
 
-    def due_since(self, now: float) -> datetime | None:
-        """Return the earliest due time that the next claim scans, or None to scan from the first row."""
-        return self._due_since if now < self.ends else None
+    def expire(self, now: float) -> bool:
+        """Remove a cursor that is too old. Return whether there is one that needs ``renew()``."""
+        if now >= max(self.ends, self._began + _LONGEST_CURSOR):
+            self.due_since = None
+        return self.due_since is not None and now >= self.ends
+
+    def renew(self, earliest: datetime | None, seconds: float, now: float) -> None:
+        """Move an expired cursor back to the first row that it has skipped, or remove it.
+
+        ``earliest`` and ``seconds`` are the results of ``Database.earliest_skipped()``.
+        """
+        self.due_since = earliest if seconds > SLOW_CLAIM * _QUICK_SHARE else None
+        self.ends = now + min(_RENEWAL_FACTOR * seconds, _REREAD_CAP)
 
     def record_claim(self, rows: int, began: float, now: float) -> bool:
         """Record a claim that ran from ``began`` to ``now`` and returned ``rows`` rows.
@@ -140,7 +158,7 @@ class ClaimCursor:
         """
         seconds = now - began - self._round_trip
         is_slow_and_empty = not rows and seconds > SLOW_CLAIM * _STREAK_SHARE
-        if not rows and began >= self.ends:  # This claim scanned from the first row.
+        if not rows and self.due_since is None:
             self._streak = self._streak + 1 if is_slow_and_empty else 0
         return seconds > SLOW_CLAIM + rows * _SECONDS_A_ROW or (
             is_slow_and_empty and self._streak >= _STREAK
@@ -160,26 +178,29 @@ class ClaimCursor:
         claim scanned, and the next claims start shortly before it. ``began`` and ``now`` are the
         monotonic times at which the slow claim started and ended.
         """
-        self._due_since = reached - _LATE_COMMIT
-        if began >= self.ends:  # This claim scanned from the first row.
-            self.ends = now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
+        if self.due_since is None:
+            self._began, self.ends = now, now + min(_REREAD_FACTOR * (now - began), _REREAD_CAP)
+        self.due_since = reached - _LATE_COMMIT
 
-    def rewind(
-        self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement], now: float
-    ) -> None:
+    def follow(self, reached: datetime) -> None:
+        """Move an existing cursor forward, after a claim that has taken all rows up to ``reached``."""
+        if self.due_since is not None:
+            self.due_since = max(self.due_since, reached - _LATE_COMMIT)
+
+    def rewind(self, claimed: Sequence[Claimed], decided: Mapping[int, Settlement]) -> None:
         """Move the start of the next claim's scan back, so that it finds rows that have become
         claimable.
 
         These are the batch's released rows, and rows that were waiting for one of the batch's
         messages.
         """
-        if (since := self.due_since(now)) is None:
+        if (since := self.due_since) is None:
             return
         for each in claimed:
             kind, message = type(decided[each.row_id]), each.message
             if kind is Released or (message.is_ordered and kind is not Retry):
                 since = min(since, message.created_at or since)
-        self._due_since = since
+        self.due_since = since
 
 
 @dataclass(slots=True)

@@ -71,8 +71,7 @@ class UnroutableMessages:
         if monotonic() < self._search_at:
             return False
         self._search_at = monotonic() + _SEARCH_INTERVAL
-        tried = self._rows.pending().filter(attempts__gt=0)
-        if tried.values_list("id", flat=True).first() is None:
+        if not self._database.has_any(self._rows.pending().filter(attempts__gt=0)):
             return False
         self._expected_until = monotonic() + self._longest_backoff
         return True

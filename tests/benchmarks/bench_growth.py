@@ -174,14 +174,9 @@ def commits(options):
 def counting(*commands):
     """Run the commands, and yield a function that returns how many statements they have sent."""
     with tempfile.NamedTemporaryFile() as file, ExitStack() as stack:
-        children = [
-            stack.enter_context(
-                Child(counted_command, file.name, json.dumps(DATABASE), "single", *each)
-            )
-            for each in commands
-        ]
-        for child in children:
-            child.wait_to_hear("started")
+        for each in commands:
+            child = Child(counted_command, file.name, json.dumps(DATABASE), "single", *each)
+            stack.enter_context(child).wait_to_hear("started")
         time.sleep(8 + len(commands) / 2)
         yield lambda: Path(file.name).stat().st_size
 

@@ -6,7 +6,9 @@ from time import monotonic
 
 import pytest
 from django.db import connection, transaction
+from django.utils import timezone
 
+from django_outbox.databases import postgresql
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import loop, policy
@@ -92,6 +94,51 @@ def test_what_is_committed_behind_the_cursor_goes_out_when_that_ends(start, outb
     fill(1, "'late'", available_at=AN_HOUR_AGO)
     wait_until(lambda: len(publisher.received) == 2, "it is published")
     assert [each.id for each in publisher.received] == [each.message_id for each in rows()]
+
+
+@on_postgresql
+def test_a_renewed_cursor_goes_back_to_a_row_that_was_committed_behind_it(start, monkeypatch):
+    monkeypatch.setattr(policy, "_RENEWAL_FACTOR", 10**9)
+    publisher = start(0.1)
+    for number in (2, 3):
+        fill(1, f"'late {number}'", available_at=AN_HOUR_AGO)
+        wait_until(lambda: len(publisher.received) == number, "it is published")  # noqa: B023
+
+
+@on_postgresql
+def test_the_search_behind_the_cursor_reads_old_row_versions_by_page(database):
+    def pages():
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_stat_get_xact_blocks_fetched(%s::regclass)", [database.table])
+            return cursor.fetchone()[0]
+
+    resumed = replace(LIMITS, due_since=read_clock(database.alias))
+    with transaction.atomic():  # Its own old row versions cannot be removed either.
+        fill(2000, available_at=f"{AN_HOUR_AGO} + random() * interval '1 minute'")
+        rows().update(status="discarded")
+        before = pages()
+        assert database.earliest_skipped(resumed)[0] == resumed.due_since
+        assert pages() - before < 200
+    stuck(2)
+    assert (
+        database.earliest_skipped(resumed)[0]
+        == rows().pending().earliest("available_at").available_at
+    )
+    fill(postgresql.MANY_SKIPPED, available_at=AN_HOUR_AGO)
+    assert database.earliest_skipped(resumed)[0] is None
+
+
+def test_a_cursor_is_renewed_only_while_it_saves_time_and_not_forever():
+    cursor, moment = policy.ClaimCursor(), timezone.now()
+    cursor.advance(moment, 0, 1)
+    assert not cursor.expire(2)
+    assert cursor.expire(10)
+    cursor.renew(moment, 0.1, 10)
+    assert (cursor.expire(11), cursor.due_since) == (False, moment)
+    assert (cursor.expire(1000), cursor.due_since) == (False, None)
+    cursor.advance(moment, 1000, 1001)
+    cursor.renew(moment, 0.0001, 1010)
+    assert cursor.due_since is None
 
 
 def test_batches_shrink_to_what_a_publisher_sends_in_time_and_grow_again(
