@@ -43,7 +43,7 @@ class _Watched:
 
 
 class Lookout:
-    """Knows where the consumers of one process have work.
+    """Knows where the consumers of one worker, or the publishers of one relay, have work.
 
     One thread at a time may call ``lanes()`` and ``hear()``. Any thread may call ``look_again()``.
     """
@@ -54,12 +54,15 @@ class Lookout:
         serves: Callable[[Lane], bool],
         interval: float,
         clock: Callable[[], float] = monotonic,
+        *,
+        kind: str = DestinationKind.CONSUMER,
     ) -> None:
-        """Watch the lanes that ``serves`` accepts.
+        """Watch the lanes that ``serves`` accepts, among those of the destinations of this ``kind``.
 
         ``interval`` is the least number of seconds between full surveys while notifications arrive.
         """
         self._store, self._serves, self._interval, self._clock = store, serves, interval, clock
+        self._kind = str(kind)
         self._watched: dict[tuple[int, str, int], _Watched] = {}
         self._finished: deque[tuple[Lane, int | None]] = deque()
         self._names = frozenset[str]()
@@ -69,6 +72,8 @@ class Lookout:
         self._is_unsure = True
         self.is_listening = False
         """Whether notifications are arriving. The dispatcher sets this."""
+        self.was_partial = False
+        """Whether the last call of ``lanes()`` read only the lanes that are known to have work."""
 
     def hear(self, payloads: Iterable[str]) -> bool:
         """Note the texts of notifications, and return whether any may concern this process."""
@@ -94,6 +99,11 @@ class Lookout:
         """
         self._finished.append((lane, first_ordered))
 
+    def expect(self, names: Collection[str]) -> None:
+        """Note that these destinations have new deliveries, which no notification will announce."""
+        if not {each.lane.name for each in self._watched.values()}.issuperset(names):
+            self.forget()
+
     def forget(self) -> None:
         """Make the next call of ``lanes()`` a full survey."""
         self._surveyed_at = -inf
@@ -111,7 +121,7 @@ class Lookout:
         finished = [self._finished.popleft() for _ in range(len(self._finished))]
         is_known = self._store.surveys_from_a_time and self._names.issuperset(names)
         try:
-            is_partial = is_known and self.seconds_to_survey > 0
+            self.was_partial = is_partial = is_known and self.seconds_to_survey > 0
             for lane, first_ordered in finished:
                 self._rewind(lane)
                 if first_ordered is not None:
@@ -123,12 +133,12 @@ class Lookout:
 
     def _survey(self, names: Collection[str]) -> list[Lane]:
         began = self._clock()
-        survey = self._store.survey(DestinationKind.CONSUMER, names)
+        survey = self._store.survey(self._kind, names)
         self._costs.append(self._clock() - began)
         if survey.to_unblock:
             for destination_id in survey.to_unblock:
                 self._unblock(destination_id, 0)
-            survey = self._store.survey(DestinationKind.CONSUMER, names)
+            survey = self._store.survey(self._kind, names)
         self._names, self._surveyed_at, self._is_unsure = frozenset(names), began, False
         self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
         lanes = list(filter(self._serves, survey.lanes))

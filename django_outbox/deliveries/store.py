@@ -153,11 +153,13 @@ class DeliveryStore(Lifecycle):
                         parts.append((next_queue, [destination_id, queue]))
         return Survey(sorted(lanes), [each for each, row in found.items() if row[3] is not None])
 
-    def survey_from(self, lanes: Sequence[Lane]) -> tuple[list[Lane], int]:
+    def survey_from(
+        self, lanes: Sequence[Lane], *, with_leased: bool = False
+    ) -> tuple[list[Lane], int]:
         """Read only these lanes, and each only from its ``due_since``.
 
         Return those that have an unleased delivery, as ``survey()`` does, and the database's time
-        in microseconds since 1970.
+        in microseconds since 1970. With ``with_leased``, leased deliveries count too.
         """
         raise NotSupportedError("Only PostgreSQL can survey lanes from a due time.")
 

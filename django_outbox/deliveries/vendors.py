@@ -308,9 +308,12 @@ class PostgreSQLStore(DeliveryStore):
         lanes = [Lane(*row) for row in rows if row[2] is not None]
         return Survey(lanes, [row[0] for row in rows if row[2] is None])
 
-    def survey_from(self, lanes: Sequence[Lane]) -> tuple[list[Lane], int]:
+    def survey_from(
+        self, lanes: Sequence[Lane], *, with_leased: bool = False
+    ) -> tuple[list[Lane], int]:
         asked = [(each.destination_id, each.queue, each.niceness, each.due_since) for each in lanes]
-        rows = self._run([self._sql(_SURVEY_FROM)], [json.dumps(asked)])
+        sql = _SURVEY_FROM.replace(FREE, "TRUE") if with_leased else _SURVEY_FROM
+        rows = self._run([self._sql(sql)], [json.dumps(asked)])
         found = [
             lanes[number - 1]._replace(due_in=due_in, due_since=due_since)
             for due_in, due_since, _, number in rows

@@ -34,6 +34,7 @@ from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.lookout import Lookout
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import (
@@ -73,7 +74,7 @@ class Forwarder:
         """The deliveries that are being published, by their batch's lease token and then by
         delivery id.
         """
-        self._publisher_of: dict[UUID, str] = {}
+        self._lane_of: dict[UUID, Lane] = {}
         self._alone = Counter[str]()
         """For each publisher, how many of its next claims must take only one delivery.
 
@@ -82,6 +83,9 @@ class Forwarder:
         self._looks_at = 0.0
         self._due_at = inf
         self.pauses = PauseWatch(database.alias)
+        self._topic_pauses: tuple[int, ...] = ()
+        self.is_exact = True
+        """Whether each ``claim()`` must find every due delivery, because there may be no later one."""
         self.has_parked = False
         """Whether the last ``claim()`` moved deliveries of paused topics out of the way.
 
@@ -91,6 +95,13 @@ class Forwarder:
     def look_again(self) -> None:
         """Make the next ``claim`` ask the database, because deliveries may have become due."""
         self._looks_at = 0.0
+
+    def expect(self, target: str | None) -> None:
+        """Note that messages were given to a route's ``target``, which may have created deliveries."""
+        if self._aliases:
+            routes = [each for each in self._routes.routes if each.other_publishers]
+            names = {name for each in routes if each.target == target for name in each.publishers}
+            self._lookout.expect(names & self._aliases)
 
     def seconds_to_look(self) -> float:
         """Return how many seconds an idle relay may sleep until the next known delivery is due.
@@ -114,12 +125,17 @@ class Forwarder:
         if not (aliases := self.aliases()) or monotonic() < self._looks_at:
             return
         self._looks_at = monotonic() + self._poll
-        self.pauses.current()
-        if self._gate.catch_up():
+        topic_pauses = self.pauses.current().topic_pauses
+        if is_moving := self._gate.catch_up():
             self.look_again()
+        if self.is_exact or is_moving or topic_pauses != self._topic_pauses:
+            self._topic_pauses = topic_pauses
+            self._lookout.forget()
         with claiming():
             lanes = self._lanes(aliases - set(unavailable))
         latest = INTERVAL if self._gate.is_behind else inf
+        if self._lookout.was_partial and not aliases.issubset(unavailable):
+            latest = min(latest, self._lookout.seconds_to_survey)
         self._due_at = monotonic() + min([latest, *(lane.due_in for lane in lanes)])
         served = set[str]()
         for lane in lanes:
@@ -169,6 +185,10 @@ class Forwarder:
     def _gate(self) -> DeliveryGate:
         return DeliveryGate(self._store, self.pauses)
 
+    @cached_property
+    def _lookout(self) -> Lookout:
+        return Lookout(self._store, self._serves, 0.0, kind=DestinationKind.PUBLISHER)
+
     def _lanes(self, aliases: Collection[str]) -> list[Lane]:
         """Return the groups of pending deliveries for these publishers, the most urgent group
         first.
@@ -177,13 +197,8 @@ class Forwarder:
         """
         if not aliases:
             return []
-        survey = self._store.survey(DestinationKind.PUBLISHER.value, aliases)
-        if survey.to_unblock:
-            for destination_id in survey.to_unblock:
-                if self._store.unblock(destination_id):
-                    self.look_again()
-            survey = self._store.survey(DestinationKind.PUBLISHER.value, aliases)
-        lanes = filter(self._serves, survey.lanes)
+        # Asking for all of them avoids a full survey whenever one becomes available again.
+        lanes = [each for each in self._lookout.lanes(self.aliases()) if each.name in aliases]
         return sorted(lanes, key=lambda lane: (lane.niceness, lane.due_in))
 
     def _serves(self, lane: Lane) -> bool:
@@ -202,7 +217,7 @@ class Forwarder:
         Return them as a batch, or return None if there is nothing to send.
         """
         store, gate, alias = self._store, self._gate, lane.name
-        while not (self._alone[alias] and alias in self._publisher_of.values()):
+        while not (self._alone[alias] and any(e.name == alias for e in self._lane_of.values())):
             began, lease = monotonic(), Lease.new(self._limits.lease, self._leased_by)
             is_alone = self._alone[alias] > 0
             rows = 1 if is_alone else self._batch_size.rows(self._publishers.keys() - {alias})
@@ -220,10 +235,11 @@ class Forwarder:
                 self.look_again()
             gone = [each for each in claimed if each.message is None]
             if not gone:
-                return self._start(alias, claimed, began)
+                return self._start(lane, claimed, began)
             for each in gone:
                 store.end(each, DeliveryStatus.DEAD, each.failures, _MESSAGE_GONE)
             gate.release(claimed)  # The rest may have to wait for these dead deliveries.
+            self._lookout.forget()
         return None
 
     def _successors(
@@ -235,7 +251,7 @@ class Forwarder:
             return []
         return self._store.claim_successors(lane, heads, rows - len(claimed), room, lease)
 
-    def _start(self, alias: str, claimed: list[ClaimedDelivery], began: float) -> Batch | None:
+    def _start(self, lane: Lane, claimed: list[ClaimedDelivery], began: float) -> Batch | None:
         if not (claimed := self._gate.start(claimed)):
             return None
         rows = tuple(
@@ -251,7 +267,7 @@ class Forwarder:
             if each.message is not None
         )
         self._held[claimed[0].token] = {each.id: each for each in claimed}
-        self._publisher_of[claimed[0].token] = alias
+        self._lane_of[claimed[0].token] = lane
         return Batch(claimed[0].token, rows, self._limits.lease, began)
 
     def prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
@@ -280,7 +296,10 @@ class Forwarder:
         sleep between tries. It returns False to stop trying.
         """
         batch = part.batch
-        held, alias = self._held.pop(batch.token), self._publisher_of.pop(batch.token)
+        held, lane = self._held.pop(batch.token), self._lane_of.pop(batch.token)
+        alias = lane.name
+        ordered = [each.id for each in held.values() if each.ordering_key is not None]
+        self._lookout.look_again(lane, min(ordered, default=None))
         self._batch_size.record(alias, part.receipts.values(), batch.started, monotonic())
         named = {
             row_id: replace(each, reason=f"publisher {alias!r}: {each.reason}")

@@ -264,6 +264,7 @@ class Relay:
             self._moves_cursor = (
                 is_daemon and self.database.supports_due_since and not self._limits.by_priority
             )
+            self._forwarder.is_exact = not is_daemon
             self._heartbeat.beat(self.totals, self._breakers.outages)
             while not self._is_stopping and monotonic() < ends and turn():
                 pass
@@ -489,6 +490,7 @@ class Relay:
         self._may_find_more = True
         self._gate.look_again()
         self._forwarder.look_again()
+        self._forwarder.is_exact = True
         self._forwarder.pauses.forget()
         self._in_flight: InFlightBatches = InFlightBatches(
             self.settings,
@@ -546,6 +548,7 @@ class Relay:
             )
             self._cursor.rewind(claimed, decided)
             self._unroutable.record(claimed, decided)
+            self._forwarder.expect(part.publisher)
         self._forwarder.look_again()
         self.totals.add(settled)
         count_attempts(RELAYS, handled=settled.published, failed=settled.retried + settled.dead)

@@ -10,6 +10,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries import lookout
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
@@ -21,7 +22,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.process import Stop
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
-from tests.support.threads import elsewhere, wait_until
+from tests.support.threads import Worker, elsewhere, wait_until
 
 pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
@@ -91,6 +92,35 @@ def test_every_publisher_gets_each_message_once_and_in_order(brokers):
     # A relay that died before it could mark the messages as published repeats the fan-out.
     OutboxMessage.objects.update(status="pending", published_at=None)
     assert Relay().drain().forwarded == 0
+
+
+def test_a_running_relay_forwards_in_order_without_further_full_surveys(brokers, monkeypatch):
+    def wait_for(numbers):
+        wait_until(lambda: all(len(e.confirmed) == len(numbers) for e in brokers), "all are sent")
+        assert [each.confirmed for each in brokers] == [numbers, numbers]
+
+    def until_forgotten(self):
+        return 3600.0 * (self._surveyed_at > 0)
+
+    store, surveys = store_for(), []
+    survey = store.survey
+    monkeypatch.setattr(store, "survey", lambda *given: surveys.append(given) or survey(*given))
+    monkeypatch.setattr(lookout.Lookout, "seconds_to_survey", property(until_forgotten))
+    monkeypatch.setattr(lookout, "_LATE_COMMIT", 3600 * 10**6)
+    with closing(Stop()) as stop:
+        relay = Worker(Relay().run, stop)
+        try:
+            wait_until(lambda: surveys, "the relay has found no lane")
+            put(1)
+            wait_for([1])
+            before = len(surveys)
+            for number in (2, 3, 4):
+                put(number, aggregate="a")
+            wait_for([1, 2, 3, 4])
+        finally:
+            stop.set()
+            relay.result()
+    assert (len(surveys) == before) is store.surveys_from_a_time
 
 
 def test_an_outage_counts_no_attempt_and_leaves_the_others_alone(brokers):

@@ -12,7 +12,7 @@ import signal
 import subprocess
 import tempfile
 import time
-from contextlib import closing, suppress
+from contextlib import closing, contextmanager, suppress
 from copy import copy
 from pathlib import Path
 
@@ -133,12 +133,7 @@ class PostgreSQLServer(_Server):
         """
         self._retire()
         old = copy(self)
-        standby = copy(self)
-        standby.port = free_port()
-        standby._data = self._folder / f"data-{standby.port}"
-        backup = [self._program("pg_basebackup"), "-d", self.url(), "-D", standby._data]
-        assert self._run([*backup, "-R", "-N", "-c", "fast"]).wait() == 0, self.log.read_text()
-        standby._process = None
+        standby = self._copy()
         try:
             standby._start()
             old._hand_over(crash)
@@ -148,6 +143,24 @@ class PostgreSQLServer(_Server):
             raise
         self.port, self._data, self._process = standby.port, standby._data, standby._process
         self._former = old
+
+    @contextmanager
+    def standby(self, *backup_options):
+        """Yield a running standby, which ``pg_basebackup`` has made with these further options."""
+        standby = self._copy(*backup_options)
+        try:
+            standby._start()
+            yield standby
+        finally:
+            standby._kill()
+
+    def _copy(self, *options):
+        standby = copy(self)
+        standby.port, standby._process = free_port(), None
+        standby._data = self._folder / f"data-{standby.port}"
+        backup = [self._program("pg_basebackup"), "-d", self.url(), "-D", standby._data, *options]
+        assert self._run([*backup, "-R", "-N", "-c", "fast"]).wait() == 0, self.log.read_text()
+        return standby
 
     def _hand_over(self, crash):
         """Stop accepting writes at a moment when the standby has every confirmed commit."""

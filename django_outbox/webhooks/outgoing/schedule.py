@@ -13,7 +13,7 @@ transactions lock.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Mapping, Sequence
 from datetime import datetime, timedelta
 from math import ceil
 from typing import Final
@@ -24,6 +24,7 @@ from django.db.models.expressions import Combinable
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination
 from django_outbox.webhooks.outgoing.models import KIND, Attempt, Endpoint, EndpointState
@@ -80,11 +81,12 @@ class Schedule:
         if ids:
             self._database.retrying(mark)
 
-    def sweep(self) -> None:
+    def sweep(self) -> list[int]:
         """Call ``mark_due`` for endpoints that have due deliveries but are not marked as due.
 
         That happens, for example, after a message is replayed. Also delete the remaining rows of
         deleted endpoints, in case the process that deleted one ended right after its commit.
+        Return the ids of the endpoints that were marked.
         """
         destinations = self._destinations.filter(kind=KIND)
         with self._database.transaction() as cursor:
@@ -97,6 +99,7 @@ class Schedule:
         self.mark_due(ids)
         for deleted in destinations.filter(~Exists(_ENDPOINT)).values_list("pk", flat=True):
             self.clean_up(deleted)
+        return ids
 
     def clean_up(self, endpoint_id: int) -> None:
         """Delete the deliveries, the attempts and the destination of an endpoint, if it has been deleted."""
@@ -157,13 +160,18 @@ class Schedule:
         self._database.retrying(lambda: held.update(lease_expires_at=_after(lease.seconds)))
 
     def release(
-        self, waits: Mapping[int, float], lease: Lease, revisions: Mapping[int, int] | None = None
+        self,
+        waits: Mapping[int, float],
+        lease: Lease,
+        revisions: Mapping[int, int] | None = None,
+        lanes: Sequence[Lane] = (),
     ) -> None:
         """End the lease on endpoints, and store when each of them is next due.
 
         ``waits`` maps each endpoint's id to the seconds for which it must not get another request.
         ``revisions`` says with which revision of each endpoint that wait was computed. The wait of an
         endpoint that has changed since is dropped, because it may belong to an old URL or rate limit.
+        The endpoints in ``lanes`` are read only from their ``due_since``.
         """
 
         def release() -> None:
@@ -178,7 +186,9 @@ class Schedule:
                         del held[pk]
                 self._hold_back(held)
                 ids = [pk for pk, token in tokens if token == lease.token]
-                for due_at, same in self._next_due(ids).items():
+                skipping = [each for each in lanes if each.destination_id in ids]
+                others = set(ids) - {each.destination_id for each in skipping}
+                for due_at, same in [*self._next_due(others).items(), *self._due_in(skipping)]:
                     self._destinations.filter(pk__in=same).update(
                         due_at=due_at, lease_token=None, lease_expires_at=None
                     )
@@ -192,6 +202,12 @@ class Schedule:
             by_wait[ceil(wait * 10) / 10 if wait > 0.5 else wait].append(endpoint_id)
         for wait, ids in by_wait.items():
             self._destinations.filter(pk__in=ids).update(not_before=_after(wait))
+
+    def _due_in(self, lanes: Sequence[Lane]) -> list[tuple[Combinable | None, list[int]]]:
+        """Return the same as ``_next_due()`` does, as pairs, for active endpoints that have a cursor."""
+        found = self._store.survey_from(lanes, with_leased=True)[0] if lanes else []
+        due = {each.destination_id: _after(max(each.due_in, 0)) for each in found}
+        return [(due.get(each.destination_id), [each.destination_id]) for each in lanes]
 
     def _next_due(self, ids: Collection[int]) -> dict[datetime | None, list[int]]:
         """Return the ids of the endpoints, grouped by the time at which a sender should next work on them.

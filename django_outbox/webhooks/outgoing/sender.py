@@ -38,6 +38,7 @@ from django_outbox.tenants import claiming
 from django_outbox.transports.base import Stop
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import health_events
+from django_outbox.webhooks.outgoing.cursors import Cursors
 from django_outbox.webhooks.outgoing.models import EndpointState
 from django_outbox.webhooks.outgoing.results import Sent, record, record_missed, record_unreadable
 from django_outbox.webhooks.outgoing.schedule import Schedule
@@ -98,6 +99,7 @@ class Sender:
         self._unrecorded: list[Sent] = []
         self._pauses = PauseWatch(self._database.alias)
         self._gate = DeliveryGate(self._store, self._pauses)
+        self._cursors = Cursors(self._store)
         self._look_at = self._watch_at = self._renew_at = self._sweep_at = 0.0
         self._poll = 0.0
         self._is_idle = self._until_empty = False
@@ -119,6 +121,7 @@ class Sender:
         database's error if an outage lasts for more than a few seconds.
         """
         self._until_empty, self._is_idle, self._look_at = until_empty, False, 0.0
+        self._cursors.is_exact = until_empty
         self._database.notice_lost_server()
         with (
             self._progress.expected(),
@@ -234,10 +237,12 @@ class Sender:
             return False
         before, paused = self._pauses.paused, self._pauses.current()
         has_changed = (before.topics, before.topic_pauses) != (paused.topics, paused.topic_pauses)
+        has_restored = False
         while self._gate.catch_up():
+            has_restored = True
+        if has_changed or has_restored:
             self._look_at = self._sweep_at = 0.0
-        if has_changed:
-            self._look_at = self._sweep_at = 0.0
+            self._cursors.forget()
         return has_changed
 
     def _halt(self, *, everything: bool) -> None:
@@ -274,7 +279,8 @@ class Sender:
         }
         if waits:
             revisions = {pk: self._turns[pk].target.revision for pk in waits}
-            self._schedule.release(waits, self._lease, revisions)
+            lanes = [each for each in map(self._cursors.lane, waits) if each.due_since]
+            self._schedule.release(waits, self._lease, revisions, lanes)
             for endpoint_id in waits:
                 self._dispatcher.retire(self._turns.pop(endpoint_id).channel)
             self._look_at, self._poll = min(self._look_at, now + min(waits.values())), 0.0
@@ -285,7 +291,7 @@ class Sender:
             return
         if now >= self._sweep_at:
             self._database.refresh_connection()
-            self._schedule.sweep()
+            self._cursors.forget(self._schedule.sweep())
             self._sweep_at = now + _SWEEP
         self._database.require_primary()
         self._alarm.listen()
@@ -344,7 +350,9 @@ class Sender:
         turns = []
         for target in targets:
             if target.state == EndpointState.ACTIVE:
-                turn = self._turns[target.id] = Turn(self._store, self._gate, self._lease, target)
+                turn = self._turns[target.id] = Turn(
+                    self._store, self._gate, self._cursors, self._lease, target
+                )
                 turn.channel.send_until = leased_at + self._slack
                 turns.append(turn)
                 continue

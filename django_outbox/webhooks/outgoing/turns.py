@@ -14,12 +14,13 @@ from typing import Final
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, KeyDestroyed
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs import class_name
 from django_outbox.models import DeliveryStatus
 from django_outbox.tenants import TenantRefused, refuse_foreign
+from django_outbox.webhooks.outgoing.cursors import Cursors
 from django_outbox.webhooks.outgoing.dispatch import Channel, Job
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from django_outbox.webhooks.outgoing.targets import Target
@@ -45,7 +46,12 @@ class Turn:
     """
 
     def __init__(
-        self, store: DeliveryStore, gate: DeliveryGate, lease: Lease, target: Target
+        self,
+        store: DeliveryStore,
+        gate: DeliveryGate,
+        cursors: Cursors,
+        lease: Lease,
+        target: Target,
     ) -> None:
         self.target, self.channel = target, Channel(target)
         self.began_at = monotonic()
@@ -54,12 +60,14 @@ class Turn:
         self.has_claimed = False
         self.is_unhealthy = target.is_failing or target.last_error != ""
         """Whether the endpoint's row may record failures, which a success has to clear."""
-        self._store, self._gate, self._lease = store, gate, lease
+        self._store, self._gate, self._cursors, self._lease = store, gate, cursors, lease
         self._build = body_builder(target.personal_fields)
         self._batch = 1 if target.failures else _FIRST_BATCH
         self._claimed_at = self.began_at
         self._is_drained = False
         self._may_unblock = target.ordered
+        self._first_settled: int | None = None
+        """The lowest id among the ordered deliveries that have ended since the last ``_unblock()``."""
 
     @property
     def is_over(self) -> bool:
@@ -73,12 +81,16 @@ class Turn:
         self.held.pop(delivery.id, None)
         if delivery.ordering_key is not None:
             self._may_unblock, self._is_drained = True, False
+            self._first_settled = min(delivery.id, self._first_settled or delivery.id)
+            if delivery.was_attempted:  # Its successors have been due for longer than it has.
+                self._cursors.forget([self.target.id])
 
     def take_back(self) -> list[ClaimedDelivery]:
         """Start no more requests to the endpoint, and return the deliveries that were not sent.
 
         The caller has to release them.
         """
+        self._cursors.forget([self.target.id])
         unsent = [self.held.pop(job.delivery.id) for job in self.channel.take_back()]
         for each in unsent:
             each.may_have_run = False
@@ -128,13 +140,16 @@ class Turn:
         return self._batch if rate is None else min(self._batch, ceil(rate))
 
     def _claim(self, rows: int) -> list[ClaimedDelivery]:
-        lane = Lane(self.target.id, "", "", 0, 0.0)
-        return self._gate.claim_unpaused(lane, rows, _BATCH_BYTES, self._lease)
+        lane, began = self._cursors.lane(self.target.id), monotonic()
+        claimed = self._gate.claim_unpaused(lane, rows, _BATCH_BYTES, self._lease)
+        self._cursors.record_claim(lane, len(claimed), monotonic() - began)
+        return claimed
 
     def _unblock(self) -> None:
-        while self._store.unblock(self.target.id):
+        first = self._first_settled if self._cursors.lane(self.target.id).due_since else 0
+        while first is not None and self._store.unblock(self.target.id, first):
             pass
-        self._may_unblock = False
+        self._may_unblock, self._first_settled = False, None
 
     def _job(self, delivery: ClaimedDelivery) -> Job | None:
         """Build the webhook request for a delivery.

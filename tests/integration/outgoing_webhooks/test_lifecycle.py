@@ -16,6 +16,7 @@ from django_outbox.pauses.state import PauseWatch
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.models import Endpoint
+from django_outbox.webhooks.outgoing.cursors import Cursors
 from django_outbox.webhooks.outgoing.dispatch import Dispatcher
 from django_outbox.webhooks.outgoing.targets import read_targets
 from django_outbox.webhooks.outgoing.turns import Turn
@@ -27,7 +28,9 @@ def turn_of_the_endpoint():
     Relay().drain()
     [target], _ = read_targets(Endpoint.objects.all())
     gate = DeliveryGate(store_for(), PauseWatch())
-    turn = Turn(store_for(), gate, Lease.new(timedelta(hours=1), "test"), target)
+    turn = Turn(
+        store_for(), gate, Cursors(store_for()), Lease.new(timedelta(hours=1), "test"), target
+    )
     turn.refill()
     return turn, gate
 
