@@ -589,10 +589,14 @@ class Relay:
             at_most = min(at_most, max(self._cursor.ends - monotonic(), 0))
         if limits.reachable.is_nothing:
             wakeup.pause(stop, at_most)
+            self._may_find_more = True
         else:
-            wakeup.sleep(stop, lambda: self.database.seconds_until_due(limits), at_most)
+            until_due = partial(self.database.seconds_until_due, limits)
+            is_worthwhile = wakeup.sleep(stop, until_due, at_most)
+            # The query of a sleep ignores pauses, and the rows before a cursor.
+            is_limited = limits.due_since is not None or bool(self._gate.watch.paused.topic_pauses)
+            self._may_find_more = is_worthwhile or is_limited
             self.database.refresh_connection()
-        self._may_find_more = True
         self._forwarder.look_again()
 
     def _wait_for_database(self, error: DatabaseError) -> None:

@@ -244,27 +244,30 @@ class Wakeup:
 
     def sleep(
         self, stop: Stop, seconds_until_due: Callable[[], float | None], at_most: float = inf
-    ) -> None:
+    ) -> bool:
         """Sleep until a message may be due or a stop is requested, for at most ``at_most`` seconds.
 
         ``seconds_until_due`` queries the database. It returns 0 if a row is due now, and None if no
         row is scheduled. It is called after the listener has requested notifications, so that no
         new row can be missed.
+
+        Return whether a claim is worthwhile. It is not if the relay was listening and has heard of
+        nothing, because the query of the next sleep finds what nobody announces.
         """
         if self._listener is not None and (queued := self._listener.queued_commits()):
             self._note_queue(queued)
         idle = self._clock() - self._worked_at
         if self._clock() < self._busy_until:
             stop.wait(min(max(idle / 4, _BUSY_INTERVAL), self._shortest, at_most))
-            return
+            return True
         interval = self.next_wait()
         is_announced = self._listener is not None and self._listener.prepare()
-        wait = listening_interval(self._longest, idle) if is_announced else interval
+        wait = routine = listening_interval(self._longest, idle) if is_announced else interval
         due = seconds_until_due() if is_announced or wait > _LONG_SLEEP else None
         if due is not None and due <= 0:
             if not self._has_skipped_sleep:
                 self._has_skipped_sleep = True
-                return
+                return True
             # A due row that the last claim did not get is locked by another transaction, so wait
             # normally.
             wait = interval
@@ -274,11 +277,12 @@ class Wakeup:
         wait = min(wait, at_most)
         if self._listener is None:
             stop.wait(wait)
-        else:
-            is_woken = self._listener.wait(wait, stop.fileno())
-            self._woke_at = self._clock()
-            if is_woken:
-                self._note_wakeup(self._woke_at)
+            return True
+        is_woken = self._listener.wait(wait, stop.fileno())
+        self._woke_at = self._clock()
+        if is_woken:
+            self._note_wakeup(self._woke_at)
+        return is_woken or not is_announced or self._has_skipped_sleep or wait < routine
 
     def _note_wakeup(self, now: float) -> None:
         """Record a wake-up, and switch to polling for a while if wake-ups are very frequent."""

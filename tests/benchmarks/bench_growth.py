@@ -1,6 +1,6 @@
 """Whether the cost of a message on PostgreSQL stays flat.
 
-    python -m tests.benchmarks.bench_growth [--only snapshot ordered commits workers consumers idle prune]
+    python -m tests.benchmarks.bench_growth [--only snapshot ordered commits workers consumers idle prune sizes]
 
 - ``snapshot``: pages read for each task of a steady 100 a second, after 100,000 tasks have passed
   under one open snapshot, and without it. The history is written with SQL.
@@ -10,6 +10,7 @@
 - ``consumers``: pages read for each event with 10 and 1,000 consumers of other topics.
 - ``idle``: statements per second of an idle ``outbox_consume --relay``.
 - ``prune``: messages per second that a relay publishes, and that a pruner removes with all their rows.
+- ``sizes``: bytes of WAL, and of compacted tables and indexes, for each message. No other client may write.
 
 Statements that share a round trip are counted separately. ``commits`` needs a superuser and ``fsync``.
 """
@@ -23,6 +24,7 @@ import tempfile
 import time
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
+from functools import partial
 from itertools import count
 from pathlib import Path
 
@@ -39,7 +41,16 @@ from django.test.utils import setup_databases, teardown_databases
 from django_outbox import enqueue
 from django_outbox.operations.prune import prune as prune_all
 from django_outbox.relay.loop import Relay
-from tests.benchmarks.bench_deliveries import DATABASE, TOGETHER, destination, empty, messages, sql
+from django_outbox.testing import ScriptedPublisher
+from tests.benchmarks.bench_deliveries import (
+    DATABASE,
+    TABLES,
+    TOGETHER,
+    destination,
+    empty,
+    messages,
+    sql,
+)
 from tests.benchmarks.delivering import SINK, command, counted_command
 from tests.support.children import Child
 from tests.support.threads import Worker, wait_until
@@ -232,8 +243,43 @@ def prune(options):
     yield "messages per second, published and pruned", published, 50_000 / seconds
 
 
+def sizes(options):
+    def event_of_300_bytes():
+        enqueue("a.b", {"n": 1, "text": os.urandom(140).hex()})
+
+    def to_a_broker(send):
+        for _ in range(2000):
+            transaction.atomic(send)()
+        return Relay(publisher_for=lambda alias: ScriptedPublisher()).drain().published
+
+    def to_a_worker(way, send):
+        with Child(command, json.dumps(DATABASE), way, *TOGETHER) as child:
+            child.wait_to_hear("started")
+            return flow(send, 1000, 2)
+
+    def stored():
+        sql(f"VACUUM FULL {', '.join(f'django_outbox_{each}' for each in TABLES)}")
+        return sql(
+            "SELECT sum(pg_total_relation_size(relid)), pg_current_wal_insert_lsn() - '0/0'"
+            " FROM pg_stat_user_tables WHERE relname LIKE 'django_outbox%'"
+        )[0]
+
+    for what, work in {
+        "an event for a broker": partial(to_a_broker, event_of_300_bytes),
+        "an event for one consumer": partial(to_a_worker, "single", event_of_300_bytes),
+        "a task": partial(to_a_worker, "tasks", task),
+    }.items():
+        empty()
+        destination()
+        size, position = stored()
+        number = work()
+        [(written,)] = sql("SELECT pg_current_wal_insert_lsn() - '0/0' - %s", position)
+        yield f"bytes of WAL for {what}", float(written) / number
+        yield f"bytes stored for {what}", float(stored()[0] - size) / number
+
+
 def main():
-    every = (snapshot, ordered, commits, workers, consumers, idle, prune)
+    every = (snapshot, ordered, commits, workers, consumers, idle, prune, sizes)
     benchmarks = {each.__name__: each for each in every}
     parser = argparse.ArgumentParser(description=(__doc__ or "").splitlines()[0])
     parser.add_argument("--only", nargs="+", default=list(benchmarks), choices=benchmarks)

@@ -71,6 +71,23 @@ def test_a_poll_comes_no_sooner_than_the_shortest_wait():
     assert [wakeup.next_wait() for _ in range(5)] == [0.2, 0.2, 0.4, 0.5, 0.5]
 
 
+@pytest.mark.parametrize(
+    ("listener", "due", "at_most", "claims"),
+    [
+        pytest.param({}, None, 60, False, id="nothing was heard"),
+        pytest.param({}, 60, 60, False, id="a message is due much later"),
+        pytest.param({"is_woken": True}, None, 60, True, id="woken"),
+        pytest.param({"can_announce": False}, None, 60, True, id="not listening"),
+        pytest.param({}, 0.5, 60, True, id="a message has become due"),
+        pytest.param({}, 0, 60, True, id="a lease has expired"),
+        pytest.param({}, None, 0.5, True, id="the relay has something else to do"),
+    ],
+)
+def test_a_claim_follows_a_sleep_unless_it_would_find_nothing(stop, listener, due, at_most, claims):
+    wakeup = Wakeup(interval(0.2, 1), Listener(**listener))
+    assert [wakeup.sleep(stop, lambda: due, at_most) for _ in range(2)] == [claims, claims]
+
+
 def test_a_listener_that_announced_the_sleep_is_waited_on_for_the_longest_wait(stop):
     listener = Listener()
     Wakeup(interval(0.2, 30), listener).sleep(stop, never)
