@@ -134,6 +134,7 @@ class Relay:
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
         self._gate = PauseGate(self.database)
+        self._cursor = ClaimCursor()
         self._forwarder = Forwarder(
             self.database, self.settings, self._publishers, self._limits, self._name
         )
