@@ -28,6 +28,7 @@ def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
     own = {f"django_outbox.{name}" for name, _ in permissions}
     own.add("django_outbox.delete_destination")
     own.add("django_outbox.operate_pause")
+    own.add("django_outbox.operate_schedule")
     own.add("django_outbox_encryption.erase_subject")
     views = {f"{model._meta.app_label}.view_{model._meta.model_name}" for model in ours}
     assert set(re.findall(r"^\| `([\w.]+)` \|", PAGE, re.MULTILINE)) == own | views
