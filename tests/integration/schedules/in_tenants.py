@@ -3,6 +3,7 @@
 from django.apps import apps
 from django.db import connection, connections
 
+from django_outbox.consumers import consumer
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.tenancy import detected
 from django_outbox.models import OutboxMessage, Schedule, ScheduleTiming
@@ -29,6 +30,7 @@ def _miss_an_occurrence(*names):
 
 
 def occurrences():
+    consumer("year.ended", name="calendar")(lambda message: None)
     names = ("acme", "beta")
     _relays(*names)
     assert [take_notes(name) for name in names] == [[], []]

@@ -1,0 +1,88 @@
+"""The system check of recurring tasks and events."""
+
+import pytest
+from django.core import checks
+from django.utils.module_loading import import_string
+
+from django_outbox import Event
+from django_outbox.checks.schedules import check_schedules
+from django_outbox.schedules import schedule
+from tests.integration.schedules import tasks
+from tests.integration.schedules.conftest import no_schedules, tick
+from tests.support.tasks import IMMEDIATE, PACKAGE
+
+__all__ = ["no_schedules"]
+
+
+@pytest.fixture(autouse=True)
+def backend(settings):
+    settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+
+
+EVENT = {"event": Event("clock.ticked", {})}
+TASK = {"task": tasks.report, "every": 60}
+
+
+def ids():
+    return [each.id for each in check_schedules()]
+
+
+def errors():
+    return [each for each in check_schedules() if each.level >= checks.ERROR]
+
+
+@pytest.mark.parametrize(
+    ("options", "word"),
+    [
+        ({**EVENT, "cron": "61 * * * *"}, "minute"),
+        ({**EVENT, "cron": "* * * * * *"}, "five"),
+        ({**EVENT, "cron": "@daily"}, "five"),
+        ({**EVENT, "cron": "0 0 30 2 *"}, "day-of-month"),
+        ({**EVENT, "cron": "0 0 */31 2 MON#5"}, "no date"),
+        ({**EVENT, "cron": "0 0 * * *", "timezone": "Europe/Nowhere"}, "Nowhere"),
+        ({**EVENT, "cron": "0 0 * * *", "timezone": "Europe"}, "Europe"),
+        ({**EVENT, "cron": "0 0 * * *", "every": 60}, "either"),
+        ({**EVENT, "every": 60, "timezone": "UTC"}, "timezone"),
+        *(({**EVENT, "every": each}, "every") for each in (0, 1.5, "5m", True, float("nan"))),
+        ({**EVENT, "every": 60, "args": [1]}, "args"),
+        ({"every": 60}, "either"),
+        ({"every": 60, "event": "clock.ticked"}, "Event"),
+        ({"every": 60, "event": object()}, "event_type"),
+        ({"every": 60, "event": lambda: None}, "one argument"),
+        ({"every": 60, "event": tasks.report}, "task"),
+        ({"every": 60, "event": Event("no topic", {})}, "topic"),
+        ({"every": 60, "event": Event("unrouted.topic", {})}, "ROUTES"),
+        ({"every": 60, "event": Event("clock.ticked", {}, sequence=1)}, "sequence"),
+        ({"every": 60, "task": print}, "@task"),
+        (TASK, "kind"),
+        ({**TASK, "args": "sales"}, "list"),
+        ({**TASK, "args": [{"jane@example.com"}]}, "JSON"),
+    ],
+)
+def test_a_mistake_is_a_failed_check(outbox_settings, options, word):
+    outbox_settings(ROUTES=[("clock.#", {}), ("tasks.#", {})])
+    schedule("tick", **options)
+    [error] = errors()
+    assert error.id == "django_outbox.E170"
+    assert word in error.hint
+    assert "jane" not in error.hint
+
+
+def test_names_must_be_valid_and_unique():
+    for name in ("tick", "tick", "a/b", tasks.report):
+        schedule(name, **EVENT, every=60)
+    assert len(errors()) == 3
+
+
+def test_a_task_needs_the_outbox_as_its_backend(settings):
+    tick(task=tasks.report, args=["sales"])
+    assert ids() == ["django_outbox.W172"]
+    settings.TASKS = {"default": {"BACKEND": IMMEDIATE}}
+    assert ids() == ["django_outbox.W171", "django_outbox.W172"]
+    settings.TASKS = {"default": {"BACKEND": f"{__name__}.OtherBackend"}}
+    assert "OutboxBackend" in errors()[0].hint
+
+
+class OtherBackend(import_string(f"{PACKAGE}.backends.base.BaseTaskBackend")):
+    def enqueue(self, task, args, kwargs):
+        raise NotImplementedError
