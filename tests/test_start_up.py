@@ -75,7 +75,16 @@ def ours(names: str) -> set[str]:
 OPTIONAL = ours(
     "brokers celery contrib django_tasks encryption event_types.sealing idempotency.http kafka mail"
     " mongodb operations.personal_data rabbitmq tasks testing webhooks"
-) | {"aiohttp", "celery", "confluent_kafka", "cronsim", "cryptography", "jsonschema_rs", "pika", "pydantic"}
+) | {
+    "aiohttp",
+    "celery",
+    "confluent_kafka",
+    "cronsim",
+    "cryptography",
+    "jsonschema_rs",
+    "pika",
+    "pydantic",
+}
 #: The names that the core shares with the encryption app. They are there so that it can be used alone.
 SHARED_WITH_ENCRYPTION = {"django_outbox.encryption"} | ours(
     "encryption.exceptions encryption.normalisers encryption.scanning encryption.scanning.locations"
