@@ -58,6 +58,17 @@ hypothesis.settings.load_profile("patient")
 
 
 @pytest.hookimpl(wrapper=True)
+def pytest_xdist_auto_num_workers(config: pytest.Config) -> Generator[None, int, int]:
+    """Use all cores, unless only files are named or the tests' output is wanted. ``-n 4`` overrides this."""
+    cores = yield
+    paths = [config.invocation_params.dir / each.partition("::")[0] for each in config.args]
+    if all(path.is_file() for path in paths) or config.option.capture == "no":
+        return 0
+    # One more, because tests often wait. More than eight would use up PostgreSQL's 100 connections.
+    return min(cores + 1, 8)
+
+
+@pytest.hookimpl(wrapper=True)
 def pytest_collection() -> Generator[None, object, object]:
     """Modules and tests stay to the end: the garbage collector need not go through them again and again."""
     gc.disable()
