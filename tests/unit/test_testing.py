@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_outbox.testing.outbox import _matches
+from django_outbox.testing.expectations import _contains
 
 
 @pytest.mark.parametrize(
@@ -21,7 +21,7 @@ from django_outbox.testing.outbox import _matches
     ],
 )
 def test_it_matches_where_each_member_that_is_named_does(wanted, found):
-    assert _matches(wanted, found)
+    assert _contains(found, wanted)
 
 
 @pytest.mark.parametrize(
@@ -42,4 +42,4 @@ def test_it_matches_where_each_member_that_is_named_does(wanted, found):
     ],
 )
 def test_it_does_not_match_where_one_is_missing_or_differs(wanted, found):
-    assert not _matches(wanted, found)
+    assert not _contains(found, wanted)
