@@ -101,7 +101,8 @@ def test_a_task_costs_one_transaction_and_two_statements():
     assert statements.count("COMMIT") == 5
     # BEGIN, the inbox row, the task's two queries, its result with the settle, and COMMIT.
     first, last = statements.index("BEGIN"), len(statements) - statements[::-1].index("COMMIT")
-    assert len([each for each in statements[first:last] if "pg_backend_pid" not in each]) == 5 * 6
+    asking = [each for each in statements if each.startswith("SELECT") and "pg_backend_pid" in each]
+    assert len([each for each in statements[first:last] if each not in asking]) == 5 * 6
 
 
 @pytest.mark.parametrize("seal", [False, True])
