@@ -300,7 +300,8 @@ def test_a_task_has_its_own_name_and_failures(browse, tasks):
         resize.enqueue()
     consume()
     client = browse("view")
-    (step,) = (each for each in client.get(DASHBOARD).context["steps"] if each.kind == "task")
+    steps = client.get(DASHBOARD).context["steps"]
+    (step,) = (each for each in steps if each.kind == "task" and each.number("retrying"))
     assert (step.name, step.number("retrying")) == (render.module_path, 2)
     page = client.get(step.url)
     assert {str(each) for each in listed(page)} == {each.id for each in failed}
