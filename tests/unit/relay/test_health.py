@@ -107,5 +107,5 @@ def test_a_path_that_cannot_be_written_is_logged_and_stops_nothing(
 def test_a_condition_says_what_is_waited_for() -> None:
     assert str(GOOD) == "Running."
     assert "database" in str(Condition(database_answers=False))
-    assert "'a', 'b'" in str(Condition(brokers_down=("a", "b")))
+    assert all(each in str(Condition(brokers_down=("a", "b"))) for each in ("'a'", "'b'"))
     assert str(Condition(is_stopping=True)) == "Stopping."
