@@ -10,15 +10,19 @@ This is the only module that imports either of them at run time.
 
 from __future__ import annotations
 
+import asyncio
 import sys
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import Future
+from contextlib import suppress
 from dataclasses import fields
-from functools import cache
+from functools import cache, partial
 from importlib import import_module
 from importlib.util import find_spec
 from typing import TYPE_CHECKING, Any, Final, TypeGuard
 
 import django
+from asgiref.sync import AsyncToSync, async_to_sync, iscoroutinefunction
 from django.utils.module_loading import import_string
 
 if TYPE_CHECKING:
@@ -104,7 +108,44 @@ class Framework:
         __traceback_hide__ = True
         takes_context = getattr(result.task, "takes_context", False)  # Since version 0.8.
         context = [self._classes.TaskContext(task_result=result)] if takes_context else []
+        if iscoroutinefunction(result.task.func):
+            return _run_async(partial(result.task.acall, *context, *result.args, **result.kwargs))
         return result.task.call(*context, *result.args, **result.kwargs)
+
+
+def _run_async(function: Callable[[], Awaitable[Any]]) -> Any:
+    """Run the function like ``async_to_sync()``, but cancel it if this thread is interrupted.
+
+    The coroutine runs in another thread, where it would otherwise go on beside its next attempt.
+    """
+    __traceback_hide__ = True
+    started: Future[tuple[Any, Any]] = Future()
+    ended: Future[None] = Future()
+
+    async def run() -> Any:
+        __traceback_hide__ = True
+        if not started.set_running_or_notify_cancel():
+            return None
+        started.set_result(
+            (asyncio.current_task(), getattr(AsyncToSync.executors, "current", None))
+        )
+        try:
+            return await function()
+        finally:
+            ended.set_result(None)
+
+    try:
+        return async_to_sync(run)()
+    finally:
+        if not started.cancel() and not ended.done():
+            running, executor = started.result()
+            with suppress(RuntimeError):  # The coroutine has just ended, and its loop is closed.
+                running.get_loop().call_soon_threadsafe(running.cancel)
+            # Its finally blocks may use sync_to_async(), whose calls only this thread can run.
+            # asgiref has no public way to go on running them.
+            if executor is not None:
+                executor.run_until_future(ended)
+            ended.result()
 
 
 def default_framework() -> Framework:

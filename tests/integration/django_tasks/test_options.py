@@ -7,6 +7,7 @@ from datetime import timedelta
 from importlib import import_module
 
 import pytest
+from asgiref.sync import sync_to_async
 from django.core.checks import run_checks
 from django.utils import timezone
 
@@ -73,6 +74,19 @@ async def hang_async():
     await asyncio.sleep(1)
 
 
+steps = []
+
+
+@task
+@task_options(timeout=0.5, max_attempts=1)
+async def pay_async():
+    try:
+        await asyncio.sleep(PATIENCE)
+        steps.append("paid")
+    finally:
+        await sync_to_async(steps.append)("cleaned up")
+
+
 @task
 @task_options(timeout=PATIENCE)
 def slow():
@@ -127,6 +141,13 @@ def test_a_task_is_interrupted_at_its_own_time_limit(run, hanging):
     run()
     assert (outcome(result), errors(result)) == ((FAILED, 1), ["TimeLimitExceeded"])
     assert (outcome(following), following.return_value) == ((SUCCESSFUL, 1), 1)
+
+
+def test_an_async_task_does_not_run_on_after_its_time_limit(run):
+    steps.clear()
+    result = pay_async.enqueue()
+    run()
+    assert (errors(result), steps) == (["TimeLimitExceeded"], ["cleaned up"])
 
 
 def test_a_tasks_time_limit_may_be_longer_than_that_of_the_settings(outbox_settings):
