@@ -8,12 +8,16 @@ from inspect import signature
 from typing import Any
 
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
+from django.db import connections, router
 
 from django_outbox.conf import outbox_settings, task_backends
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RefusedMessage
+from django_outbox.models import Schedule
 from django_outbox.routing import EVENT_KINDS
 from django_outbox.schedules.occurrences import as_event, is_built
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes
+from django_outbox.tenants import configured
 from django_outbox.validation import topic_of
 
 
@@ -38,10 +42,29 @@ def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
                 hint="Move it to the module outbox_schedules.py of an installed app.",
                 id="django_outbox.W172",
             )
+        if not each.per_tenant and _only_tenants_have_outboxes():
+            yield checks.Warning(
+                f"The schedule {each.name!r} never runs, because it has per_tenant=False and there"
+                " is no outbox outside the tenants.",
+                hint="Add django_outbox to SHARED_APPS too, migrate, and run a relay and its"
+                " workers while no tenant is active. Or remove per_tenant=False.",
+                id="django_outbox.W173",
+            )
     for name, problem in problems:
         yield checks.Error(
             f"The schedule {name!r} is invalid.", hint=problem, id="django_outbox.E170"
         )
+
+
+def _only_tenants_have_outboxes() -> bool:
+    try:
+        hook = configured()
+    except ImproperlyConfigured:  # Another check reports a wrong OUTBOX_TENANTS.
+        return False
+    # Switching away from an active tenant and back could query the database.
+    if hook is None or hook.current() is not None:
+        return False
+    return not any(router.allow_migrate_model(alias, Schedule) for alias in connections)
 
 
 def _of_task(declared: DeclaredSchedule) -> str:

@@ -10,6 +10,7 @@ from django_outbox.schedules import schedule
 from tests.integration.schedules import tasks
 from tests.integration.schedules.conftest import no_schedules, tick
 from tests.support.tasks import IMMEDIATE, PACKAGE
+from tests.support.tenants import OWN_TABLES, active
 
 __all__ = ["no_schedules"]
 
@@ -81,6 +82,21 @@ def test_a_task_needs_the_outbox_as_its_backend(settings):
     assert ids() == ["django_outbox.W171", "django_outbox.W172"]
     settings.TASKS = {"default": {"BACKEND": f"{__name__}.OtherBackend"}}
     assert "OutboxBackend" in errors()[0].hint
+
+
+class OnlyInTenants:
+    def allow_migrate(self, db, app_label, **hints):
+        return active.get() is not None
+
+
+def test_a_schedule_without_a_tenant_needs_an_outbox_outside_the_tenants(settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    schedule("each", **EVENT, every=60)
+    schedule("once", **EVENT, every=60, per_tenant=False)
+    assert "django_outbox.W173" not in ids()
+    settings.DATABASE_ROUTERS = [OnlyInTenants()]
+    [warning] = [each for each in check_schedules() if each.id == "django_outbox.W173"]
+    assert "'once'" in warning.msg
 
 
 class OtherBackend(import_string(f"{PACKAGE}.backends.base.BaseTaskBackend")):
