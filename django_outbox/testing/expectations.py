@@ -21,6 +21,7 @@ from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
 from django_outbox.models import OutboxMessage
+from django_outbox.producer import Event
 from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, fitting_topic, form_problem, matches
 from django_outbox.validation import check_class, json_text, topic_of_class
 
@@ -81,6 +82,8 @@ def _refuse(named: object) -> None:
     if hasattr(named, "apply_async") and isinstance(name := getattr(named, "name", None), str):
         topic = fitting_topic(CELERY_TASKS, name)
         raise TypeError(f"For a Celery task, pass the topic of its calls: {topic!r}.")
+    if _class_of(named) is Event:
+        raise TypeError("Instead of an Event, pass its topic, and its payload as payload=….")
     if isinstance(named, type):
         topic_of_class(named)  # This raises an error that says how to register it.
     raise TypeError(

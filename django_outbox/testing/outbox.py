@@ -272,8 +272,10 @@ class Outbox:
         """
         __tracebackhide__ = True
         declared = schedule_named(name)
-        if scheduled_for is not None and scheduled_for.utcoffset() is None:
-            raise ValueError("scheduled_for must have a time zone.")
+        if scheduled_for is not None and not (
+            isinstance(scheduled_for, datetime) and timezone.is_aware(scheduled_for)
+        ):
+            raise ValueError("scheduled_for must be a datetime with a time zone.")
         alias = self._rows().db
         write = prepare(declared, (scheduled_for or timezone.now()).astimezone(UTC))
         with database_for(alias).atomic():

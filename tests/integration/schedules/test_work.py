@@ -156,6 +156,10 @@ def test_the_helper_can_fail():
         Outbox().run_schedule("broken")
     with pytest.raises(ValueError, match="time zone"):
         Outbox().run_schedule("tick", datetime.fromisoformat("2024-06-03"))
+    with pytest.raises(ValueError, match="a datetime"):
+        Outbox().run_schedule("tick", datetime.fromisoformat("2024-06-03").date())
+    with pytest.raises(TypeError, match="pass its topic"):
+        Outbox().assert_nothing_enqueued(Event("clock.ticked", {}))
 
 
 def test_draining_in_a_test_runs_no_schedule():
