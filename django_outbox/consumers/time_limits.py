@@ -64,6 +64,8 @@ class Call:
         """Once the call has been interrupted, the exception that replaces its outcome."""
         self.is_committed = False
         """Whether the call runs the ``on_commit`` callbacks of a handler that has succeeded."""
+        self.on_interrupt: Callable[[], None] | None = None
+        """Stops what the handler is waiting for. It is called in another thread."""
         self.thread = threading.get_ident()
         self._lock = threading.Lock()
         self._is_inside = self._is_abandoned = self._awaits_signal = False
@@ -133,7 +135,7 @@ class Call:
             else:
                 thread, exception = ctypes.c_ulong(self.thread), ctypes.py_object(Interrupted)
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, exception)
-            self._cancelling = _in_background(self._cancel_statements)
+            self._cancelling = _in_background(self._cancel_work)
 
     def abandon_if_stuck(self) -> bool:
         """Give up on the handler if it has ignored its interruption, and return whether it has.
@@ -152,7 +154,9 @@ class Call:
         for connection in self.connections:
             sever(connection)
 
-    def _cancel_statements(self) -> None:
+    def _cancel_work(self) -> None:
+        if self.on_interrupt:
+            self.on_interrupt()
         for connection in self.connections:
             cancel_statement(connection)
 

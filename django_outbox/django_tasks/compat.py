@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import sys
+import threading
 from collections.abc import Awaitable, Callable, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
@@ -24,6 +25,8 @@ from typing import TYPE_CHECKING, Any, Final, TypeGuard
 import django
 from asgiref.sync import AsyncToSync, async_to_sync, iscoroutinefunction
 from django.utils.module_loading import import_string
+
+from django_outbox.consumers.time_limits import running_in
 
 if TYPE_CHECKING:
     from django.tasks.base import Task, TaskResult
@@ -121,6 +124,7 @@ def _run_async(function: Callable[[], Awaitable[Any]]) -> Any:
     __traceback_hide__ = True
     started: Future[tuple[Any, Any]] = Future()
     ended: Future[None] = Future()
+    once = threading.Lock()
 
     async def run() -> Any:
         __traceback_hide__ = True
@@ -134,13 +138,22 @@ def _run_async(function: Callable[[], Awaitable[Any]]) -> Any:
         finally:
             ended.set_result(None)
 
+    def cancel() -> None:
+        # A second cancellation would interrupt the coroutine's finally blocks.
+        if not started.cancel() and once.acquire(blocking=False):
+            running, _ = started.result()
+            with suppress(RuntimeError):  # The coroutine has just ended, and its loop is closed.
+                running.get_loop().call_soon_threadsafe(running.cancel)
+
+    # Only the main thread notices an interruption while it waits.
+    if call := running_in(threading.get_ident()):
+        call.on_interrupt = cancel
     try:
         return async_to_sync(run)()
     finally:
         if not started.cancel() and not ended.done():
-            running, executor = started.result()
-            with suppress(RuntimeError):  # The coroutine has just ended, and its loop is closed.
-                running.get_loop().call_soon_threadsafe(running.cancel)
+            cancel()
+            _, executor = started.result()
             # Its finally blocks may use sync_to_async(), whose calls only this thread can run.
             # asgiref has no public way to go on running them.
             if executor is not None:

@@ -2,7 +2,9 @@
 
 import asyncio
 import sys
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from datetime import timedelta
 from importlib import import_module
 
@@ -12,9 +14,11 @@ from django.core.checks import run_checks
 from django.utils import timezone
 
 from django_outbox.consumers.registry import consumer_named
+from django_outbox.consumers.time_limits import Call
 from django_outbox.deliveries.destinations import database_publishers, store_consumers
 from django_outbox.django_tasks import non_atomic, task_options
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.django_tasks.compat import framework_of
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, TimeLimitExceeded
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.testing import Outbox
 from tests.conftest import EVERY_DATABASE
@@ -148,6 +152,16 @@ def test_an_async_task_does_not_run_on_after_its_time_limit(run):
     result = pay_async.enqueue()
     run()
     assert (errors(result), steps) == (["TimeLimitExceeded"], ["cleaned up"])
+
+
+def test_an_async_task_is_cancelled_outside_the_main_thread_too():
+    steps.clear()
+    result = pay_async.enqueue()
+    call = Call("django-tasks", [], 0.5, [])
+    with ThreadPoolExecutor(1) as pool:
+        call.thread = pool.submit(threading.get_ident).result()
+        error = pool.submit(call.run, framework_of(pay_async).call, result).exception()
+    assert (type(error), steps) == (TimeLimitExceeded, ["cleaned up"])
 
 
 def test_a_tasks_time_limit_may_be_longer_than_that_of_the_settings(outbox_settings):
