@@ -29,7 +29,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
@@ -347,11 +347,18 @@ class Lifecycle(DeliveryTable):
             params += (row.destination_id, row.message_id.hex, *row[2:], status)
         cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
 
-    def unblock(self, destination_id: int, first_id: int = 0) -> bool:
+    def unblock(
+        self,
+        destination_id: int,
+        first_id: int = 0,
+        *,
+        then: Callable[[list[int]], None] | None = None,
+    ) -> bool:
         """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
 
         One call handles a limited number for this destination, and ignores finished deliveries
-        whose id is below ``first_id``. Return whether another call is needed.
+        whose id is below ``first_id``. If any became pending, it calls ``then`` with their ids.
+        Return whether another call is needed.
         """
         promoted: list[int] = []
 
@@ -371,6 +378,8 @@ class Lifecycle(DeliveryTable):
         has_more = self.database.retrying(unblock)
         if promoted:
             self.wake(promoted)
+            if then is not None:
+                then(promoted)
         return has_more
 
     def unblock_after(self, deliveries: QuerySet[Delivery]) -> None:

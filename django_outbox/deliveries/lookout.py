@@ -17,6 +17,7 @@ import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
@@ -125,7 +126,9 @@ class Lookout:
             for lane, first_ordered in finished:
                 self._rewind(lane)
                 if first_ordered is not None:
-                    self._unblock(lane.destination_id, first_ordered)
+                    is_unheard = is_partial and not self.is_listening
+                    then = partial(self._rewind_to, lane.name) if is_unheard else None
+                    self._unblock(lane.destination_id, first_ordered, then)
             return self._survey_watched(frozenset(names)) if is_partial else self._survey(names)
         except BaseException:
             self.forget()
@@ -165,9 +168,16 @@ class Lookout:
             self._note(lane)
         return [*found, *later]
 
-    def _unblock(self, destination_id: int, first_id: int) -> None:
-        while self._store.unblock(destination_id, first_id):
+    def _unblock(
+        self, destination_id: int, first_id: int, then: Callable[[list[int]], None] | None = None
+    ) -> None:
+        while self._store.unblock(destination_id, first_id, then=then):
             pass
+
+    def _rewind_to(self, name: str, unblocked: list[int]) -> None:
+        """Watch these deliveries. After a retry, they are due before the one that they waited for."""
+        for lane in filter(self._serves, self._store.lanes_of(unblocked, name)):
+            self._rewind(lane)
 
     def _is_kept(self, watched: _Watched) -> bool:
         """Return whether to go on reading a lane in which no delivery was found."""

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Sequence
-from datetime import timedelta
+from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
 
@@ -18,8 +18,12 @@ from django.db import NotSupportedError
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases.claims import Lease, claimed_rows
+from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
+from django_outbox.models import Delivery
+
+_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 
 
 class Lane(NamedTuple):
@@ -152,6 +156,16 @@ class DeliveryStore(Lifecycle):
                         queues.add((destination_id, queue))
                         parts.append((next_queue, [destination_id, queue]))
         return Survey(sorted(lanes), [each for each, row in found.items() if row[3] is not None])
+
+    def lanes_of(self, ids: Collection[int], name: str) -> list[Lane]:
+        """Return a lane for each of these deliveries, which begins at its due time."""
+        rows = Delivery.objects.using(self.database.alias).filter(id__in=ids)
+        columns = ("destination_id", "queue", "niceness", "available_at")
+        tick = timedelta(microseconds=1)
+        return [
+            Lane(pk, name, queue, niceness, 0.0, (as_utc(due_at) - _EPOCH) // tick)
+            for pk, queue, niceness, due_at in rows.values_list(*columns)
+        ]
 
     def survey_from(
         self, lanes: Sequence[Lane], *, with_leased: bool = False

@@ -153,6 +153,7 @@ def test_a_delivery_that_another_worker_releases_is_found(dispatcher):
     assert work(dispatcher) == [1]
 
 
+@pytest.mark.parametrize("dispatcher", [("auto", 0), ("poll", 0)], indirect=True)
 def test_a_successor_that_is_due_before_its_predecessor_is_found(dispatcher):
     send(1, 2, aggregate="a")
     Relay().drain()
