@@ -224,6 +224,9 @@ class Database(ABC):
     vendor: ClassVar[str]
     supports_notify: ClassVar[bool] = False
     supports_due_since: ClassVar[bool] = False
+    #: Whether ``scalars_by_page()`` and ``some_ids()`` need querysets without an order. Other
+    #: databases need the order of an index, or they may scan the table.
+    reads_by_page: ClassVar[bool] = False
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
@@ -638,6 +641,14 @@ class Database(ABC):
     def scalars(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         """Return the database's current time, followed by the result of each query."""
         return bounded.scalars(self.connection, queries)
+
+    def scalars_by_page(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
+        """Return what ``scalars()`` does. Use this if an index has many rows to rule out."""
+        return self.scalars(queries)
+
+    def some_ids(self, rows: QuerySet[Any], most: int) -> list[Any]:
+        """Return the ids of up to ``most`` rows. Use this if an index has many rows to rule out."""
+        return list(rows.values_list("pk", flat=True)[:most])
 
     def grouped(
         self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int

@@ -381,6 +381,7 @@ class PostgreSQL(Database):
     vendor = "postgresql"
     supports_notify = compat.uses_psycopg3()
     supports_due_since = True
+    reads_by_page = True
     parked_words = POSTGRESQL_PARKED_WORDS
     copied_as: ClassVar[Mapping[str, str]] = {
         "message_id": "message_id::text",
@@ -409,6 +410,13 @@ class PostgreSQL(Database):
         """
         return self._read_with(_READ_IN_ORDER, *scalars_sql(self.connection, queries))[0]
 
+    def scalars_by_page(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
+        return self._read_with(_BY_PAGE, *scalars_sql(self.connection, queries))[0]
+
+    def some_ids(self, rows: QuerySet[Any], most: int) -> list[Any]:
+        query = rows.order_by().values("pk")[:most].query
+        return [pk for (pk,) in self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql())]
+
     def _read_with(self, settings: str, sql: str, params: Sequence[Any]) -> list[tuple[Any, ...]]:
         """Run a query with the planner settings that the statement ``settings`` makes."""
         # In autocommit mode, statements that are sent together form a transaction, which ends the settings.
@@ -425,8 +433,7 @@ class PostgreSQL(Database):
         return as_aware(earliest) if rows else limits.due_since, seconds
 
     def has_any(self, rows: QuerySet[Any]) -> bool:
-        query = rows.order_by().values("pk")[:1].query
-        return bool(self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql()))
+        return bool(self.some_ids(rows, 1))
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:

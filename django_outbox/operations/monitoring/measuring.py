@@ -5,10 +5,11 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from datetime import datetime, timedelta
-from typing import Final
+from itertools import chain
+from typing import Any, Final
 
 from django.db import connections
-from django.db.models import BooleanField, Case, When
+from django.db.models import BooleanField, Case, QuerySet, When
 
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import database_for
@@ -29,10 +30,11 @@ from django_outbox.operations.monitoring.flow import (
     reported_queues,
     with_reports,
 )
-from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.operations.monitoring.tallies import TASK
+from django_outbox.operations.monitoring.stats import Stats, stats_of_due
+from django_outbox.operations.monitoring.status import collect_status, complete_status
+from django_outbox.operations.monitoring.tallies import TASK, count_deliveries
 
-#: The number of pending deliveries that are read to find out whether all of them are due later.
+#: Up to this many due messages, blocked deliveries and pending deliveries are few enough to read each.
 _PROBED: Final = 1_000
 _NO_ATTEMPTS: Final = Figures(0, 0)
 _EMPTY_OUTBOX: Final = FlowRow(kind="outbox", name="", backlog=Count(0), oldest=timedelta(0))
@@ -49,7 +51,8 @@ def measure(alias: str) -> dict[Series, Figures]:
         now, is_idle = _probe(alias)
         if is_idle:
             return _figures(_EMPTY_OUTBOX, list(_idle_flow(alias, now, with_brokers)), ())
-        stats = collect_status(database=alias, with_brokers=with_brokers)
+        stats = _status_of_few(alias, now, with_brokers)
+        stats = stats or collect_status(database=alias, with_brokers=with_brokers)
     finally:
         close_monitors()  # Otherwise, every worker would in time keep another connection.
     oldest = stats.oldest_due or timedelta(0)
@@ -58,15 +61,27 @@ def measure(alias: str) -> dict[Series, Figures]:
     return _figures(outbox, list(stats.flow), tasks)
 
 
-def _probe(alias: str) -> tuple[datetime, bool]:
-    """Return the database's time, and whether it is certain that no message or delivery is waiting."""
-    due = OutboxMessage.objects.using(alias).due().order_by("available_at", "id")
-    queries = [ScalarQuery(due.values("id")[:1])]
+def _unfinished(alias: str) -> list[QuerySet[Any]]:
+    """Return the due messages and, except on MongoDB, the blocked and the pending deliveries."""
+    found: list[QuerySet[Any]] = [
+        OutboxMessage.objects.using(alias).due().order_by("available_at", "id")
+    ]
     if connections[alias].vendor != "mongodb":
         deliveries = Delivery.objects.using(alias)
-        blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
-        pending = deliveries.filter(status=DeliveryStatus.PENDING)
-        pending = pending.order_by("destination_id", "queue", "niceness", "available_at")
+        lanes = ("destination_id", "queue", "niceness", "available_at")
+        found += [
+            deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at"),
+            deliveries.filter(status=DeliveryStatus.PENDING).order_by(*lanes),
+        ]
+    return [each.order_by() for each in found] if database_for(alias).reads_by_page else found
+
+
+def _probe(alias: str) -> tuple[datetime, bool]:
+    """Return the database's time, and whether it is certain that no message or delivery is waiting."""
+    due, *deliveries = _unfinished(alias)
+    queries = [ScalarQuery(due.values("id")[:1])]
+    if deliveries:
+        blocked, pending = deliveries
         is_later = When(State.RETRYING.condition | State.POSTPONED.condition, then=False)
         flagged = pending.annotate(waits=Case(is_later, default=True, output_field=BooleanField()))
         queries += [
@@ -74,8 +89,26 @@ def _probe(alias: str) -> tuple[datetime, bool]:
             ScalarQuery(flagged.values("waits")[:_PROBED], where="waits"),
             ScalarQuery(pending.values("id")[_PROBED : _PROBED + 1]),
         ]
-    now, *found = database_for(alias).scalars(queries)
+    now, *found = database_for(alias).scalars_by_page(queries)
     return as_moment(now, connections[alias]), not any(found)
+
+
+def _status_of_few(alias: str, now: datetime, with_brokers: bool) -> Stats | None:
+    """Return a status that counts only the unfinished rows, or None if there are too many of them.
+
+    The whole status reads the indexes in order. Beside an old snapshot, that costs a page for each
+    old row version, however little is waiting.
+    """
+    found = []
+    for rows in _unfinished(alias):
+        found.append(database_for(alias).some_ids(rows, _PROBED + 1))
+        if len(found[-1]) > _PROBED:
+            return None
+    due, *deliveries = found
+    if (stats := stats_of_due(alias, due, now)) is None:
+        return None
+    tallies = count_deliveries(database=alias, among=list(chain(*deliveries)))
+    return complete_status(replace(stats, tallies=tallies), alias, with_brokers=with_brokers)
 
 
 def _idle_flow(alias: str, now: datetime, with_brokers: bool) -> Iterator[FlowRow]:

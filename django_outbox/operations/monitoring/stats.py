@@ -8,7 +8,7 @@ estimate.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, TypeAlias
@@ -541,6 +541,33 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
         relays=_relays(alias),
         pauses=pauses,
         calls=_open_calls(taken_at) if with_calls else OpenCalls(Count(0), None),
+    )
+
+
+def stats_of_due(alias: str, ids: Sequence[Any], now: datetime) -> Stats | None:
+    """Return the number of ready messages and their waiting time, given the ids of all due messages.
+
+    The other states are not counted, so their numbers are lower bounds of zero. Return None if a
+    pause may apply to the messages.
+    """
+    pauses = _pauses(alias)
+    if ids and any(each.topics for each in pauses):
+        return None
+    # A condition on the status would let the database read the index of pending messages again.
+    due = OutboxMessage.objects.using(alias).filter(id__in=ids).order_by()
+    counts = {state.value: Count(0, is_estimate=True) for state in MessageState}
+    counts["ready"] = Count(list(due.values_list("attempts", flat=True)).count(0))
+    since = _due_since(due)
+    return Stats(
+        taken_at=now,
+        counts=counts,
+        oldest_due=None if since is None else max(now - since, timedelta(0)),
+        published_per_minute=None,
+        latency=None,
+        failures=(),
+        relays=_relays(alias),
+        pauses=pauses,
+        calls=OpenCalls(Count(0, is_estimate=True), None),
     )
 
 

@@ -39,8 +39,13 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     :param with_brokers: If false, leave out the brokers' queues.
     """
     alias = database or outbox_alias()
-    stats = replace(collect_stats(database=alias), consumers=consumer_processes(alias))
-    stats = replace(stats, tallies=count_deliveries(database=alias))
+    stats = replace(collect_stats(database=alias), tallies=count_deliveries(database=alias))
+    return complete_status(stats, alias, with_brokers=with_brokers)
+
+
+def complete_status(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
+    """Add the rest of the status to statistics that have the counts of messages and the tallies."""
+    stats = replace(stats, consumers=consumer_processes(alias))
     deliveries = delivery_rows(stats)
     reported = reported_queues(stats.consumers, stats.taken_at)
     brokers = read_brokers(reported) if with_brokers else BrokerReadings()

@@ -232,7 +232,7 @@ def _consumer_pauses(alias: str) -> QuerySet[Pause]:
 
 
 def count_deliveries(
-    *, database: str | None = None, consumer: str | None = None
+    *, database: str | None = None, consumer: str | None = None, among: Sequence[int] | None = None
 ) -> dict[tuple[str, str], Tallies]:
     """Return the tallies of each stored consumer and publisher, and of each task with recent deliveries.
 
@@ -242,6 +242,7 @@ def count_deliveries(
 
     :param database: The database alias. The default is the outbox's database.
     :param consumer: Count only the deliveries of this consumer.
+    :param among: Count only the deliveries with these ids.
     """
     alias = database or outbox_alias()
     if connections[alias].vendor == "mongodb":
@@ -249,11 +250,11 @@ def count_deliveries(
     stored = Destination.objects.using(alias).filter(kind__in=_KINDS)
     if consumer is not None:
         stored = stored.filter(kind=DestinationKind.CONSUMER, name=consumer)
-    destinations = list(_with_sizes(stored))
+    destinations = list(_with_sizes(stored, is_known=among is not None))
     if not destinations:
         return {}
     paused = set(_consumer_pauses(alias).values_list("name", flat=True))
-    cohorts, blocked = _cohorts(alias, destinations, is_one=consumer is not None)
+    cohorts, blocked = _cohorts(alias, destinations, among, is_one=consumer is not None)
     found = {}
     for each in destinations:
         capped = {"dead"} if each.many_dead else set()
@@ -275,22 +276,32 @@ def _in_index_order(deliveries: _Rows, status: str) -> _Rows:
     return deliveries.filter(status=status).order_by(*order)
 
 
-def _with_sizes(destinations: QuerySet[Destination]) -> _Rows:
-    """Annotate whether each destination has any pending or dead deliveries, and too many to count."""
+def _with_sizes(destinations: QuerySet[Destination], *, is_known: bool) -> _Rows:
+    """Annotate whether each destination has any pending or dead deliveries, and too many to count.
+
+    If ``is_known``, the caller has the ids of the deliveries, and none are searched for.
+    """
     own = Delivery.objects.filter(destination_id=OuterRef("id"))
-    sizes = {}
+    sizes: dict[str, Any] = {}
     for status in (DeliveryStatus.PENDING.value, DeliveryStatus.DEAD.value):
         rows = _in_index_order(own, status).values("id")
         sizes[f"any_{status}"] = rows[:1]
         sizes[f"many_{status}"] = rows[figures.COUNTED : figures.COUNTED + 1]
+    if is_known:
+        sizes = dict.fromkeys(sizes, Value(0))
     found: _Rows = destinations.annotate(**sizes, now=DatabaseNow())
     return found.values_list("id", "kind", "name", "now", *sizes, named=True)
 
 
-def _parts(alias: str, destinations: Sequence[Any], *, is_one: bool) -> Iterator[_Rows]:
+def _parts(
+    alias: str, destinations: Sequence[Any], among: Sequence[int] | None, *, is_one: bool
+) -> Iterator[_Rows]:
     """Yield querysets that together select the deliveries to count, each from one index."""
     tasks = [each.id for each in destinations if each.name == TASK_CONSUMER]
     deliveries = _described(Delivery.objects.using(alias), tasks)
+    if among is not None:
+        yield deliveries.filter(id__in=among or [0])
+        return
     for status in (DeliveryStatus.PENDING.value, DeliveryStatus.DEAD.value):
         few = []
         for each in destinations:
@@ -360,7 +371,7 @@ def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
 
 
 def _cohorts(
-    alias: str, destinations: Sequence[Any], *, is_one: bool
+    alias: str, destinations: Sequence[Any], among: Sequence[int] | None, *, is_one: bool
 ) -> tuple[dict[int, dict[str, list[Cohort]]], int]:
     """Return the cohorts by destination and task name, and the number of blocked rows that were read."""
     connection = connections[alias]
@@ -369,7 +380,7 @@ def _cohorts(
     def age(moment: Any) -> timedelta:
         return max(now - as_moment(moment, connection), timedelta(0)) if moment else timedelta(0)
 
-    parts = list(_parts(alias, destinations, is_one=is_one))
+    parts = list(_parts(alias, destinations, among, is_one=is_one))
     columns = (*_KEY, "since", "id", "number", "first_attempt", "last_attempt")
     rows = [
         dict(zip(columns, row, strict=True))

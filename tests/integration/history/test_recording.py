@@ -7,7 +7,7 @@ from time import time
 
 import pytest
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import connection, connections, transaction
 from django.db.backends.utils import CursorWrapper
 
 from django_outbox import enqueue
@@ -21,6 +21,7 @@ from django_outbox.history.table import DAY
 from django_outbox.models import Delivery, HistoryInterval, OutboxMessage
 from django_outbox.operations.monitoring import measuring
 from django_outbox.operations.monitoring.measuring import measure
+from django_outbox.operations.pauses import pause
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.deliveries import SETTINGS, consume, running, send
@@ -145,6 +146,65 @@ def test_a_due_delivery_behind_many_later_ones_is_not_taken_for_idleness(monkeyp
     Relay().drain()
     found = measure("default")
     assert (found[QUIET].backlog, found[LEDGER].backlog, found[TOTAL].backlog) == (1, 0, 1)
+
+
+@everywhere
+@pytest.mark.parametrize("paused", [{}, {"consumer": "ledger"}, {"topic": "order.#"}], ids=str)
+def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
+    send(-1, -2, 1)
+    consume()
+    send(1, 2, 3, aggregate="a")
+    send(1, topic="other.thing")
+    Relay().drain()
+    send(4, 5)
+    Delivery.objects.due().update(available_at=DatabaseNow() - timedelta(hours=1))
+    OutboxMessage.objects.pending().update(available_at=DatabaseNow() - timedelta(hours=2))
+    if paused:
+        pause(**paused, by="test", reason="test")
+
+    def in_hours():
+        found = measure("default").items()
+        return {key: each._replace(wait=(each.wait or 0) // 3600) for key, each in found}
+
+    few = in_hours()
+    monkeypatch.setattr(measuring, "_PROBED", 1)
+    assert few == in_hours()
+    assert (few[TOTAL].backlog, few[TOTAL].wait) == ((4, 1) if "topic" in paused else (6, 2))
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.parametrize("waiting", [0, 1])
+def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(waiting):
+    passed = 5000
+    pages = "SELECT sum(pg_stat_get_xact_blocks_fetched(oid)) FROM pg_class WHERE relname LIKE 'django_outbox%'"
+    send(1)
+    consume()
+    with transaction.atomic(using="postgresql"), connections["postgresql"].cursor() as backup:
+        backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
+        with connection.cursor() as cursor:
+            cursor.execute(
+                "INSERT INTO django_outbox_outboxmessage (message_id, topic, payload, available_at)"
+                " SELECT gen_random_uuid(), 'order.placed', '{}', now() - random() * INTERVAL '1 hour'"
+                f" FROM generate_series(1, {passed});"
+                "INSERT INTO django_outbox_delivery (destination_id, message_id, topic, available_at)"
+                " SELECT destination_id, m.message_id, m.topic, m.available_at FROM django_outbox_delivery,"
+                " django_outbox_outboxmessage AS m WHERE m.status = 'pending'"
+            )
+        OutboxMessage.objects.update(status="published", published_at=DatabaseNow())
+        Delivery.objects.update(status="done", finished_at=DatabaseNow())
+        send(*range(waiting))
+        Relay().drain()
+        send(*range(waiting))
+        with transaction.atomic(), connection.cursor() as cursor:
+            cursor.execute("ANALYZE django_outbox_outboxmessage, django_outbox_delivery")
+            cursor.execute(pages)
+            [before] = cursor.fetchone()
+            found = measure("default")
+            cursor.execute(pages)
+            [after] = cursor.fetchone()
+    connections["postgresql"].close()
+    assert (found[TOTAL].backlog, found[LEDGER].backlog) == (2 * waiting, waiting)
+    assert after - before < passed / 2
 
 
 def test_tasks_are_recorded_under_their_names(settings):
