@@ -16,8 +16,17 @@ from django_outbox.admin import deliveries
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.consumer_pauses import may_pause, own_pauses
 from django_outbox.admin.links import Links
+from django_outbox.admin.lists import query_string
 from django_outbox.admin.problems import problems
-from django_outbox.admin.steps import KINDS, Step, pauses_of, steps_of, visible_status
+from django_outbox.admin.steps import (
+    IN_OUTBOX,
+    KINDS,
+    Figure,
+    Step,
+    pauses_of,
+    steps_of,
+    visible_status,
+)
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -26,8 +35,11 @@ from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.delivery_lists import GROUPED, Fault
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import patterns_of_task, task_of
+from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK
 from django_outbox.operations.pauses.status import recent_topics
 from django_outbox.routing import overlap
@@ -112,12 +124,26 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         ][:_PROCESSES],
         "outbox_url": kind == TASK and links.page("changelist", topic=patterns_of_task(name)[0]),
     }
+    if kind == TASK:
+        context["in_outbox"] = _in_outbox(admin, links, stats, name)
     if step.has_deliveries:
         context |= deliveries.context(admin, links, step)
     else:
         names = [each.name for each in (step, *related) if each.kind == CONSUMER]
         context["stored"] = _stored_failures(admin, request, names, step)
     return admin.respond(request, "consumer.html", context)
+
+
+def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, task: str) -> list[Figure]:
+    """Count a task's calls that have not left the outbox, such as scheduled and paused ones."""
+    found, among = [], admin.get_queryset(links.request)
+    for state, own in IN_OUTBOX.items():
+        for pattern in patterns_of_task(task) if stats.counts[own].number else ():
+            selection = Selection(state=own, topics=(pattern,))
+            if number := selection.messages(among).order_by()[: COUNTED + 1].count():
+                url = links.page("changelist") + query_string(selection)
+                found.append(Figure(state, Count(number, number > COUNTED), url))
+    return found
 
 
 def _related(steps: list[Step], step: Step, reader: tuple[str, str]) -> list[Step]:

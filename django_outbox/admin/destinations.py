@@ -33,7 +33,7 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
     list_display = ("name", "kind", "topics", "dead_letters", "in_the_code")
     ordering = ("kind", "name")
     fields = ("name", "kind", "topics", "dead_letters", "in_the_code", "created_at")
-    readonly_fields = ("topics", "dead_letters", "in_the_code", "is_declared")
+    readonly_fields = ("topics", "dead_letters", "dead_count", "in_the_code", "is_declared")
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Destination]:
         """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
@@ -63,6 +63,9 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         return [self._for(request, each) for each in super().get_fields(request, obj)]
 
     def _for(self, request: HttpRequest, field: Any) -> Any:
+        may_view_letters = request.user.has_perm("django_outbox.view_outboxmessage")
+        if field == "dead_letters" and not may_view_letters:
+            return "dead_count"
         return (
             "is_declared" if field == "in_the_code" and not self.may(request, "delete") else field
         )
@@ -73,12 +76,18 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
         return ", ".join(destination.patterns)
 
     @admin.display(description=gettext_lazy("dead letters"))
+    def dead_count(self, destination: Destination) -> str:
+        """Return the number of dead deliveries."""
+        from django_outbox.operations.stored_consumers import compared
+
+        return f"{compared(destination).deliveries.dead().count():,}"
+
+    @admin.display(description=gettext_lazy("dead letters"))
     def dead_letters(self, destination: Destination) -> str:
         """Return the number of dead deliveries, as a link to them."""
         from django_outbox.operations.dead_letters.deliveries import queue_of
-        from django_outbox.operations.stored_consumers import compared
 
-        number = f"{compared(destination).deliveries.dead().count():,}"
+        number = self.dead_count(destination)
         try:
             page = self._address("outboxmessage_dead_letters")
         except NoReverseMatch:  # This site has no pages for messages.

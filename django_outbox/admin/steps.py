@@ -42,7 +42,7 @@ KINDS: Final = {
 }
 _OTHER_KINDS: Final = {OUTBOX: "", "outgoing": _("Outgoing"), _LETTERS: _("Dead-letter queue")}
 #: The state of outbox messages that corresponds to each state of deliveries.
-_IN_OUTBOX: Final = {
+IN_OUTBOX: Final = {
     "due": MessageState.READY,
     "running": MessageState.IN_FLIGHT,
     "blocked": MessageState.BLOCKED,
@@ -180,7 +180,7 @@ def _outbox(stats: Stats, links: Links) -> Step:
     url = links.page("changelist")
     figures = {
         state: Figure(state, stats.counts[own], url + query_string(Selection(state=own)))
-        for state, own in _IN_OUTBOX.items()
+        for state, own in IN_OUTBOX.items()
     }
     row = FlowRow(kind=OUTBOX, name="", oldest=stats.oldest_due or timedelta(0))
     return Step(OUTBOX, str(_("Outbox")), url, figures, row)

@@ -102,6 +102,11 @@ class Activity:
 
         The heartbeat thread replaces it with the event that it waits for.
         """
+        self.succeeded_at: dict[tuple[str, str], float] = {}
+        """When each queue's consumer last handled a message.
+
+        The heartbeat shares it among the workers of a process, so a success ends the streak of all.
+        """
         self._lock = threading.Lock()
         self._counters: dict[tuple[str, str], _Counters] = {}
         self._running: tuple[tuple[str, str], float] | None = None
@@ -159,10 +164,12 @@ class Activity:
             return
         with self._lock:
             counters = self._of((queue, consumer))
+            self._end_streak_after_success((queue, consumer), counters)
             counters.last_result_at = now = monotonic()
             if cause is None:
                 counters.handled += 1
                 counters.streak = 0
+                self.succeeded_at[queue, consumer] = now
             else:
                 counters.failed += 1
                 counters.streak += 1
@@ -186,7 +193,12 @@ class Activity:
             counters = self._counters[key] = _Counters(history=deque([(self._reported_at, 0, 0)]))
         return counters
 
+    def _end_streak_after_success(self, key: tuple[str, str], counters: _Counters) -> None:
+        if self.succeeded_at.get(key, -inf) > (counters.last_result_at or -inf):
+            counters.streak = 0
+
     def _report(self, key: tuple[str, str], counters: _Counters, now: float) -> Report:
+        self._end_streak_after_success(key, counters)
         history, running = counters.history, self._running
         while len(history) > 1 and history[1][0] <= now - WINDOW:
             history.popleft()

@@ -78,6 +78,7 @@ class _Heartbeat:
         self._activities: tuple[Activity, ...] = ()
         self._ended: dict[Activity, list[Report]] = {}
         """The last reports of this process's workers that have ended."""
+        self._succeeded_at: dict[tuple[str, str], float] = {}
         self._has_begun = False
         self._wake, self._stopping = threading.Event(), threading.Event()
         self.add(first)
@@ -85,7 +86,7 @@ class _Heartbeat:
         self._thread.start()
 
     def add(self, activity: Activity) -> None:
-        activity.has_changed = self._wake
+        activity.has_changed, activity.succeeded_at = self._wake, self._succeeded_at
         self._ended.pop(activity, None)
         self._activities += (activity,)
         self._wake.set()

@@ -25,6 +25,7 @@ from django_outbox.operations.monitoring.flow import (
     FlowRow,
 )
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import TASK, Tallies
 from django_outbox.times import in_words, with_zone
 
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
@@ -105,8 +106,10 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice = _("Start a Celery worker for this queue. No messages are lost.")
         elif row.kind == QUEUE:
             advice = _(
-                "Start manage.py outbox_consume or the worker for this queue. No messages are lost."
+                "Start manage.py outbox_consume --queue %s, or the worker that reads this queue. No"
+                " messages are lost."
             )
+            advice %= row.name
         elif row.transport == "database" and not is_registered(row.name):
             advice = _(
                 "This code does not declare the consumer. Start a worker with the code that does, or"
@@ -120,8 +123,15 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice,
             _processes(),
             fate(last) if last else "",
-            **_place(row, "due"),
+            **_place(row, _waiting_state(row, stats)),
         )
+
+
+def _waiting_state(row: FlowRow, stats: Stats) -> str:
+    """Return the state in which a consumer's deliveries wait, so that a link finds some."""
+    tallies = stats.tallies.get((row.kind, row.name))
+    states = ("due", "blocked", "retrying") if tallies else ()
+    return next((each for each in states if tallies and tallies[each].count.number), "due")
 
 
 def _place(row: FlowRow, state: str) -> dict[str, Any]:
@@ -277,9 +287,8 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             button = Button(_("View the relays"), "django_outbox.relayprocess")
         is_late = max(oldest, stuck_for) > limits.age
         level = Level.ERROR if is_late else Level.WARNING
-        yield Diagnosis(
-            "consumer_behind", level, row.name, summary, advice, button, **_place(row, "due")
-        )
+        place = _place(row, _waiting_state(row, stats))
+        yield Diagnosis("consumer_behind", level, row.name, summary, advice, button, **place)
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -328,17 +337,26 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             count.number,
         )
         tallies = stats.tallies.get((CONSUMER, name)) if queue == f"{CONSUMER}:{name}" else None
+        if tallies and name == TASK_CONSUMER:
+            tallies = _only_dead_task(stats, count) or tallies
         dead = [each for each in (tallies.cohorts if tallies else ()) if each.state is State.DEAD]
         latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
         yield Diagnosis(
             "dead_letters",
             Level.ERROR,
             name,
-            summary % {"name": name, "number": count},
+            summary % {"name": tallies.name if tallies else name, "number": count},
             advice_for(cause) or _("Fix the cause, then requeue or discard the dead letters."),
             Button(_("Requeue or discard"), view="dead_letters", query={"queue": queue}),
             **(deliveries.naming(tallies, latest) if tallies and latest else {}),
         )
+
+
+def _only_dead_task(stats: Stats, dead: Count) -> Tallies | None:
+    """Return the tallies of the task to which all dead letters of tasks belong, if there is one."""
+    tasks = (each for each in stats.tallies.values() if each.kind == TASK)
+    found = next((each for each in tasks if each["dead"].count == dead), None)
+    return None if dead.is_estimate else found
 
 
 def _processes() -> Button:

@@ -291,7 +291,10 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     connected = [report for process, report in found if process.state == "running"]
     if oldest is None and not is_blocked:
         oldest = _estimated_wait(row, connected, handled)
-    stuck_for = max(stuck_for, worst.failing_for if is_blocked else 0)
+    if is_blocked:
+        # Another process may have handled a message since this one began to fail.
+        successes = (each.last_result_ago for each in reports if not each.streak)
+        stuck_for = max(stuck_for, min([worst.failing_for, *filter(None, successes)]))
     return replace(
         row,
         oldest=oldest,

@@ -311,6 +311,17 @@ def test_a_task_has_its_own_name_and_failures(browse, tasks):
     assert resize.module_path in [each.name for each in client.get(CONSUMERS).context["steps"]]
 
 
+def test_dead_letters_of_one_task_are_a_problem_of_that_task(browse, tasks):
+    with transaction.atomic():
+        render.enqueue(0)
+    consume()
+    Delivery.objects.update(status="dead", finished_at=timezone.now())
+    page = browse("view").get(f"{CONSUMERS}task/?name={render.module_path}")
+    (found,) = (each.diagnosis for each in page.context["problems"])
+    assert found.summary == f"'{render.module_path}' has 1 dead letter."
+    assert found.subject == "django-tasks"
+
+
 def test_a_task_is_paused_by_its_name_in_every_queue(browse, tasks):
     client, chosen = browse(*OPERATOR), {"selected": f"task:{render.module_path}"}
     with transaction.atomic():
@@ -325,6 +336,27 @@ def test_a_task_is_paused_by_its_name_in_every_queue(browse, tasks):
     confirm(client, client.post(RESUME, chosen))
     consume()
     assert ran == ["resize", "render", "render", "render"]
+
+
+@everywhere
+def test_the_page_of_a_task_links_to_its_calls_that_are_still_in_the_outbox(browse, tasks):
+    client, later = browse(*OPERATOR), timezone.now() + timedelta(hours=1)
+    with transaction.atomic():
+        for each in (render, render.using(queue_name="eu.mail"), render.using(run_after=later)):
+            each.enqueue(1)
+        resize.enqueue()
+    page = client.get(f"{CONSUMERS}task/?name={render.module_path}")
+    figures = page.context["in_outbox"]
+    assert [(it.state, it.number) for it in figures] == [("due", 1), ("due", 1), ("postponed", 1)]
+    for each in figures:
+        assert f'href="{each.url}"' in unescape(page.text)
+        assert len(client.get(each.url).context["cl"].result_list) == 1
+
+
+def test_a_stored_consumer_links_to_dead_letters_only_for_those_who_may_view_them(browse):
+    url = LIST.replace("outboxmessage", "destination")
+    assert "dead-letters/?queue" not in browse("view_destination").get(url).text
+    assert "dead-letters/?queue" in browse("view_destination", "view").get(url).text
 
 
 def test_a_consumer_without_deliveries_has_a_page_with_its_failures(browse, outbox_settings):

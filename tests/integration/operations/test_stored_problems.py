@@ -104,6 +104,26 @@ def book(message):
 # What is stuck.
 
 
+def test_a_consumer_without_progress_leads_to_the_messages_that_wait():
+    process(running_for=900, busy_for=900)
+    deliver(ordering_key=1, **running(15))
+    deliver(ordering_key=1, status="blocked", available_at=ago(15))
+    assert problem("consumer_behind").state == "blocked"
+
+
+def test_the_command_that_is_advised_for_a_queue_names_the_queue():
+    process(row={"started_at": ago(9), "seen_at": ago(5)}, transport="memory", queue="orders")
+    assert "outbox_consume --queue orders" in problem("no_consumer").advice
+
+
+def test_a_success_in_another_process_is_progress():
+    deliver(**failed(2))
+    process(streak=2, failing_for=3600, last_result_ago=120)
+    assert problem("consumer_behind").level == "error"
+    process("other:2", handled=1, last_result_ago=90)
+    assert "consumer_behind" not in [code for code, _, _ in problems()]
+
+
 @everywhere
 def test_a_handler_that_hangs_is_named_while_other_threads_make_progress():
     consumer("a.b", name="ledger")(book)

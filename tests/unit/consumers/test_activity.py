@@ -8,6 +8,7 @@ import pytest
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.activity import Activity
+from django_outbox.consumers.heartbeat import _Heartbeat
 
 
 @pytest.fixture
@@ -43,6 +44,17 @@ def test_a_success_ends_the_streak_and_a_postponement_is_no_failure(clock):
     assert (report.streak, report.failing_for) == (3, 2)
     assert handle(activity, clock, 0, cause=Cause.HANDLER_POSTPONED).failed == 3
     assert handle(activity, clock, 0).streak == 0
+
+
+def test_a_success_in_another_thread_of_the_process_ends_the_streak(clock, monkeypatch):
+    monkeypatch.setattr(_Heartbeat, "_run", lambda self: None)
+    failing, other = Activity("memory"), Activity("memory")
+    _Heartbeat("default", None, failing).add(other)
+    assert handle(failing, clock, 0, 0, 0, cause=Cause.RAISED).streak == 3
+    handle(other, clock, 0)
+    assert handle(failing, clock, 0, 0, cause=Cause.RAISED).streak == 2
+    handle(other, clock, 0)
+    assert handle(failing, clock).streak == 0
 
 
 def test_old_messages_count_as_waiting_only_if_all_are_old_and_the_worker_has_been_busy(clock):
