@@ -5,10 +5,42 @@ See docs/decisions/start-up.md for what start-up may import.
 
 from __future__ import annotations
 
+import os
+import threading
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
-from typing import Any
+from types import ModuleType
+from typing import Any, Final
+
+#: The seconds that a thread waits for its turn. Python cannot detect a deadlock that includes our lock.
+_LONGEST_WAIT: Final = 10
+_turn = threading.RLock()
+
+
+@cache
+def _import(module: str) -> ModuleType:
+    """Import a module, one thread at a time.
+
+    Python locks a module before its package. If the package imports that module too, and another thread
+    is importing the package, one of the two threads fails with ``_DeadlockError``.
+    """
+    turn = _turn
+    has_turn = turn.acquire(timeout=_LONGEST_WAIT)
+    try:
+        return import_module(module)
+    finally:
+        if has_turn:
+            turn.release()
+
+
+def _forget_turn() -> None:
+    global _turn
+    _turn = threading.RLock()
+
+
+if hasattr(os, "register_at_fork"):  # Windows cannot fork.
+    os.register_at_fork(after_in_child=_forget_turn)
 
 
 @cache
@@ -24,7 +56,7 @@ def on_use(path: str) -> Callable[..., Any]:
 
     def call(*args: Any, **kwargs: Any) -> Any:
         __traceback_hide__ = True
-        return getattr(import_module(module), name)(*args, **kwargs)
+        return getattr(_import(module), name)(*args, **kwargs)
 
     # Django names views and checks after these attributes.
     call.__module__, call.__name__, call.__qualname__ = module, name, name

@@ -179,3 +179,34 @@ def test_every_function_that_is_imported_on_use_exists() -> None:
     assert len(paths) > 50
     for path in paths:
         assert callable(pkgutil.resolve_name(f"django_outbox.{path}")), path
+
+
+AT_ONCE = """
+import sys, threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from django_outbox.lazy import on_use
+
+paths = [
+    "operations.diagnoses.diagnose", "operations.diagnoses.base.Diagnosis",
+    "operations.pauses.pause", "operations.pauses.targets.held_topics",
+]
+start = threading.Barrier(len(paths))
+sys.setswitchinterval(1e-5)
+
+def use(path):
+    start.wait()
+    with suppress(TypeError):  # The arguments are missing, but the module has been imported.
+        on_use(path)()
+
+with ThreadPoolExecutor(len(paths)) as threads:
+    list(threads.map(use, paths))
+print("imported")
+"""
+
+
+def test_threads_can_use_a_package_and_its_modules_for_the_first_time_at_once(
+    project: Project,
+) -> None:
+    output, _ = project.run(AT_ONCE)
+    assert output == "imported"
