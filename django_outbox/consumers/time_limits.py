@@ -66,6 +66,10 @@ class Call:
         """Whether the call runs the ``on_commit`` callbacks of a handler that has succeeded."""
         self.on_interrupt: Callable[[], None] | None = None
         """Stops what the handler is waiting for. It is called in another thread."""
+        self.awaiting: Any = None
+        """The coroutine that runs in another thread while the handler waits for it."""
+        self.on_abandon: Callable[[Exception], None] | None = None
+        """Stores ``error`` in place of a handler that does not return. It is called in another thread."""
         self.thread = threading.get_ident()
         self._lock = threading.Lock()
         self._is_inside = self._is_abandoned = self._awaits_signal = False
@@ -167,12 +171,23 @@ class Call:
     def _stack(self) -> TracebackType | None:
         """Return the handler's current frames as a traceback, without those of this package."""
         frame: FrameType | None = sys._current_frames().get(self.thread)
-        stack = None
+        frames = []
         while frame is not None and frame.f_code is not Call.run.__code__:
-            if not frame.f_globals.get("__name__", "").startswith("django_outbox."):
-                stack = TracebackType(stack, frame, frame.f_lasti, frame.f_lineno or 0)
+            frames.append(frame)
             frame = frame.f_back
+        # This thread's frames are the inner ones, because it runs the calls of sync_to_async().
+        stack = None
+        for each in [*frames, *reversed(list(_frames_of(self.awaiting)))]:
+            if not each.f_globals.get("__name__", "").startswith("django_outbox."):
+                stack = TracebackType(stack, each, each.f_lasti, each.f_lineno or 0)
         return stack
+
+
+def _frames_of(coroutine: Any) -> Iterator[FrameType]:
+    """Yield the frames of a coroutine and of those that it awaits, the outermost first."""
+    while (frame := getattr(coroutine, "cr_frame", None)) is not None:
+        yield frame
+        coroutine = coroutine.cr_await
 
 
 def running_in(thread: int) -> Call | None:

@@ -10,7 +10,7 @@ import logging
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import timedelta
 from functools import partial
 from math import inf
@@ -124,4 +124,7 @@ class Warden:
     def _record(self, worker: Worker, call: Call) -> None:
         call.sever_connections()
         with self._around_thread():
+            if call.on_abandon and call.error:
+                with suppress(Exception):  # The worker must record the failure in any case.
+                    call.on_abandon(call.error)
             worker.finish_for(call)

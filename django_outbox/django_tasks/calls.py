@@ -14,8 +14,9 @@ import sys
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
-from functools import lru_cache
+from functools import lru_cache, partial
 from importlib import import_module
+from threading import get_ident
 from time import monotonic
 from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
 from uuid import UUID
@@ -45,6 +46,7 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
+from django_outbox.consumers.time_limits import running_in
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
@@ -604,7 +606,7 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
         __traceback_hide__ = True
         nonlocal returned
         began = monotonic()
-        value = call_for(_IN_TRANSACTION, [message], _call, result)
+        value = call_for(_IN_TRANSACTION, [message], partial(_call, message), result)
         try:
             returned = _succeed(message, run, value)
         except Exception as error:
@@ -625,7 +627,7 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
 def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[..., Any]) -> None:
     __traceback_hide__ = True
     with bound_to_tenant():
-        returned = call_for(_IN_TRANSACTION, [message], _call, result)
+        returned = call_for(_IN_TRANSACTION, [message], partial(_call, message), result)
     try:
         record_success(_alias(), lambda: _succeed(message, run, returned))
     except DatabaseError:
@@ -636,9 +638,18 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
         _note_error(run, error, failure_of(error, _alias()), is_final=True)
 
 
-def _call(result: TaskResult[..., Any]) -> Any:
+def _call(message: Message, result: TaskResult[..., Any]) -> Any:
     __traceback_hide__ = True
+    if call := running_in(get_ident()):
+        call.on_abandon = partial(_note_abandoned, message)
     return framework_of(result.task).call(result)
+
+
+def _note_abandoned(message: Message, error: Exception) -> None:
+    """Add the error to the result of a task that has ignored its interruption."""
+    with in_tenant_of(message):
+        if run := _stored_run(message, _worker_id()):
+            _note_error(run, error, failure_of(error, _alias()), is_final=False)
 
 
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:

@@ -125,6 +125,7 @@ def _run_async(function: Callable[[], Awaitable[Any]]) -> Any:
     started: Future[tuple[Any, Any]] = Future()
     ended: Future[None] = Future()
     once = threading.Lock()
+    call = running_in(threading.get_ident())
 
     async def run() -> Any:
         __traceback_hide__ = True
@@ -134,7 +135,10 @@ def _run_async(function: Callable[[], Awaitable[Any]]) -> Any:
             (asyncio.current_task(), getattr(AsyncToSync.executors, "current", None))
         )
         try:
-            return await function()
+            coroutine = function()
+            if call:
+                call.awaiting = coroutine
+            return await coroutine
         finally:
             ended.set_result(None)
 
@@ -146,7 +150,7 @@ def _run_async(function: Callable[[], Awaitable[Any]]) -> Any:
                 running.get_loop().call_soon_threadsafe(running.cancel)
 
     # Only the main thread notices an interruption while it waits.
-    if call := running_in(threading.get_ident()):
+    if call:
         call.on_interrupt = cancel
     try:
         return async_to_sync(run)()

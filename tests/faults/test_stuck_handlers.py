@@ -7,6 +7,8 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.models import Delivery
+from tests.faults.stuck_tasks import never_return
+from tests.integration.django_tasks.conftest import project
 from tests.support.deliveries import SETTINGS, states
 from tests.support.messages import received
 from tests.support.plants import Plant
@@ -14,7 +16,7 @@ from tests.support.threads import wait_until
 from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
 
-__all__ = ["workers"]
+__all__ = ["project", "workers"]
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 OUTBOX = {**SETTINGS, "LEASE": 2, "CONFIRM_TIMEOUT": 0.5, "SHUTDOWN_TIMEOUT": 1}
 
@@ -43,6 +45,18 @@ def test_the_failure_is_recorded_and_the_process_exits(workers):
     assert (delivery.attempts, delivery.last_cause, delivery.is_running) == (1, "timed_out", False)
     assert "behaviour.py:" in delivery.last_error
     assert not LedgerEntry.objects.exists()
+
+
+@on_postgresql
+@pytest.mark.usefixtures("project")
+def test_a_stuck_task_has_the_error_in_its_result(workers, settings, outbox_settings):
+    outbox_settings(**OUTBOX)
+    result = never_return.enqueue()
+    child = {"CHILD_GRACE": "0.7", "CHILD_TASKS": json.dumps(settings.TASKS)}
+    assert workers.outbox_consume(OUTBOX, "--relay", **child).wait() == 1
+    result.refresh()
+    assert (result.status, result.attempts) == ("FAILED", 1)
+    assert [each.exception_class.__name__ for each in result.errors] == ["TimeLimitExceeded"]
 
 
 @on_postgresql
