@@ -117,7 +117,8 @@ def tile(page: Page, state: str) -> Any:
 def test_the_dashboard_refreshes_itself(path: str, sit_down: Any):
     somebody = sit_down("view")
     page = somebody.visit(path)
-    expect(page.locator(".outbox-status-warning")).to_be_visible()
+    expect(page.locator(".outbox-status")).to_be_visible()
+    expect(page.locator(".outbox-status-error")).to_have_count(0)
     make()
     expect(page.locator(".outbox-status-error")).to_contain_text("1 dead message")
     assert somebody.complaints == []

@@ -168,6 +168,8 @@ def let_silence_pass(model: Any, silence: timedelta) -> None:
 def test_a_handler_fails_then_hangs_and_then_its_process_is_killed(stage: Stage, workers: Workers):
     process = stage.running()
     stage.send({"do": "raise", "name": "Jane Doe"}, {"do": "raise", "name": "Jane Doe"})
+    if stage.row().transport == "database":
+        diagnosed("dead_letters")  # From then on, only the heartbeat reports the failures.
     failing = diagnosed("consumer_failing", "error")
     assert failing.subject == stage.consumer
     assert "ValueError" in failing.details
@@ -250,11 +252,12 @@ def test_a_consumer_lacks_the_key_that_the_producer_uses(stage: Stage, settings:
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**keyrings, "default": newer}}
     stage.running()
     stage.send({"to": "Jane Doe"}, topic="invoice.sent")
+    # While it is retried, the problem comes from the delivery, and afterwards from the next heartbeat.
+    diagnosed("dead_letters")
     found = diagnosed("missing_key", "error")
     assert found.subject == "ledger"
     assert "2027a" in found.details
     assert_told_everywhere("missing_key")
-    diagnosed("dead_letters")
 
 
 def test_a_relay_is_killed(workers: Workers):
