@@ -72,6 +72,9 @@ class Connection:
     in the I/O thread, as do functions passed to ``call`` or scheduled on ``loop``.
     """
 
+    is_logged = True
+    """Whether the opening and the end of the connection are logged."""
+
     def __init__(
         self,
         options: ConnectionOptions,
@@ -183,7 +186,8 @@ class Connection:
     def _finish(self, reason: CloseReason) -> None:
         with self._lock:
             self.close_reason = reason
-        if self._was_opened:  # If it never opened, the caller logs the failure, once per outage.
+        # If it never opened, the caller logs the failure, once per outage.
+        if self._was_opened and self.is_logged:
             logger.info(
                 "The connection to RabbitMQ ended: %s",
                 reason.text,
@@ -214,11 +218,12 @@ class Connection:
 
     def _on_pika_open(self, connection: Any) -> None:
         self._was_opened = True
-        logger.info(
-            "Connected to RabbitMQ at %s",
-            _address(connection),
-            extra={"event": "connection_made", "host": connection.params.host},
-        )
+        if self.is_logged:
+            logger.info(
+                "Connected to RabbitMQ at %s",
+                _address(connection),
+                extra={"event": "connection_made", "host": connection.params.host},
+            )
         self.on_open()
         self._make_calls()
 

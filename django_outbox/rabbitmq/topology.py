@@ -588,6 +588,9 @@ class AskingConnection(Connection):
     request.
     """
 
+    # A worker opens one each minute for the history, which would read like an outage in its log.
+    is_logged = False
+
     def __init__(self, options: ConnectionOptions, name: str) -> None:
         self._answer: Future[Any] = Future()
         super().__init__(options, name)
