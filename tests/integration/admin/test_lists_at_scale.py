@@ -13,7 +13,7 @@ import pytest
 from django.db import connection
 from django.test import Client
 
-from django_outbox.admin import lists
+from django_outbox.admin import lists, paginator
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages import search, states
@@ -138,6 +138,7 @@ def test_every_list_reads_a_bounded_number_of_rows_by_index(
     monkeypatch.setattr(search, "ROWS_PER_QUERY", 1_000)
     monkeypatch.setattr(search, "AT_ONCE", 5_000)
     monkeypatch.setattr(lists, "COUNTED", 500)
+    monkeypatch.setattr(paginator, "COUNTED", 500)
     monkeypatch.setattr(states, "COUNTED_AMONG", 1_000)
     with connection.cursor() as cursor:
         # Reading a table of this size from end to end would be right: asked is whether it is needed.
