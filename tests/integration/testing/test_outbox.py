@@ -308,7 +308,7 @@ def test_a_pattern_stands_for_the_topics_that_it_matches(seen, pattern):
 )
 def test_an_argument_that_could_match_nothing_is_refused(seen, named):
     for assertion in (seen.assert_enqueued, seen.assert_nothing_enqueued):
-        with pytest.raises((TypeError, ValueError), match="pattern"):
+        with pytest.raises((TypeError, ValueError), match="topic"):
             assertion(named)
 
 
