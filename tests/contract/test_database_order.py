@@ -11,10 +11,12 @@ from functools import partial
 from uuid import UUID
 
 import pytest
+from django.db import OperationalError
 
 from django_outbox.batches import Batch, Dead, Limits, Published, Released, Retry, Settlement
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.databases.errors import is_transient
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
 from tests.conftest import WITH_MONGODB
@@ -319,7 +321,13 @@ def test_relays_side_by_side_keep_the_order_of_every_aggregate(
     def relay(number: int) -> None:
         chance = random.Random(number)
         while order.published < aggregates * each:
-            batch = database.claim(limits(rows=9), f"host:{number}")
+            try:
+                batch = database.claim(limits(rows=9), f"host:{number}")
+            except OperationalError as error:
+                # MongoDB has no queue for the claim's lock, so the others can win until the timeout.
+                if database.connection.vendor != "mongodb" or not is_transient(error):
+                    raise
+                continue
             if batch is None:
                 order.changed.wait(0.01)
                 continue
