@@ -1,11 +1,11 @@
 """Django tasks on the database transport, beside other workers that keep their queue in PostgreSQL.
 
     uv run --with django-tasks-db --with django-ox --with "procrastinate[django]" \\
-        python -m tests.benchmarks.bench_workers [--rounds 3] [--tasks 1500] [--snapshot]
+        python -m tests.benchmarks.bench_workers [--rounds 3] [--tasks 1500]
 
 Each worker is one process with its default settings, and runs a backlog of tasks that insert one row.
 The rate is that of the last 1,500 tasks. The WAL covers enqueuing and running, and is right only on a
-server that does nothing else. With ``--snapshot``, a transaction stays open, as that of a backup does.
+server that does nothing else.
 """
 
 import argparse
@@ -29,6 +29,14 @@ COMMANDS = {
 }
 DATABASE = f"bench_workers_{os.getpid()}"
 URL = urlsplit(POSTGRESQL_URL)._replace(path=f"/{DATABASE}").geturl()
+# The WAL records in a range, added up by table. Those of an index count for its table.
+BY_TABLE = """
+SELECT coalesce(coalesce(indrelid::regclass, relation)::text, 'commits'), sum(record_length)
+FROM pg_get_wal_records_info(%s, pg_current_wal_flush_lsn()),
+    pg_filenode_relation(0, substring(block_ref FROM 'rel \\d+/\\d+/(\\d+)')::oid) AS relation
+    LEFT JOIN pg_index ON indexrelid = relation
+GROUP BY 1 ORDER BY 2 DESC
+"""
 
 
 def measure(worker, options):
@@ -47,11 +55,28 @@ def measure(worker, options):
         def value(sql, *params):
             return database.execute(sql, params or None).fetchone()[0]
 
+        def position():
+            return value("SELECT pg_current_wal_insert_lsn()::text")
+
+        def written_since(start):
+            return float(value("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", start))
+
+        def call(function):
+            code = f"from tests.benchmarks.workers_project import tasks; tasks.{function}"
+            subprocess.run([*manage, "shell", "-c", code], check=True, **quiet)
+
         database.execute("CREATE TABLE sink (number int, at timestamptz DEFAULT clock_timestamp())")
-        position = value("SELECT pg_current_wal_insert_lsn()::text")
-        fill = f"from tests.benchmarks.workers_project import tasks; tasks.fill({options.tasks})"
-        subprocess.run([*manage, "shell", "-c", fill], check=True, **quiet)
-        database.execute("ANALYZE")
+        if options.fillfactor and worker == "outbox":
+            for table in ("django_outbox_outboxmessage", "django_outbox_delivery"):
+                database.execute(f"ALTER TABLE {table} SET (fillfactor = {options.fillfactor})")
+        if options.tables:
+            database.execute("CREATE EXTENSION pg_walinspect")
+        began, analyzed = position(), 0
+        if not options.rate:
+            call(f"fill({options.tasks})")
+            before = position()
+            database.execute("ANALYZE")
+            analyzed = written_since(before)
         if options.snapshot:
             backup = stack.enter_context(psycopg.connect(URL))
             backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
@@ -59,6 +84,9 @@ def measure(worker, options):
             [*manage, *COMMANDS[worker]], stderr=subprocess.DEVNULL, **quiet
         ) as process:
             try:
+                if options.rate:
+                    time.sleep(5)
+                    call(f"trickle({options.tasks}, {options.rate})")
                 while value("SELECT count(*) FROM sink") < options.tasks:
                     assert process.poll() is None, f"{worker} has ended"
                     time.sleep(0.25)
@@ -69,8 +97,14 @@ def measure(worker, options):
         rate = value(
             f"SELECT count(*) / date_part('epoch', max(at) - min(at)) FROM ({last}) AS last"
         )
-        written = value("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", position)
-    return rate, float(written) / options.tasks
+        written = written_since(began) - analyzed
+        if options.tables:
+            for table, size in database.execute(BY_TABLE, [began]):
+                if not table.startswith("pg_") and size >= 10 * options.tasks:
+                    print(
+                        f"{worker}: {table}: {size / options.tasks:,.0f} bytes of WAL for each task"
+                    )
+    return rate, written / options.tasks
 
 
 def main():
@@ -78,7 +112,16 @@ def main():
     parser.add_argument("--only", nargs="+", default=list(COMMANDS)[1:], choices=COMMANDS)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=1500)
-    parser.add_argument("--snapshot", action="store_true")
+    parser.add_argument(
+        "--snapshot", action="store_true", help="keep a transaction open, as a backup does"
+    )
+    parser.add_argument(
+        "--rate", type=float, help="enqueue this many tasks a second instead of a backlog"
+    )
+    parser.add_argument("--fillfactor", type=int, help="for the outbox and its deliveries")
+    parser.add_argument(
+        "--tables", action="store_true", help="print the WAL by table (needs pg_walinspect)"
+    )
     options = parser.parse_args()
     found = {worker: [] for worker in ("outbox", *options.only)}
     with psycopg.connect(POSTGRESQL_URL, autocommit=True) as server:

@@ -1,5 +1,7 @@
 """The task that every worker runs."""
 
+import time
+
 from django.conf import settings
 from django.db import connection, transaction
 
@@ -23,4 +25,12 @@ else:
 def fill(count):
     with transaction.atomic():
         for number in range(count):
+            submit(number=number)
+
+
+def trickle(count, rate):
+    began = time.monotonic()
+    for number in range(count):
+        time.sleep(max(began + number / rate - time.monotonic(), 0))
+        with transaction.atomic():
             submit(number=number)
