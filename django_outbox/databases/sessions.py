@@ -89,6 +89,16 @@ class _PostgreSQL:
     def is_between_transactions(self, driver: Any) -> bool:
         return bool(driver.closed) or driver.info.transaction_status not in self._IN_TRANSACTION
 
+    def _activity(
+        self, driver: Any, sql: str, params: Sequence[Any] | None = None
+    ) -> list[tuple[Any, ...]]:
+        """Query ``pg_stat_activity`` as the user who has logged in.
+
+        A connection may start with another role, which can neither see nor end that user's sessions.
+        """
+        _rows(driver, "SELECT set_config('role', 'none', TRUE)")
+        return _rows(driver, sql, params)
+
     def _same(self, session: tuple[Any, ...]) -> str:
         return self._SAME_TRANSACTION if len(session) == 1 else self._SAME
 
@@ -99,7 +109,7 @@ class _PostgreSQL:
         if is_stalled:
             runs += " AND wait_event IS DISTINCT FROM 'ClientWrite'"
         if session is None:
-            ages = _rows(
+            ages = self._activity(
                 driver,
                 "SELECT coalesce(extract(epoch FROM clock_timestamp() - state_change), 0)"
                 " FROM pg_stat_activity WHERE datname = current_database()"
@@ -108,11 +118,12 @@ class _PostgreSQL:
             )
             return _has_any_begun(ages, since)
         condition = f"{self._same(session)} AND ({runs} OR state_change > {self._RECENT})"
-        return bool(_rows(driver, f"SELECT 1 FROM pg_stat_activity WHERE {condition}", session))
+        sql = f"SELECT 1 FROM pg_stat_activity WHERE {condition}"
+        return bool(self._activity(driver, sql, session))
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {self._same(session)}"
-        _rows(driver, sql, session)
+        self._activity(driver, sql, session)
 
     def is_refusal(self, error: Exception) -> bool:
         # libpq gives no SQLSTATE for a failure to connect.

@@ -267,6 +267,28 @@ def test_behind_a_pooler_slow_statements_in_and_after_a_handler_are_left_alone(d
     assert booked() == [1]
 
 
+@postgresql
+def test_a_session_is_found_and_ended_if_connections_start_with_another_role(database):
+    """``ALTER ROLE app SET role = owner`` does the same, and that role cannot see the sessions of app."""
+    sessions = SESSIONS["postgresql"]
+    with set_up(OPTIONS={"options": "-c role=pg_read_all_data"}):
+        database.notice_lost_server()
+        connection.ensure_connection()
+        session = sessions.identify(connection.connection)
+
+        def ask(question):
+            with connection._outbox_watch._second_connection() as driver:
+                return question(driver, session)
+
+        def is_working():
+            execute("SELECT 1")
+            return ask(sessions.is_working)
+
+        assert is_working() or is_working()  # On a busy machine, the statement may be too old.
+        ask(sessions.end)
+        wait_until(lambda: not connection.is_usable(), "the session has ended")
+
+
 @servers
 def test_a_session_is_not_taken_for_one_of_another_server(database):
     sessions = SESSIONS[database.vendor]
