@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from datetime import datetime, timedelta
 from typing import Any, Final
 from uuid import UUID
@@ -13,7 +13,7 @@ from django.db.models import QuerySet
 from django_outbox.context import fitted
 from django_outbox.databases import database_for, outbox_alias, serving
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
-from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.encryption.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
 from django_outbox.schedules.occurrences import is_unfinished, prepare
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
@@ -32,11 +32,24 @@ def store_for(alias: str) -> Iterator[Store]:
     Without tenants, that is the outbox to which ``enqueue()`` writes, so that an occurrence happens
     once however many outboxes a project has.
     """
-    if configured() is None:
-        yield Store(outbox_alias())
-    else:
-        with serving(alias):
-            yield Store(alias)
+    hook, routed = configured(), outbox_alias()
+    if hook is None:
+        yield Store(routed)
+        return
+    # An occurrence must commit on the alias that enqueue() uses, and not on another one of its database.
+    if alias != routed and not _has_tenants(hook, alias) and database_for(alias).is_same_as(routed):
+        alias = routed
+    with serving(alias):
+        yield Store(alias)
+
+
+def _has_tenants(hook: Tenants, alias: str) -> bool:
+    """Return whether any tenant enqueues its messages through this database alias."""
+    for name in list(hook.names()):
+        with suppress(UnknownTenant), hook.activate(name):
+            if outbox_alias() == alias:
+                return True
+    return False
 
 
 class Store:

@@ -39,8 +39,8 @@ def tick(**options):
 class Process:
     """The scheduler of a relay, with the schedules that were declared when it was created."""
 
-    def __init__(self):
-        self.scheduler, self.declared = Scheduler("default"), dict(registry._declared)
+    def __init__(self, alias="default"):
+        self.scheduler, self.declared = Scheduler(alias), dict(registry._declared)
 
     def check(self, *texts):
         for moment in times(*texts):

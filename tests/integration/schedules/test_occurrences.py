@@ -278,6 +278,13 @@ def by_tenant():
     ]
 
 
+@pytest.mark.parametrize(("per_tenant", "wanted"), [(True, ["acme", "beta"]), (False, [None])])
+def test_a_relay_on_another_alias_of_a_shared_outbox_enqueues(database, names, per_tenant, wanted):
+    tick(per_tenant=per_tenant)
+    Process(database.vendor).check("09:30", "10:00")
+    assert by_tenant() == [(name, "10:00") for name in wanted]
+
+
 def test_each_tenant_that_exists_gets_the_occurrence(names):
     tick()
     relay = Process().check("09:30", "10:00")
