@@ -67,6 +67,8 @@ class _Held:
     """A delivery that this worker has claimed, and how far the worker has got with it."""
 
     delivery: ClaimedDelivery
+    alias: str
+    """The database alias through which it was claimed."""
     state: _State = _State.CLAIMED
     result: Statement | None = None
 
@@ -85,10 +87,19 @@ def running_delivery(message: Message) -> ClaimedDelivery | None:
     return running.delivery if running and own and own.id == message.id else None
 
 
+def can_write_with_settle(alias: str) -> bool:
+    """Return whether ``write_with_settle()`` works in a transaction on this database alias.
+
+    It works only on the alias through which the running delivery was claimed.
+    """
+    running = _running.get()
+    return running is not None and running.alias == alias
+
+
 def write_with_settle(statement: Statement) -> None:
     """Schedule a SQL statement to run just before the current handler's transaction commits.
 
-    That transaction must be in the outbox's database. A second call replaces the statement. Raise
+    Check ``can_write_with_settle()`` first. A second call replaces the statement. Raise
     ``RuntimeError`` unless this thread is handling a single delivery of the database transport.
 
     On PostgreSQL, it normally becomes part of the statement that marks the delivery as done.
@@ -201,7 +212,7 @@ class DatabaseSource(Source):
             self._settles_with_effect = self._store.can_settle_with_effect
         self._database.prepare_inbox(is_on=True)
         held = [
-            _Held(each, _State.STARTED) if each.is_started else _Held(each)
+            _Held(each, self._database.alias, _State.STARTED if each.is_started else _State.CLAIMED)
             for each in claim.deliveries
         ]
         with self._lock:

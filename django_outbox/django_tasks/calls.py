@@ -52,7 +52,7 @@ from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.source import running_delivery
+from django_outbox.deliveries.source import can_write_with_settle, running_delivery
 from django_outbox.django_tasks.compat import (
     FAILED,
     READY,
@@ -396,7 +396,9 @@ def _may_record_attempt(delivery: ClaimedDelivery | None, message: Message) -> b
     That is possible for the first attempt on the database transport. The delivery shows that the
     task is running, so the ``TaskRun`` is written only once, with the result.
     """
-    if delivery is None or delivery.was_attempted or _alias() != outbox_alias():
+    if delivery is None or delivery.was_attempted:
+        return False
+    if (alias := _alias()) != outbox_alias() or not can_write_with_settle(alias):
         return False
     # An old message may be the replay of a task that has succeeded and whose inbox row has been pruned.
     kept, created = outbox_settings().retention.processed, message.created_at

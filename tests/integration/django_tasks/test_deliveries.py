@@ -88,6 +88,14 @@ def test_a_task_stores_its_result(project, seal):
     assert ("$jwe" in TaskRun.objects.get().return_value) is seal
 
 
+@on_every_database
+def test_a_result_is_stored_if_the_worker_uses_another_alias_of_the_database(database):
+    result = tasks.book.enqueue("ledger", amount=7)
+    consume("--database", database.vendor)
+    assert (booked(), refreshed(result).status) == ([7], SUCCESSFUL)
+    assert (result.return_value, result.attempts) == (1, 1)
+
+
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_a_task_costs_one_transaction_and_two_statements():
     for amount in range(5):
