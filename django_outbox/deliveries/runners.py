@@ -15,10 +15,12 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final, Protocol, TypeAlias
 from weakref import WeakSet
 
+from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
+from django_outbox.databases.errors import is_transient
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 
 if TYPE_CHECKING:
@@ -47,6 +49,8 @@ class Runner(Protocol):
 RunnerFactory: TypeAlias = Callable[[str], Runner | None]
 _factories: dict[str, RunnerFactory] = {}
 _WORKER: Final = "outbox worker"
+#: The seconds between two attempts of a new thread to activate its tenant.
+_ACTIVATION_INTERVAL: Final = 0.5
 _given_up: WeakSet[threading.Thread] = WeakSet()
 
 
@@ -105,7 +109,7 @@ def in_parallel(calls: Sequence[Callable[[], object]], stop: Stop) -> None:
             errors.append(error)
             stop.fail("an error in this process")
 
-    threads = [start_thread(partial(guarded, each), _WORKER) for each in calls[1:]]
+    threads = [start_thread(partial(guarded, each), _WORKER, stop.wait) for each in calls[1:]]
     guarded(calls[0])
     _join(threads, inf)
     if errors:
@@ -129,25 +133,41 @@ def _join(threads: Sequence[threading.Thread], seconds: float) -> None:
             thread.join(0.2)
 
 
-def start_thread(work: Callable[[], object], name: str) -> threading.Thread:
+def start_thread(
+    work: Callable[[], object], name: str, wait: Callable[[float], bool] | None = None
+) -> threading.Thread:
     """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
 
     The thread bypasses Django's connection pool, and closes its connections when it ends. It does
     nothing if the tenant has been deleted. Return the thread.
+
+    Activating a tenant may need the database. While that is down, the thread calls ``wait(seconds)``
+    and tries again, until ``wait`` returns True. Without ``wait``, the error ends the thread.
     """
     hook = configured()
     tenant = None if hook is None else hook.current()
 
+    def activate(stack: ExitStack) -> bool:
+        while hook is not None:
+            try:
+                stack.enter_context(hook.activate(tenant))
+                break
+            except UnknownTenant:
+                return False  # The caller serves the same tenant, and reports its deletion.
+            except DatabaseError as error:
+                if wait is None or not is_transient(error):
+                    raise
+                connections.close_all()
+                if wait(_ACTIVATION_INTERVAL):  # The caller's own queries report the outage.
+                    return False
+        return True
+
     def run() -> None:
         try:
             with without_pools(), ExitStack() as stack:
-                try:
-                    if hook is not None:
-                        stack.enter_context(hook.activate(tenant))
-                except UnknownTenant:
-                    return  # The caller serves the same tenant, and reports its deletion.
-                database_for(outbox_alias()).notice_lost_server()
-                work()
+                if activate(stack):
+                    database_for(outbox_alias()).notice_lost_server()
+                    work()
         finally:
             connections.close_all()
 

@@ -507,7 +507,7 @@ class DatabaseSource(Source):
         is_running = self._keeper is not None and self._keeper.is_alive()
         # Another thread could not see the rows of an open transaction, such as that of a test.
         if not is_running and not self._database.is_in_transaction:
-            self._keeper = start_thread(self._keep_leases, "outbox lease")
+            self._keeper = start_thread(self._keep_leases, "outbox lease", self._closing.wait)
 
     def _keep_leases(self) -> None:
         self._database.notice_lost_server()

@@ -68,7 +68,7 @@ class Warden:
     @contextmanager
     def watching(self) -> Iterator[None]:
         """Watch during the block, and raise ``HandlerStuck`` after it if a handler got stuck."""
-        thread = start_thread(self._watch, "outbox warden")
+        thread = start_thread(self._watch, "outbox warden", self._done.wait)
         try:
             with exiting_when_frozen():
                 yield

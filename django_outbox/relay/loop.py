@@ -236,7 +236,7 @@ class Relay:
             yield
             return
         stop = Stop()
-        thread = start_thread(partial(self._scheduler.run, stop), "outbox schedules")
+        thread = start_thread(partial(self._scheduler.run, stop), "outbox schedules", stop.wait)
         try:
             yield
         finally:

@@ -96,7 +96,8 @@ class RelayWithMail(Relay):
                 stop.fail("an error while sending e-mail")
 
         threads = [
-            start_thread(partial(send_mail, each), "outbox mail") for each in self._mail_relays
+            start_thread(partial(send_mail, each), "outbox mail", stop.wait)
+            for each in self._mail_relays
         ]
         try:
             super().run(stop)

@@ -212,7 +212,9 @@ def moving_in_background(stop: Stop) -> Iterator[None]:
             connections[alias] = own_connection(alias)
         mover.run(stop)
 
-    threads = [start_thread(partial(run, each), "outbox dead letters") for each in movers()]
+    threads = [
+        start_thread(partial(run, each), "outbox dead letters", stop.wait) for each in movers()
+    ]
     try:
         yield
     finally:

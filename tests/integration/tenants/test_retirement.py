@@ -4,11 +4,13 @@ import io
 import os
 import signal
 import threading
+from contextlib import closing
 from itertools import product
 from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError, call_command
+from django.db import InterfaceError
 from django.http import HttpResponse
 
 from django_outbox import KeyOutcome, Unique, enqueue
@@ -18,7 +20,7 @@ from django_outbox.consumers.policy import GiveUp, Processed
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import read_clock
-from django_outbox.deliveries.runners import start_thread
+from django_outbox.deliveries.runners import in_parallel, start_thread
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import Delivery, OutboxMessage
@@ -26,11 +28,12 @@ from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.messages.changes import requeue
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import stop_on_signals
+from django_outbox.relay.process import Stop, stop_on_signals
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.messages import received
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, active, retire, tenant
+from tests.support.threads import wait_for
 
 
 @pytest.fixture(autouse=True)
@@ -147,6 +150,29 @@ def test_a_thread_ends_quietly_if_its_tenant_was_deleted(monkeypatch):
         start_thread(lambda: seen.append("work"), "outbox lease").join()
 
     assert seen == []
+
+
+@pytest.mark.parametrize("outage_ends", [True, False])
+def test_a_thread_waits_if_an_outage_keeps_it_from_activating_its_tenant(monkeypatch, outage_ends):
+    seen, failed = [], threading.Event()
+    monkeypatch.setattr(threading, "excepthook", seen.append)
+
+    def names(self):
+        if outage_ends and failed.is_set():
+            return ["acme"]
+        failed.set()
+        raise InterfaceError
+
+    def first():
+        wait_for(failed, "the other thread has found the database down")
+        if not outage_ends:
+            stop.set()
+
+    with tenant("acme"), closing(Stop()) as stop:
+        monkeypatch.setattr(SharedTables, "names", names)
+        in_parallel([first, lambda: seen.append(current_tenant())], stop)
+
+    assert seen == ["acme"] * outage_ends
 
 
 def test_the_audit_log_of_the_old_tenant_is_hidden():
