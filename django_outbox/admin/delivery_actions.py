@@ -171,7 +171,7 @@ class BulkOnDeliveries(BulkAction):
         chosen = Chosen(**step.plan["chosen"])
         rows = chosen.narrowed(visible(self.admin, self.request, chosen.source.rows()))
         database = database_for(rows.db)
-        while chunk := list(rows.filter(id__gt=step.plan["after"]).order_by("id")[:CHUNK]):
+        while chunk := list(self._rest(rows, step.plan)[:CHUNK]):
             ids = [each.pk for each in chosen.source.matching(chunk)]
             own = Delivery.objects.using(rows.db).filter(id__in=ids)
             database.retrying(partial(self._change, step, own, len(ids), chunk[-1].pk))
@@ -180,14 +180,25 @@ class BulkOnDeliveries(BulkAction):
                 return False
         return True
 
-    def _change(self, step: Step, rows: QuerySet[Delivery], number: int, last: int) -> None:
+    def _rest(self, rows: QuerySet[Delivery], plan: dict[str, Any]) -> QuerySet[Delivery]:
+        """Return the deliveries that the action has not reached yet, in the order of its chunks."""
+        if not self.action.is_dangerous:
+            return rows.filter(id__gt=plan["after"]).order_by("id")
+        # Discarding a delivery moves the next one of its aggregate into the list. That one has a
+        # higher id, so the action has already passed it if it starts with the newest.
+        return (rows.filter(id__lt=plan["before"]) if "before" in plan else rows).order_by("-id")
+
+    def _change(self, step: Step, rows: QuerySet[Delivery], number: int, reached: int) -> None:
         store, rows = store_for(rows.db), rows.filter(self.action.applies)
         with store.database.transaction():
             if self.action.is_dangerous:
                 changed = store.discard(rows, discard_line(step.plan["reason"]))
+                # The progress bar takes "after" as the number of ids that the action has passed.
+                position = {"before": reached, "after": step.plan["last"] - reached}
             else:
                 changed = store.retry_now(rows) + store.requeue(rows)
-            step.record(changed, number - changed, after=last)
+                position = {"after": reached}
+            step.record(changed, number - changed, **position)
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many deliveries were changed and skipped."""

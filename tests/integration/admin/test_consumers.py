@@ -187,6 +187,23 @@ def test_discarding_everything_asks_first_and_spares_what_failed_later(
     assert set(states("search")) == {"done"}
 
 
+@everywhere
+@pytest.mark.parametrize("chunk", [1, 500])
+def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
+    browse, monkeypatch, chunk
+):
+    monkeypatch.setattr(delivery_actions, "CHUNK", chunk)
+    for number in (0, 4, 5):
+        for order in ("7", "8"):
+            publish(number, aggregate=("order", order))
+    client = browse(*OPERATOR)
+    asked = client.post(DISCARD, of_ledger("due", everything="1"))
+    assert asked.context["matching"] == 2
+    confirm(client, asked)
+    consume()
+    assert states("ledger") == ["discarded"] * 2 + ["done"] * 4
+
+
 def test_a_selected_message_that_has_moved_on_is_skipped(browse, failing):
     client, rows = browse(*OPERATOR), list(to("ledger").open())
     others = [*rows, to("search").first()]
