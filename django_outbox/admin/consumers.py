@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections import defaultdict
 from dataclasses import dataclass, replace
 from typing import Any, Final
@@ -16,7 +17,7 @@ from django_outbox.admin import deliveries
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.consumer_pauses import may_pause, own_pauses
 from django_outbox.admin.links import Links
-from django_outbox.admin.lists import query_string
+from django_outbox.admin.lists import SECONDS, query_string
 from django_outbox.admin.problems import problems
 from django_outbox.admin.steps import (
     IN_OUTBOX,
@@ -85,7 +86,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     """Show the problems, figures, failures and messages of one consumer, task, queue or publisher."""
     links, stats = Links(admin.admin_site, request), visible_status()
     name = request.GET.get("name", "")
-    tasks = [name] if kind == TASK and deliveries.is_name(name) else []
+    tasks = [name] if kind == TASK and _may_be_task(admin, request, stats, name) else []
     steps = steps_of(stats, diagnose(stats), links, tasks)
     same = [each for each in steps if (each.kind, each.name) == (kind, name) and kind in KINDS]
     if not same:
@@ -132,6 +133,21 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         names = [each.name for each in (step, *related) if each.kind == CONSUMER]
         context["stored"] = _stored_failures(admin, request, names, step)
     return admin.respond(request, "consumer.html", context)
+
+
+def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name: str) -> bool:
+    """Return False if this process has no task with this name, and no message calls one."""
+    if not deliveries.is_name(name):
+        return False
+    # The name comes from the URL, so its module is not imported.
+    module, _dot, attribute = name.rpartition(".")
+    declared = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
+    if (TASK, name) in stats.tallies or hasattr(type(declared), "module_path"):
+        return True
+    found = Selection(topics=tuple(patterns_of_task(name))).find(
+        among=admin.get_queryset(request), newest_first=True, most=1, seconds=SECONDS
+    )
+    return bool(found.matches) or found.looked_to is not None
 
 
 def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, task: str) -> list[Figure]:

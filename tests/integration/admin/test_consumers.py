@@ -370,6 +370,16 @@ def test_the_page_of_a_task_links_to_its_calls_that_are_still_in_the_outbox(brow
         assert len(client.get(each.url).context["cl"].result_list) == 1
 
 
+@everywhere
+def test_a_misspelt_task_has_no_page(browse, tasks):
+    client, page = browse("view"), f"{CONSUMERS}task/?name="
+    for name in (f"{render.module_path}x", book.__module__ + ".book", "shop.jobs.elsewhere", "x"):
+        assert "There is no such" in client.get(page + name, follow=True).text
+    assert client.get(page + render.module_path).status_code == 200
+    make(topic="django-task.default.shop.jobs.elsewhere")
+    assert client.get(f"{page}shop.jobs.elsewhere").status_code == 200
+
+
 def test_a_stored_consumer_links_to_dead_letters_only_for_those_who_may_view_them(browse):
     url = LIST.replace("outboxmessage", "destination")
     assert "dead-letters/?queue" not in browse("view_destination").get(url).text
