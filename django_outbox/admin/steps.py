@@ -90,6 +90,8 @@ class Step:
     has_deliveries: bool = False
     problems: list[Diagnosis] = field(default_factory=list)
     is_paused: bool = False
+    processes_url: str = ""
+    failures_url: str = ""
 
     @property
     def label(self) -> str:
@@ -153,6 +155,10 @@ def steps_of(
     for step in steps:
         if step.kind in KINDS:
             step.url = links.consumer(step.kind, step.name)
+            step.processes_url = f"{step.url}#outbox-processes"
+            step.failures_url = f"{step.url}#outbox-failures"
+        if step.kind == PUBLISHER:  # Its page lists no processes, because every relay serves it.
+            step.processes_url = links.model("django_outbox.relayprocess")
         step.is_paused = bool(step.flow and step.flow.paused) or any(pauses_of(step, stats))
         step.problems = _problems_of(step, about)
     return steps
@@ -195,6 +201,8 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
         return step
     if row.kind == "outgoing":
         step.url = links.model("django_outbox_webhooks.endpoint")
+        step.processes_url = links.model("django_outbox.consumerprocess")
+        step.failures_url = links.model("django_outbox_webhooks.attempt")
     url = links.consumer(row.kind, row.name) if row.kind in KINDS else step.url
     letters = links.page(_LETTERS, queue=row.dead_letter_queue) if row.dead_letter_queue else url
     step.figures = {

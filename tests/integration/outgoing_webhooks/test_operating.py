@@ -1,5 +1,6 @@
 """Diagnoses, metrics, pruning, erasure, and capturing webhooks in tests."""
 
+import re
 from contextlib import closing
 from datetime import timedelta
 
@@ -84,6 +85,21 @@ def test_all_endpoints_share_one_row_of_the_flow(endpoint, receiver, client):
     assert (row.kind, row.name) == ("outgoing", "webhooks")
     assert [each.number for each in (row.backlog, row.retrying, row.dead)] == [2, 1, 1]
     assert (row.handled_per_minute, row.failed_per_minute) == (2, 1)
+
+
+def test_the_links_in_the_row_of_the_flow_have_targets(endpoint, receiver, client):
+    receiver.answers = {"/": 500}
+    endpoint(), place(), send()
+    client.force_login(User.objects.create(is_staff=True, is_superuser=True))
+    page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard")).text
+    row = page.partition('data-step="outgoing webhooks"')[2].partition("</tr>")[0]
+
+    links = dict(re.findall(r'data-label="(Attached|Failed per minute)"><a href="(.*?)"', row))
+
+    assert links == {
+        "Attached": reverse("admin:django_outbox_consumerprocess_changelist"),
+        "Failed per minute": reverse("admin:django_outbox_webhooks_attempt_changelist"),
+    }
 
 
 def test_the_dashboard_links_to_the_endpoints_that_get_nothing(endpoint, receiver, client):
