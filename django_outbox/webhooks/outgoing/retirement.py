@@ -84,7 +84,9 @@ def retire_endpoints_of_tenant(tenant: str, *, using: str | None = None) -> int:
     if not (tenant and _is_in(alias)):
         return 0
     with transaction.atomic(using=alias):
-        if count := _retire(_in_service(alias).filter(tenant=tenant)):
+        count = _retire(_in_service(alias).filter(tenant=tenant))
+        # An endpoint that was retired with its owner may still wait for that owner's last events.
+        if Endpoint.objects.using(alias).filter(tenant=tenant).exists():
             for messages in _unpublished_events(alias, tenant):
                 create_deliveries(messages, using=alias)
     return count

@@ -239,6 +239,19 @@ def test_a_deleted_tenant_gets_its_last_events_only(endpoint, receiver, settings
     assert closed in [each.data for each in receiver.requests]
 
 
+def test_a_deleted_tenant_gets_the_last_events_of_owners_that_were_deleted_first(
+    endpoint, receiver, model_owners, settings
+):
+    settings.OUTBOX_TENANTS = HOOK
+    with tenant("beta"):
+        endpoint("/old", owner=(owner := user()))
+        with transaction.atomic():
+            place(7, "closed"), owner.delete()
+        place(7, "later")
+    retire("beta")
+    assert received(receiver) == [("/old", "closed")]
+
+
 def test_a_shared_owner_is_retired_in_every_tenant(endpoint, model_owners, settings):
     settings.OUTBOX_TENANTS, owner = HOOK, user()
     for name in ("acme", "beta"):
