@@ -60,7 +60,7 @@ def retire_keys(name: str) -> int:
             # MySQL compares names without regard to case.
             rows = [row for row in locked.select_for_update() if row.tenant == name]
             for row in rows:
-                _move(row, retired, using)
+                move_key(row, retired, using)
             key_rows(using).bulk_update(rows, ["tenant", "digest", "wrapped", "wrapped_by"], 100)
             count += len(rows)
     return count
@@ -89,7 +89,8 @@ def _has_keys(using: str) -> bool:
     return is_usable and has_table(SubjectKey, using)
 
 
-def _move(row: SubjectKey, tenant: str, using: str) -> None:
+def move_key(row: SubjectKey, tenant: str, using: str) -> None:
+    """Give the key another tenant and encrypt it for its new hash, without saving the row."""
     __traceback_hide__ = True
     secret = None
     with suppress(DecryptionFailed, KeyDestroyed):  # Nothing can read such a key, wherever it is.

@@ -13,6 +13,7 @@ from django.db import transaction
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.erasure import journal, restores
+from django_outbox.encryption.erasure.deleted_tenants import move_key
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -36,9 +37,14 @@ def merge_key(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> Non
         rows = subject_keys.rows_of(instance.digest, using, lock=True)
         stored = next((row for row in rows if row.id == instance.id), None)
         stored = stored or key_rows(using).filter(pk=instance.pk).first()
+        dumped_tenant = instance.tenant
+        if stored is not None and stored.tenant != dumped_tenant:
+            rows = subject_keys.rows_of(stored.digest, using, lock=True)
+            stored = next((row for row in rows if row.id == instance.id), stored)
+            _adopt_tenant(instance, stored, using)
         family = [row for row in rows if family_of(row.id) == family_of(instance.id)]
         if not instance.wrapped:
-            _erase_too(instance, stored, family, using)
+            _erase_too(instance, dumped_tenant, stored, family, using)
         elif erased := [row for row in (stored, *family) if row and not row.wrapped]:
             instance.wrapped, instance.erased_at = "", erased[0].erased_at
         elif stored is not None:
@@ -54,6 +60,13 @@ def merge_key(instance: SubjectKey, raw: bool, using: str, **kwargs: Any) -> Non
     else:
         instance.digest, instance.generation = stored.digest, stored.generation
         instance.wrapped_by = subject_keys.joint_wrappers(stored, instance)
+
+
+def _adopt_tenant(loaded: SubjectKey, stored: SubjectKey, using: str) -> None:
+    """Keep the database's name for a tenant that only the database or only the fixture has retired."""
+    if stored.wrapped and loaded.wrapped and _unwraps(loaded):
+        move_key(loaded, stored.tenant, using)
+    loaded.tenant, loaded.digest = stored.tenant, stored.digest
 
 
 def _unwraps(row: SubjectKey) -> bool:
@@ -73,7 +86,11 @@ def _better(stored: SubjectKey, loaded: SubjectKey) -> SubjectKey:
 
 
 def _erase_too(
-    loaded: SubjectKey, stored: SubjectKey | None, family: list[SubjectKey], using: str
+    loaded: SubjectKey,
+    dumped_tenant: str,
+    stored: SubjectKey | None,
+    family: list[SubjectKey],
+    using: str,
 ) -> None:
     """Erase the person of a key that the fixture has as erased.
 
@@ -83,7 +100,7 @@ def _erase_too(
     if subject_keys.database_problem(using) is not None:
         return
     if any(row.wrapped for row in family):
-        _refuse_foreign(loaded, using)
+        _refuse_foreign(loaded, dumped_tenant, using)
     if stored is None:
         # The database may have values from before the person had a key. Wait for the whole fixture,
         # which may give the person a newer key. Skip a row by which no person is looked up.
@@ -93,11 +110,16 @@ def _erase_too(
         restores.repeat([loaded])
 
 
-def _refuse_foreign(loaded: SubjectKey, using: str) -> None:
+def _refuse_foreign(loaded: SubjectKey, dumped_tenant: str, using: str) -> None:
     if conf.encryption_settings().erasure_journal is None:
         return
     family = family_of(loaded.id)
-    entries = [e for e in journal.entries_of(loaded.tenant) if family_of(e.key_id) == family]
+    entries = [
+        entry
+        for tenant in dict.fromkeys((loaded.tenant, dumped_tenant))
+        for entry in journal.entries_of(tenant)
+        if family_of(entry.key_id) == family
+    ]
     if entries and not journal.own(entries, using):
         raise ErasureRefused(
             f"The fixture would erase {loaded.subject}, whom only another database has erased:"

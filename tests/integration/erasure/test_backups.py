@@ -306,6 +306,35 @@ def test_a_deleted_tenants_erasure_is_repeated_but_not_announced(settings, monke
     assert (SubjectKey.objects.get().wrapped, announced) == ("", [])
 
 
+def test_a_dump_from_before_a_tenants_deletion_does_not_hide_its_keys(settings, tmp_path):
+    settings.OUTBOX_TENANTS, dump = HOOK, str(tmp_path / "keys.json")
+    with tenant("acme"):
+        nurse()
+    run("dumpdata", KEYS, "--output", dump)
+    retire("acme")
+    run("loaddata", dump)
+    run("outbox_erase", "--deleted-tenant", "acme", "--noinput")
+    assert SubjectKey.objects.get().wrapped == ""
+
+
+def test_a_deleted_tenant_is_restored_with_a_newer_dump(settings, rings, tmp_path):
+    settings.OUTBOX_TENANTS, dump = HOOK, str(tmp_path / "keys.json")
+    with tenant("acme"):
+        nurse()
+    restore = backup()
+    rings(entry("s2"), entry("s1", "retired"))
+    retire("acme")
+    run("dumpdata", KEYS, "--output", dump)
+    rings(entry("s2"), entry("s1", "destroyed"))
+    restore()
+    run("loaddata", dump)
+    with tenant("acme"):
+        Nurse.objects.get().save()
+        assert Nurse.objects.get().integer == 7
+        assert erase("nurse:7").had_key
+    assert list(SubjectKey.objects.values_list("tenant", "wrapped")) == [("acme", "")]
+
+
 def test_an_erasure_that_missed_the_journal_is_reported_and_added(tmp_path):
     ada = patient()
     (tmp_path / "journal").write_text("not a directory")

@@ -21,6 +21,7 @@ from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import on_every_database, patient, run, subject
 from tests.integration.erasure.models import Patient
 from tests.integration.erasure.test_backups import KEYS, backup, problems, rewrap
+from tests.support.tenants import HOOK, retire, tenant
 
 pytestmark = pytest.mark.usefixtures("clinic")
 
@@ -126,6 +127,22 @@ def test_the_address_of_postgresql_names_the_cluster():
 def test_a_dump_of_a_copy_does_not_erase_anybody(tmp_path):
     dump = str(tmp_path / "keys.json")
     erased_elsewhere(patient(), lambda: run("dumpdata", KEYS, "--output", dump))
+    with pytest.raises(ErasureRefused):
+        run("loaddata", dump)
+    assert names() == ["Ada"]
+
+
+def test_a_dump_of_a_copy_that_deleted_a_tenant_does_not_erase_anybody(tmp_path, settings):
+    settings.OUTBOX_TENANTS, dump = HOOK, str(tmp_path / "keys.json")
+    with tenant("acme"):
+        patient()
+    addresses.remember("default")
+    restore = backup()
+    with at("staging/shop"):
+        retire("acme")
+        run("outbox_erase", "--deleted-tenant", "acme", "--noinput")
+        run("dumpdata", KEYS, "--output", dump)
+    restore()
     with pytest.raises(ErasureRefused):
         run("loaddata", dump)
     assert names() == ["Ada"]
