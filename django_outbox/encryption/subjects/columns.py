@@ -387,7 +387,14 @@ def _left_in_views(person: Person, views: list[Any]) -> dict[str, str]:
 
 def _other_keys(person: Person, found: _Found) -> dict[str, str]:
     keys = (each.key for values in found.values() for each in _of(values, _Owner.PERSON))
-    others = {key.subject for key in keys if key and key.wrapped} - {str(person.subject)}
+    # A tenant that was renamed, restored or cloned has values under the keys of its former name.
+    others = {
+        f"{key.subject} of the tenant {key.tenant}"
+        if key.tenant not in ("", person.tenant)
+        else key.subject
+        for key in keys
+        if key and key.wrapped
+    } - {str(person.subject)}
     text = gettext(
         "Values in the person's rows were encrypted with the keys of %(subjects)s, for example"
         " before a merge. Their copies stay readable. If that is the same person, erase them too."

@@ -38,7 +38,7 @@ from tests.integration.erasure.conftest import (
 from tests.integration.erasure.models import Nurse, Patient
 from tests.integration.erasure.test_erasing import under_the_ring
 from tests.support import services
-from tests.support.tenants import HOOK, SharedTables, retire, tenant
+from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 
 __all__ = ["destroys_keys"]
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
@@ -333,6 +333,15 @@ def test_a_deleted_tenant_is_restored_with_a_newer_dump(settings, rings, tmp_pat
         assert Nurse.objects.get().integer == 7
         assert erase("nurse:7").had_key
     assert list(SubjectKey.objects.values_list("tenant", "wrapped")) == [("acme", "")]
+
+
+def test_an_erasure_in_a_renamed_tenant_names_the_key_that_it_leaves(settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    with tenant("acme"):
+        nurse()
+    retire("acme")
+    with tenant("beta"):
+        assert "nurse:7 of the tenant acme (retired " in erase("nurse:7").not_reached["other keys"]
 
 
 def test_an_erasure_that_missed_the_journal_is_reported_and_added(tmp_path):
