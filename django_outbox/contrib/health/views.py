@@ -22,7 +22,7 @@ from django_outbox.operations.monitoring.status import collect_status
 #: response lists them.
 _BASIC: Final = ("too_old", "no_relay", "relay_missing", "broker_down", "calls_unresolved", "dead")
 #: Warnings that are a normal part of retrying or that delay no message, and never fail the check.
-_HARMLESS: Final = ("retrying", "blocked", "schedule_skipping", "not_pruned")
+_HARMLESS: Final = ("retrying", "blocked", "schedule_skipping", "not_pruned", "vacuum_blocked")
 
 
 def stats_and_problems(

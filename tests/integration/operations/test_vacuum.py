@@ -8,6 +8,7 @@ import psycopg
 import pytest
 from django.db import connection
 
+from django_outbox.contrib.health.views import stats_and_problems
 from django_outbox.databases import vacuum
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -37,6 +38,16 @@ def test_an_open_snapshot_is_named_once_it_is_old(outbox_settings):
         assert named not in str(said(collect_status()))
         outbox_settings(ALERT_AGE=0.001)
         assert named in str(said(collect_status()))
+
+
+def test_a_backup_does_not_fail_the_health_check(outbox_settings):
+    outbox_settings(ALERT_AGE=0.001)
+    with session() as backup:
+        backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        backup.execute("SELECT 1")
+        stats, failing = stats_and_problems(None, None, None, False, True)
+    assert said(stats)
+    assert failing == []
 
 
 def test_a_transaction_of_another_database_counts_once_it_has_written(monkeypatch):
