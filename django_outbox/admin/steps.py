@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Final
 
@@ -128,8 +128,13 @@ class Step:
 
 
 def visible_status() -> Stats:
-    """Return the statistics that the active tenant may see. A broker's queues serve all tenants."""
-    return collect_status(with_brokers=confined_tenant() is None)
+    """Return the statistics that the active tenant may see.
+
+    A broker's queues and the database server's sessions serve all tenants.
+    """
+    if confined_tenant() is None:
+        return collect_status()
+    return replace(collect_status(with_brokers=False), vacuum_holders=())
 
 
 def steps_of(

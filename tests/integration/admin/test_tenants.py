@@ -1,12 +1,16 @@
 """What a superuser can reach in the admin while a tenant is active."""
 
 import re
+from contextlib import closing
 from uuid import uuid4
 
 import pika
+import psycopg
 import pytest
 from django.contrib import admin
+from django.db import connection
 
+from django_outbox.admin.steps import visible_status
 from django_outbox.models import Pause
 from django_outbox.operations.audit import audited
 from tests.integration.admin.conftest import LIST, make
@@ -110,3 +114,16 @@ def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings,
         assert plant.broker.count(plant.dead_letter_queue) == 1
     finally:
         plant.remove()
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_tenant_is_not_shown_the_sessions_of_the_server(database, settings, outbox_settings):
+    settings.OUTBOX_TENANTS = OWN_TABLES
+    outbox_settings(ALERT_AGE=0.001)
+    parameters = {**connection.get_connection_params(), "application_name": "report of beta"}
+    with closing(psycopg.connect(**parameters)) as report:
+        report.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ")
+        report.execute("SELECT 1")
+        assert "report of beta" in str(visible_status().vacuum_holders)
+        with tenant("acme"):
+            assert visible_status().vacuum_holders == ()
