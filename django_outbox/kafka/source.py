@@ -423,10 +423,26 @@ class KafkaSource(Source):
         self._forget(self._partitions.values())
         self._polled.clear()
         if client is not None:
-            # librdkafka can wait forever if it gets an assignment while it leaves the group.
-            closing = threading.Thread(target=client.close, name="outbox kafka close", daemon=True)
+            # Leaving waits for the brokers, and has no timeout of its own.
+            closing = threading.Thread(
+                target=self._leave, args=[client], name="outbox kafka close", daemon=True
+            )
             closing.start()
             closing.join(_CLOSE_TIMEOUT)
+
+    def _leave(self, client: KafkaClient) -> None:
+        """Finish any rebalance that is waiting for a poll, and then close the client.
+
+        If ``close()`` meets an assignment, it can wait forever while it holds the interpreter's
+        lock, which stops every thread of the process.
+        """
+        with suppress(KafkaException):
+            # This prevents new assignments. A static member must keep its place in the group.
+            if "group.instance.id" not in self._config:
+                client.unsubscribe()
+            while (polled := client.poll(0)) is not None and polled.error():
+                pass
+        client.close()
 
     def _close_producer(self) -> None:
         if self._producer is not None:

@@ -1,7 +1,10 @@
 """A Kafka consumer that cannot join its group reports an outage."""
 
+import json
+import os
 import threading
-from contextlib import closing, suppress
+import time
+from contextlib import ExitStack, closing, suppress
 from dataclasses import replace
 from types import SimpleNamespace
 
@@ -15,6 +18,7 @@ from confluent_kafka import KafkaError
 from django_outbox.kafka.options import KafkaOptions, queue_of
 from django_outbox.kafka.source import KafkaSource
 from django_outbox.transports import SourceUnavailable
+from tests.support.children import Child
 from tests.support.kafka import FaultyCluster, Group
 from tests.support.threads import wait_until
 
@@ -57,9 +61,29 @@ def test_a_client_that_hangs_while_it_closes_is_left_behind(group, monkeypatch):
     monkeypatch.setattr("django_outbox.kafka.source._CLOSE_TIMEOUT", 0.01)
     released = threading.Event()
     with source_of(group, {}) as source:
-        source._client = SimpleNamespace(close=released.wait)
+        source._client = SimpleNamespace(
+            unsubscribe=lambda: None, poll=lambda timeout: None, close=released.wait
+        )
     assert source._client is None
     released.set()
+
+
+def close_with_an_assignment_waiting(say, config):
+    cluster = FaultyCluster()
+    for _ in range(3):
+        with ExitStack() as stack:
+            for group in [Group(cluster, partitions=1) for _ in range(15)]:
+                stack.enter_context(source_of(group, json.loads(config))).fetch(1, 0)
+            time.sleep(1)  # A handler runs, so nothing polls.
+    say("closed")
+    os._exit(0)
+
+
+@pytest.mark.thorough
+@pytest.mark.parametrize("config", [{}, {"group.protocol": "consumer"}, {"group.instance.id": "1"}])
+def test_closing_during_a_rebalance_does_not_freeze_the_process(config):
+    with Child(close_with_an_assignment_waiting, json.dumps(config)) as child:
+        assert child.hear() == "closed"
 
 
 @pytest.mark.thorough
