@@ -93,6 +93,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         starts_a_broker = "rabbitmq_node" in getattr(item, "fixturenames", ())
         if folder in _THOROUGH or is_elsewhere or starts_a_broker:
             item.add_marker("thorough")
+        if folder == "contract" and alias in {"mysql", "mongodb"} - {
+            settings.TEST_DEFAULT_DATABASE
+        }:
+            item.add_marker("slow")
         is_slow_here = any(alias in mark.args for mark in item.iter_markers("deep_on"))
         # .ci/run has a step for Debezium's tests, which installs it.
         if folder == "debezium" or is_slow_here:

@@ -44,6 +44,7 @@ _CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8")
 [PURE] = (each for each in _CONTRACTS["contracts"] if each["id"] == "decisions")
 
 
+@cache
 def modules() -> dict[str, Path]:
     """Every module of the package by its dotted name without the root."""
     return {
@@ -121,6 +122,7 @@ def test_importing_the_package_loads_neither_django_nor_a_model() -> None:
     assert ran.stdout.strip() == "False"
 
 
+@pytest.mark.slow
 def test_a_process_that_only_enqueues_loads_no_broker() -> None:
     script = (
         "import sys, django; django.setup(); from django_outbox import enqueue;"
@@ -137,6 +139,7 @@ def test_a_process_that_only_enqueues_loads_no_broker() -> None:
     assert ran.stdout.split() == []
 
 
+@pytest.mark.slow
 def test_every_import_contract_holds() -> None:
     pytest.importorskip("importlinter", reason="import-linter is in the dependency group 'lint'")
     ran = subprocess.run(

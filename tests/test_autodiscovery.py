@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import pkgutil, sys
 
@@ -39,6 +41,7 @@ assert callable(sys.modules["django_outbox.tasks"].prune)
 """
 
 
+@pytest.mark.slow
 def test_the_modules_of_our_apps_load_without_optional_packages():
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

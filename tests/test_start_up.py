@@ -139,6 +139,7 @@ def among(modules: set[str], parts: set[str]) -> list[str]:
     )
 
 
+@pytest.mark.slow
 def test_start_up_imports_little_more_than_the_models(project: Project) -> None:
     _, modules = project.run()
     assert "django_outbox.admin.messages" in modules
@@ -146,12 +147,14 @@ def test_start_up_imports_little_more_than_the_models(project: Project) -> None:
     assert among(modules, OPTIONAL | PAGES | PROCESSES | later) == []
 
 
+@pytest.mark.slow
 def test_the_checks_import_no_optional_part_and_no_page(project: Project) -> None:
     output, modules = project.run("$ check")
     assert "no issues" in output
     assert among(modules, OPTIONAL | PAGES | PROCESSES) == []
 
 
+@pytest.mark.slow
 def test_enqueuing_and_consuming_import_no_optional_part(project: Project) -> None:
     project.run("$ migrate")
     output, modules = project.run(ENQUEUE, "$ outbox_relay --once", "$ outbox_consume --once")
@@ -159,6 +162,7 @@ def test_enqueuing_and_consuming_import_no_optional_part(project: Project) -> No
     assert among(modules, OPTIONAL | PAGES) == []
 
 
+@pytest.mark.slow
 def test_a_part_is_imported_and_checked_once_it_is_configured(project: Project) -> None:
     with (project.directory / "settings.py").open("a") as settings:
         settings.write("OUTBOX['MAIL'] = {}\nOUTBOX['SOURCE'] = '/not a URI'\n")
@@ -205,6 +209,7 @@ print("imported")
 """
 
 
+@pytest.mark.slow
 def test_threads_can_use_a_package_and_its_modules_for_the_first_time_at_once(
     project: Project,
 ) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+import pytest
+
 from tests.support.small_project import small_project
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/encrypted-fields.md").read_text(encoding="utf-8")
@@ -47,6 +49,7 @@ def example(path):
     return re.search(rf"```python\n# {path}\n(.*?)```", PAGE, re.DOTALL)[1]
 
 
+@pytest.mark.slow
 def test_the_api_answers_as_the_table_says(tmp_path):
     apps = ["django.contrib.contenttypes", "django.contrib.auth", "crm"]
     with small_project(tmp_path, "sqlite", *apps) as project:

@@ -51,6 +51,7 @@ def write_examples(project, more_settings=""):
         project.write(name, EXAMPLES[name])
 
 
+@pytest.mark.slow
 def test_the_examples_run(tmp_path):
     with small_project(tmp_path, "sqlite", "django_outbox", "crm") as project:
         write_examples(project, 'OUTBOX = {"ERASURE_TOPIC": "privacy.subject_erased"}')

@@ -111,6 +111,7 @@ def test_an_alert_waits_as_long_as_the_alert_age() -> None:
     assert timedelta(seconds=int(expression.split(">")[1])) == OutboxSettings().alert_age
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments", [("check", ALERTS), ("test", ALERT_TESTS)], ids=["check", "test"]
 )

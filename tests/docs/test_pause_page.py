@@ -5,6 +5,7 @@ import re
 import shlex
 from pathlib import Path
 
+import pytest
 from django.core.management import call_command
 
 from django_outbox.consumers import consumer
@@ -15,6 +16,7 @@ from tests.support.deliveries import SETTINGS, book, booked, consume, send
 PAGE = (Path(__file__).parents[2] / "docs/howto/pause.md").read_text()
 
 
+@pytest.mark.slow
 def test_the_examples_hold_a_message_back_until_both_pauses_have_ended(database, outbox_settings):
     outbox_settings(**SETTINGS)
     with isolated_registry():

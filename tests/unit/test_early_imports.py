@@ -4,9 +4,12 @@ import os
 import subprocess
 import sys
 
+import pytest
+
 MODULES = ("event_types", "consumers", "encryption", "publishers.rabbitmq", "publishers.registry")
 
 
+@pytest.mark.slow
 def test_modules_that_need_no_models_can_be_imported_without_settings():
     code = "; ".join(f"import django_outbox.{name}" for name in MODULES)
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}

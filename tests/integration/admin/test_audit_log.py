@@ -17,6 +17,7 @@ from tests.support.tenants import HOOK, tenant
 LOG = "/admin/django_outbox/auditentry/"
 
 
+@pytest.mark.slow
 def test_an_entry_has_no_typed_values_and_no_error_text(browse):
     selection = Selection(
         topics=("order.#",), aggregate_type="customer", aggregate_id="jane", error="jane"
@@ -51,6 +52,7 @@ def test_old_entries_are_pruned(database):
     assert AuditEntry.objects.count() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("command", "status", "action"),
     [
@@ -71,6 +73,7 @@ def test_a_command_leaves_one_entry_and_a_dry_run_none(database, command, status
     assert found == (action, "command", 3, "done")
 
 
+@pytest.mark.slow
 def test_the_commands_of_the_encryption_app_are_recorded(database, capsys):
     call_command("outbox_reencrypt", "django_outbox", "--dry-run")
     call_command("outbox_reencrypt", "django_outbox")

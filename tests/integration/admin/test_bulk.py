@@ -49,6 +49,7 @@ def step(client, address):
     return client.post(address, {"script": "1"}).json()
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_double_click_and_later_steps_replay_each_message_once(started):
     client, address, page = started
@@ -68,6 +69,7 @@ def test_a_double_click_and_later_steps_replay_each_message_once(started):
     assert LogEntry.objects.count() == 1
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_process_that_dies_before_its_commit_loses_and_repeats_nothing(started, monkeypatch):
     client, address, _ = started
@@ -91,6 +93,7 @@ def test_a_process_that_dies_before_its_commit_loses_and_repeats_nothing(started
     assert (publish_again(), AuditEntry.objects.get().count) == (3, 5)
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_step_that_is_cancelled_while_it_runs_is_undone(started, browse, monkeypatch):
     client, address, _ = started
@@ -124,6 +127,7 @@ def test_a_step_that_another_request_has_taken_over_records_nothing(started):
     assert (reached, entry.outcome, (entry.count, entry.plan)) == ([], "unfinished", before)
 
 
+@pytest.mark.slow
 def test_each_step_needs_the_permission_and_the_user_who_started(started, browse):
     client, address, _ = started
     viewer, colleague = browse("view"), browse("view", "replay")
@@ -141,6 +145,7 @@ def test_each_step_needs_the_permission_and_the_user_who_started(started, browse
     assert publish_again() == 2
 
 
+@pytest.mark.slow
 def test_an_action_of_two_days_ago_is_not_continued(started):
     client, address, _ = started
     AuditEntry.objects.update(updated_at=timezone.now() - hours(48))
@@ -149,6 +154,7 @@ def test_an_action_of_two_days_ago_is_not_continued(started):
     assert (publish_again(), AuditEntry.objects.get().outcome) == (2, "cancelled")
 
 
+@pytest.mark.slow
 @everywhere
 def test_pruning_cancels_an_abandoned_action_and_removes_its_filter(started):
     prune()

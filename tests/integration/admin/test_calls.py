@@ -27,6 +27,7 @@ def states() -> list[str]:
     return list(ExternalCall.objects.order_by("pk").values_list("state", flat=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_person_on_call_says_that_a_call_took_effect(browse, caplog):
     caplog.set_level("DEBUG", "django_outbox")
@@ -75,6 +76,7 @@ def test_of_more_calls_than_a_page_takes_only_the_shown_and_logged_ones_are_reso
     assert "the first" not in client.post(RESOLVE, form).content.decode()
 
 
+@pytest.mark.slow
 def test_it_takes_a_permission_a_post_an_answer_and_a_reason(browse):
     call = unknown()
     form = {"_selected_action": [call.pk], **ANSWER}

@@ -107,6 +107,7 @@ def states(name):
     return [each.status for each in to(name)]
 
 
+@pytest.mark.slow
 @everywhere
 def test_every_figure_of_a_consumer_leads_to_as_many_messages(browse, failing):
     with transaction.atomic():
@@ -126,6 +127,7 @@ def test_every_figure_of_a_consumer_leads_to_as_many_messages(browse, failing):
     assert listed(client.get(f"{LEDGER}&state=handled")) == ids(failing[0], failing[4])
 
 
+@pytest.mark.slow
 def test_the_totals_count_the_outbox_and_all_consumers(browse, failing):
     to("ledger").filter(attempts=1, status="pending").update(status="dead")
     client = browse("view")
@@ -140,6 +142,7 @@ def test_the_totals_count_the_outbox_and_all_consumers(browse, failing):
     assert [(each.name, each.number("dead")) for each in steps] == [("ledger", 3), ("Outbox", 1)]
 
 
+@pytest.mark.slow
 @everywhere
 def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(browse, failing):
     client = browse(*OPERATOR)
@@ -164,6 +167,7 @@ def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(bro
     assert [(it.state, it.count.number) for it in groups] == [("due", 2), ("retrying", 1)]
 
 
+@pytest.mark.slow
 @everywhere
 def test_discarding_everything_asks_first_and_spares_what_failed_later(
     browse, failing, monkeypatch
@@ -204,6 +208,7 @@ def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
     assert states("ledger") == ["discarded"] * 2 + ["done"] * 4
 
 
+@pytest.mark.slow
 def test_a_selected_message_that_has_moved_on_is_skipped(browse, failing):
     client, rows = browse(*OPERATOR), list(to("ledger").open())
     others = [*rows, to("search").first()]
@@ -214,6 +219,7 @@ def test_a_selected_message_that_has_moved_on_is_skipped(browse, failing):
     assert states("ledger")[1:4] == ["discarded", "pending", "pending"]
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_blocked_message_names_its_blocker_which_is_discarded_for_one_consumer(browse):
     with transaction.atomic():
@@ -237,6 +243,7 @@ def test_a_blocked_message_names_its_blocker_which_is_discarded_for_one_consumer
     assert (states("ledger"), states("search")) == (["discarded", "done"], ["done", "done"])
 
 
+@pytest.mark.slow
 def test_a_viewer_sees_no_button_and_can_press_none(browse, failing):
     to("ledger").filter(message_id=failing[3].message_id).update(status="dead")
     make()
@@ -250,6 +257,7 @@ def test_a_viewer_sees_no_button_and_can_press_none(browse, failing):
     assert browse("requeue").get(LEDGER).status_code == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_odd_input_gets_an_answer(browse, failing):
     client = browse(*OPERATOR)
@@ -273,6 +281,7 @@ def test_odd_input_gets_an_answer(browse, failing):
     assert ("There is no consumer" in refused.text, active_pauses()) == (True, [])
 
 
+@pytest.mark.slow
 def test_messages_that_a_subclass_hides_are_neither_listed_nor_changed(
     browse, failing, monkeypatch
 ):
@@ -287,6 +296,7 @@ def test_messages_that_a_subclass_hides_are_neither_listed_nor_changed(
     assert ids(*to("ledger").open()) == ids(failing[1])
 
 
+@pytest.mark.slow
 def test_a_long_list_has_pages(browse, failing, monkeypatch):
     monkeypatch.setattr(deliveries, "PER_PAGE", 2)
     client = browse("view")
@@ -295,6 +305,7 @@ def test_a_long_list_has_pages(browse, failing, monkeypatch):
     assert listed(first) | listed(second) == ids(*failing[1:4])
 
 
+@pytest.mark.slow
 def test_consumers_are_paused_and_resumed_in_bulk(browse):
     client, both = browse(*OPERATOR), {"selected": ["consumer:ledger", "consumer:search"]}
     confirm(client, client.post(PAUSE, both), "maintenance")
@@ -310,6 +321,7 @@ def test_consumers_are_paused_and_resumed_in_bulk(browse):
     assert sorted(actions) == ["pause", "pause", "resume", "resume"]
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_task_has_its_own_name_and_failures(browse, tasks):
     with transaction.atomic():
@@ -328,6 +340,7 @@ def test_a_task_has_its_own_name_and_failures(browse, tasks):
     assert resize.module_path in [each.name for each in client.get(CONSUMERS).context["steps"]]
 
 
+@pytest.mark.slow
 def test_dead_letters_of_one_task_are_a_problem_of_that_task(browse, tasks):
     with transaction.atomic():
         render.enqueue(0)
@@ -339,6 +352,7 @@ def test_dead_letters_of_one_task_are_a_problem_of_that_task(browse, tasks):
     assert found.subject == "django-tasks"
 
 
+@pytest.mark.slow
 def test_a_task_is_paused_by_its_name_in_every_queue(browse, tasks):
     client, chosen = browse(*OPERATOR), {"selected": f"task:{render.module_path}"}
     with transaction.atomic():
@@ -355,6 +369,7 @@ def test_a_task_is_paused_by_its_name_in_every_queue(browse, tasks):
     assert ran == ["resize", "render", "render", "render"]
 
 
+@pytest.mark.slow
 @everywhere
 def test_the_page_of_a_task_links_to_its_calls_that_are_still_in_the_outbox(browse, tasks):
     client, later = browse(*OPERATOR), timezone.now() + timedelta(hours=1)
@@ -386,6 +401,7 @@ def test_a_stored_consumer_links_to_dead_letters_only_for_those_who_may_view_the
     assert "dead-letters/?queue" in browse("view_destination", "view").get(url).text
 
 
+@pytest.mark.slow
 def test_a_consumer_without_deliveries_has_a_page_with_its_failures(browse, outbox_settings):
     outbox_settings(PUBLISHERS=LOCAL)
     Destination.objects.all().delete()
@@ -396,6 +412,7 @@ def test_a_consumer_without_deliveries_has_a_page_with_its_failures(browse, outb
     assert f'href="{LIST}{message.pk}/change/"' in page.text
 
 
+@pytest.mark.slow
 def test_the_database_transport_is_not_told_about_brokers(browse, failing):
     client = browse(*OPERATOR)
     pages = (DASHBOARD, CONSUMERS, LEDGER, LIST, f"{LIST}dead-letters/")
@@ -403,6 +420,7 @@ def test_the_database_transport_is_not_told_about_brokers(browse, failing):
         assert not re.findall(r"(?i)broker|debezium|topology", client.get(address).text), address
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_thousand_failing_consumers_take_no_more_queries_and_fit_on_a_page(browse, failing):
     client = browse(*OPERATOR)

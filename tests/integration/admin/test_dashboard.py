@@ -220,6 +220,7 @@ def test_the_panel_is_never_kept(browse):
     assert "no-store" in browse("view").get(f"{DASHBOARD}panel/")["Cache-Control"]
 
 
+@pytest.mark.slow
 def test_pages_hold_neither_inline_script_nor_inline_style(browse):
     dead = make(last_error="nack")
     client = browse("view", "requeue", "reveal")

@@ -59,6 +59,7 @@ def letters(plant: Plant, person_registered: None) -> list[str]:
     return [str(message.id) for message in given_up]
 
 
+@pytest.mark.slow
 def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, plant, letters):
     client = browse("view")
     panel = client.get(f"{LIST}dashboard/panel/").content.decode()
@@ -75,6 +76,7 @@ def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, p
     assert letters[1] not in filtered
 
 
+@pytest.mark.slow
 def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
     browse, plant, letters
 ):
@@ -102,6 +104,7 @@ def test_each_action_needs_its_permission_and_looking_its_own(browse, plant, let
     assert plant.broker.count(plant.dead_letter_queue) == 2
 
 
+@pytest.mark.slow
 def test_what_is_personal_in_a_letter_is_revealed_to_who_may_see_it_and_noted(
     browse, plant, person
 ):
@@ -127,6 +130,7 @@ def test_what_is_personal_in_a_letter_is_revealed_to_who_may_see_it_and_noted(
     assert NAME not in allowed.get(page).content.decode()
 
 
+@pytest.mark.slow
 def test_a_dead_letter_queue_that_others_declared_is_reached_once_the_settings_name_it(
     browse, plant, outbox_settings
 ):
@@ -155,6 +159,7 @@ def test_queues_of_other_services_and_what_is_no_letter_are_refused(browse, plan
     assert client.get(PAGE, {"id": "x", "topic": "a..b"}).status_code == 200
 
 
+@pytest.mark.slow
 def test_from_a_queue_that_cannot_be_looked_at_the_others_are_reached(
     browse, plant, letters, outbox_settings
 ):
@@ -173,6 +178,7 @@ def test_without_rabbitmq_the_page_says_so(browse):
     assert browse("view").get(PAGE).status_code == 200
 
 
+@pytest.mark.slow
 def test_a_request_reads_only_the_start_of_a_queue_and_says_so(browse, plant, letters, monkeypatch):
     monkeypatch.setattr("django_outbox.operations.dead_letters.stores.REACH", 1)
     client = browse("view", "discard")
@@ -184,6 +190,7 @@ def test_a_request_reads_only_the_start_of_a_queue_and_says_so(browse, plant, le
     assert len(plant.dead_letters(2)) == 2
 
 
+@pytest.mark.slow
 def test_moved_letters_are_listed_and_shown_without_what_is_personal(
     browse, plant, letters, outbox_settings
 ):
@@ -198,6 +205,7 @@ def test_moved_letters_are_listed_and_shown_without_what_is_personal(
     assert NAME not in shown
 
 
+@pytest.mark.slow
 def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
     browse, plant, outbox_settings, monkeypatch
 ):
@@ -216,6 +224,7 @@ def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
     assert escape(advice_for("missing_key")) in client.get(PAGE, {"id": rare.id}).text
 
 
+@pytest.mark.slow
 @everywhere
 def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     browse, plant, outbox_settings, monkeypatch
@@ -240,6 +249,7 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     assert set(left) == {failed_again.id, late.id}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("place", ["broker", "table"])
 def test_resolving_a_call_requeues_its_dead_letter_for_those_who_may(
     browse, plant, letters, outbox_settings, place

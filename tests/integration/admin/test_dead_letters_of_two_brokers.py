@@ -60,6 +60,7 @@ def test_the_admin_requeues_kafkas_dead_letter_and_leaves_the_other(browse, plan
     assert listed(letters) == [True, False]
 
 
+@pytest.mark.slow
 def test_a_broker_that_is_down_does_not_hide_the_others(plant, letters, outbox_settings):
     outbox_settings(TOPOLOGY={**plant.settings, "URL": f"amqp://127.0.0.1:{free_port()}/"})
     out = StringIO()

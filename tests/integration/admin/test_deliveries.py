@@ -25,6 +25,7 @@ def project(database, outbox_settings):
         yield
 
 
+@pytest.mark.slow
 def test_all_matching_dead_deliveries_are_requeued_but_no_later_ones(browse, monkeypatch):
     monkeypatch.setattr(dead_deliveries, "PAGE", 2)
     publish(*range(5))
@@ -45,6 +46,7 @@ def test_all_matching_dead_deliveries_are_requeued_but_no_later_ones(browse, mon
     assert LogEntry.objects.count() == 1
 
 
+@pytest.mark.slow
 def test_dead_deliveries_are_discarded_in_steps_with_one_audit_entry(browse, monkeypatch):
     monkeypatch.setattr(dead_deliveries, "CHUNK", 1)
     monkeypatch.setattr(bulk, "SECONDS", 0)
@@ -61,6 +63,7 @@ def test_dead_deliveries_are_discarded_in_steps_with_one_audit_entry(browse, mon
     assert (to("ledger").dead().count(), entry.count, entry.outcome) == (0, 3, "done")
 
 
+@pytest.mark.slow
 def test_an_action_that_is_cancelled_during_a_step_reports_its_final_count(browse, monkeypatch):
     publish(1, 2, 3)
     end(to("ledger"), "dead", days_ago=1)

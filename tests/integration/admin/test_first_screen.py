@@ -37,6 +37,7 @@ def owner(database, client):
     return client
 
 
+@pytest.mark.slow
 def test_the_index_has_the_main_pages_and_the_dashboard_links_to_the_others(owner):
     main = entries(owner.get("/admin/"))
     assert list(main)[: len(MAIN)] == MAIN

@@ -151,6 +151,7 @@ def test_nobody_edits_them_and_no_other_look_up_or_order_is_taken(model, browse)
     assert browse(f"change_{model}").get(f"{ROOT}{model}/").status_code == 403
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_every_list_comes_from_an_index(browse):
     now = timezone.now()

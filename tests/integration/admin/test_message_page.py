@@ -43,6 +43,7 @@ def life(page: str) -> list[str]:
     return re.findall(r'<li class="outbox-event[^"]*"><strong>(.*?)</strong>', page)
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_page_tells_the_life_of_a_message_in_any_state(browse):
     messages = one_in_every_state()
@@ -85,6 +86,7 @@ def test_the_arguments_of_a_task_are_shown_to_nobody(browse, fields):
         assert f"{LIST}{call.pk}/reveal/" not in page
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_blocked_message_names_the_one_that_blocks_it_and_that_one_what_waits(browse):
     mine = {"aggregate_type": "invoice", "aggregate_id": "7"}
@@ -127,6 +129,7 @@ def test_the_last_error_is_explained(browse):
     assert "outbox_topology" in page
 
 
+@pytest.mark.slow
 def test_advice_to_requeue_stands_only_where_that_can_be_done(browse):
     client = browse("view", "requeue")
     for message in one_in_every_state().values():
@@ -149,6 +152,7 @@ def test_a_message_that_is_gone_leads_back_to_the_list(browse):
         assert [told.level_tag for told in answer.context["messages"]] == ["warning"]
 
 
+@pytest.mark.slow
 def test_an_act_that_a_message_cannot_take_is_not_offered(browse):
     client = browse("view", "requeue", "discard", "replay")
     offered = {

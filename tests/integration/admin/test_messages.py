@@ -65,6 +65,7 @@ def test_a_row_says_what_state_its_message_is_in(browse):
     assert all(topic == state for topic, state in rows)
 
 
+@pytest.mark.slow
 @everywhere
 def test_topic_error_and_time_of_creation_narrow_the_list(browse):
     old = timezone.now() - hours(48)
@@ -217,6 +218,7 @@ def test_a_message_is_found_by_its_id(browse):
     assert answer["Location"] == f"{LIST}{wanted.pk}/change/"
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("status", [Status.PENDING, Status.PUBLISHED])
 def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
@@ -324,6 +326,7 @@ def test_who_may_not_see_messages_does_not(browse):
             assert client.get(f"{LIST}{path}").status_code == 403
 
 
+@pytest.mark.slow
 def test_what_a_message_says_is_escaped(browse):
     message = make(topic="<b>t</b>", last_error="<script>e</script>", aggregate_id="<i>a</i>")
     make(Status.PENDING, payload={"<u>k</u>": "</pre><script>"}, correlation_id="<s>c</s>")

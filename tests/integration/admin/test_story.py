@@ -78,6 +78,7 @@ def published():
     return row, received(id=as_received(row).id, topic=row.topic)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_each_delivery_has_its_own_state(outbox_settings, browse):
     memory = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
@@ -117,6 +118,7 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
     assert ESCAPED in operator().post(letter, {"action": "reveal"}).content.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_local_publisher_shows_the_consumer_that_failed(outbox_settings):
     outbox_settings(PUBLISHERS=LOCAL, MAX_ATTEMPTS=2, **SLOW)
@@ -140,6 +142,7 @@ def test_the_local_publisher_shows_the_consumer_that_failed(outbox_settings):
     assert ESCAPED in page_of(row, revealed=True)
 
 
+@pytest.mark.slow
 def test_a_dead_letter_on_rabbitmq_is_not_shown_as_only_published(plant, settings):
     settings.OUTBOX = {**plant.outbox, "CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
     declare(max_attempts=1)
@@ -233,6 +236,7 @@ def test_without_a_keyring_the_text_is_stored_only_with_full_errors(
     assert (ESCAPED in page_of(row, revealed=True)) is details
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_failures_are_bounded_rotated_and_pruned(monkeypatch, rings):
     monkeypatch.setattr(failures, "MAX_ROWS", 2)
@@ -294,6 +298,7 @@ def test_a_success_does_not_touch_the_table():
     assert not [each for each in statements if "storedfailure" in each.sql]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_causes_and_effects_are_linked_by_a_bounded_search(monkeypatch):
     def links(row):
@@ -314,6 +319,7 @@ def test_causes_and_effects_are_linked_by_a_bounded_search(monkeypatch):
     assert links(far) - {far.pk} == {cause.pk, grandchild.pk}
 
 
+@pytest.mark.slow
 def test_a_handler_is_the_cause_of_what_it_enqueues(outbox_settings):
     outbox_settings(**deliveries.SETTINGS)
     declare(handler=lambda message: enqueue("invoice.issued", {}))

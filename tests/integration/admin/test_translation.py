@@ -68,6 +68,7 @@ def test_templates_have_no_text_outside_translation_tags():
     assert {name: words for name, words in found.items() if words} == {}
 
 
+@pytest.mark.slow
 def test_labels_and_messages_in_python_are_no_plain_strings():
     shown = {"label", "help_text", "description", "verbose_name", "title"}
     found = []

@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 SCRIPT = """
 from django.conf import settings
 settings.configure(
@@ -18,6 +20,7 @@ print(engines["django"].from_string("{% load outbox_admin %}{{ 1200|outbox_numbe
 """
 
 
+@pytest.mark.slow
 def test_the_template_library_needs_no_admin() -> None:
     ran = subprocess.run([sys.executable, "-c", SCRIPT], capture_output=True, text=True, check=True)
     assert ran.stdout.strip() == "1,200"

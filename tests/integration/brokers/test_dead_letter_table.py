@@ -67,6 +67,7 @@ def wait_for(plant, queue, number):
     wait_until(lambda: plant.broker.count(queue) == number, f"{queue} has {number} messages")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_letters_are_moved_searched_counted_requeued_discarded_and_pruned(plant, monkeypatch):
     monkeypatch.setattr(dead_letter_table, "STEP", 2)
@@ -182,6 +183,7 @@ def test_a_letter_that_is_too_large_stays_on_the_broker_and_blocks_no_other(plan
     assert f"{plant.dead_letter_queue}@broker" in run()
 
 
+@pytest.mark.slow
 def test_any_bytes_are_kept_encrypted_and_follow_a_key_rotation(plant, rings):
     body, at = b"Ada Lovelace \xff\0", {"x-outbox-dead-at": "0001-01-01T00:00:00+14:00"}
     properties = pika.BasicProperties(headers={"name": b"\xfe", **at}, type="t" * 255)
@@ -233,6 +235,7 @@ def test_dead_rows_expire_only_if_the_retention_says_so(plant, outbox_settings):
     assert statuses() == ["dead"]
 
 
+@pytest.mark.slow
 def test_outbox_consume_moves_what_it_has_dead_lettered(plant):
     plant.send_to_queue(b"not an event", pika.BasicProperties(message_id=str(uuid4())))
     wait_for(plant, plant.queue, 1)

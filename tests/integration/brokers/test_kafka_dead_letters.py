@@ -49,6 +49,7 @@ def command(*arguments: str) -> str:
     return out.getvalue()
 
 
+@pytest.mark.slow
 def test_letters_are_listed_by_reason_and_shown_by_id(group: Group) -> None:
     first, second = received(body='{"n": 1}'), received(topic="invoice.paid")
     give_up(group, first, second)
@@ -59,6 +60,7 @@ def test_letters_are_listed_by_reason_and_shown_by_id(group: Group) -> None:
     assert read_brokers().dead_letters == {group.dead_letter_topic: 2}
 
 
+@pytest.mark.slow
 def test_a_letter_that_is_requeued_reaches_its_group_alone_as_if_it_were_new(group: Group) -> None:
     kept, again = received(), received(topic="invoice.paid", aggregate_id="7")
     give_up(group, kept, again)
@@ -82,6 +84,7 @@ def test_what_is_done_with_stays_done_however_often_people_look(group: Group) ->
     assert read_brokers().dead_letters == {group.dead_letter_topic: 1}
 
 
+@pytest.mark.slow
 def test_a_letter_whose_queue_is_gone_stays(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     message = received()
     give_up(group, message)

@@ -82,6 +82,7 @@ def exists(broker: Broker, queue: str) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_what_is_declared_is_there_and_declaring_it_again_changes_nothing(
     rabbitmq: Broker, ask_for: Callable[..., str]
 ) -> None:
@@ -122,6 +123,7 @@ def test_a_rejected_message_is_kept_in_the_dead_letter_queue(
     rabbitmq.channel.cancel()
 
 
+@pytest.mark.slow
 def test_a_dry_run_makes_nothing_and_says_what_is_missing(
     rabbitmq: Broker, ask_for: Callable[..., str]
 ) -> None:
@@ -173,6 +175,7 @@ def test_a_broker_that_is_away_is_named(outbox_settings: Settings) -> None:
     assert "secret" not in error
 
 
+@pytest.mark.slow
 def test_partitions_need_a_plugin_and_the_refusal_says_which(
     rabbitmq: Broker, ask_for: Callable[..., str]
 ) -> None:
@@ -198,6 +201,7 @@ def test_a_broker_that_takes_the_connection_and_says_nothing_is_unavailable(
             call_command("outbox_topology")
 
 
+@pytest.mark.slow
 def test_a_run_leaves_one_audit_entry_unless_it_only_looks(database, rabbitmq, ask_for):
     queue = ask_for(rabbitmq)
     run("--dry-run")

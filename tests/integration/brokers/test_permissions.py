@@ -74,6 +74,7 @@ def listed(command: str, plant: Plant) -> list[str]:
     ]
 
 
+@pytest.mark.slow
 def test_the_relay_publishes_with_the_rights_that_are_listed(
     database, plant, url_with, outbox_settings
 ):
@@ -85,6 +86,7 @@ def test_the_relay_publishes_with_the_rights_that_are_listed(
     assert OutboxMessage.objects.get().status == "published"
 
 
+@pytest.mark.slow
 def test_the_topology_is_declared_with_the_rights_that_are_listed(plant, url_with):
     plant.remove()
     connection = connection_to(url_with(*listed("outbox_topology", plant)))
@@ -92,12 +94,14 @@ def test_the_topology_is_declared_with_the_rights_that_are_listed(plant, url_wit
     assert states == {State.CREATED, State.BOUND}
 
 
+@pytest.mark.slow
 def test_without_the_right_to_declare_nobody_is_told_to_delete_what_exists(plant, url_with):
     connection = connection_to(url_with("^$", ".*", ".*"))
     states = {finding.state for finding in declare(plant.topology, connection)}
     assert states == {State.REFUSED, State.BOUND}
 
 
+@pytest.mark.slow
 def test_events_are_consumed_with_the_rights_that_are_listed(
     database, plant, url_with, outbox_settings
 ):
@@ -112,12 +116,14 @@ def test_events_are_consumed_with_the_rights_that_are_listed(
     assert "LookupError" in reason_of(properties)
 
 
+@pytest.mark.slow
 def test_a_consumer_that_may_not_read_its_queue_ends_and_names_the_right(database, plant, url_with):
     plant.connection = connection_to(url_with("^$", ".*", "^$"))
     with pytest.raises(ImproperlyConfiguredOutbox, match=rf"{plant.queue}.*permission to read"):
         consume(plant, Consumer(name="ledger", patterns=("#",), handler=Mock()))
 
 
+@pytest.mark.slow
 def test_a_classic_queue_that_somebody_reads_alone_is_waited_for(database, rabbitmq, caplog):
     """RabbitMQ refuses with the code that a missing permission has, which would end the consumer."""
     plant, handled = Plant(rabbitmq, TYPE="classic"), Mock()
@@ -133,6 +139,7 @@ def test_a_classic_queue_that_somebody_reads_alone_is_waited_for(database, rabbi
     plant.remove()
 
 
+@pytest.mark.slow
 def test_dead_letters_are_requeued_with_the_rights_that_are_listed(
     plant, url_with, outbox_settings
 ):

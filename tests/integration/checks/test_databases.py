@@ -237,6 +237,7 @@ def test_connections_that_cannot_carry_every_character_are_reported(
     assert "is utf8:" in message.msg
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_an_isolation_that_django_does_not_know_of_is_reported(database, run_checks):
     def reported():

@@ -50,6 +50,7 @@ def test_a_version_that_a_typed_consumer_cannot_read_is_reported(classes, has_up
     assert ids(tags=["django_outbox"]).count("django_outbox.W055") == warnings
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_messages_that_were_indexed_differently_are_reported(database):
     def is_reported(**options):

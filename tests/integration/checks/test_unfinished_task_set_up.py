@@ -48,20 +48,24 @@ def check_project(folder, *flags, **modules):
     return done.stderr
 
 
+@pytest.mark.slow
 def test_a_celery_app_without_the_installed_app(tmp_path):
     output = check_project(tmp_path, celery=APP, __init__="from .celery import app", settings="")
     assert "django_outbox.W070" in output
 
 
+@pytest.mark.slow
 def test_a_task_backend_without_the_installed_app(tmp_path):
     settings = f"import {PACKAGE}.checks\nTASKS = {{'default': {{'BACKEND': {TASK_BACKEND!r}}}}}"
     assert "django_outbox.W070" in check_project(tmp_path, settings=settings)
 
 
+@pytest.mark.slow
 def test_a_celery_app_that_the_project_does_not_import(tmp_path):
     assert "django_outbox.W071" in check_project(tmp_path, celeryconf=APP)
 
 
+@pytest.mark.slow
 def test_task_modules_are_loaded_for_the_deployment_check(tmp_path):
     tasks = """
 from celery import shared_task

@@ -63,6 +63,7 @@ def deliver(plant):
     pools.reset()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("queue", "error", "success"),
     [("dead", RejectMessage("no"), DeadLettered), ("retry.1s", ValueError(), Retry)],

@@ -268,6 +268,7 @@ def test_another_database_that_is_lost_in_a_handler_is_no_attempt_either(databas
     assert nothing_happened()
 
 
+@pytest.mark.slow
 @with_servers
 def test_a_message_that_loses_the_connection_each_time_comes_to_an_end(database):
     fatal, harmless = received(), received()
@@ -294,6 +295,7 @@ def test_inside_a_transaction_the_connection_is_left_alone(database):
     assert Balance.objects.count() == 1
 
 
+@pytest.mark.slow
 @with_servers
 def test_a_loss_that_the_handler_hides_comes_to_an_end_too(database):
     message = received()

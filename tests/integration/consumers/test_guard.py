@@ -240,6 +240,7 @@ def test_idling_out_counts_as_an_attempt(then):
     assert_only_the_next_one_succeeds()
 
 
+@pytest.mark.slow
 @on_servers
 def test_idling_out_is_recognised_if_the_server_gives_no_reason(monkeypatch):
     options = connection.settings_dict.setdefault("OPTIONS", {})

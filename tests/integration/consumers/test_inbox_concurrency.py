@@ -208,6 +208,7 @@ def two_balances() -> threading.Barrier:
     return threading.Barrier(2, timeout=PATIENCE)
 
 
+@pytest.mark.slow
 @with_several_writers
 def test_a_handler_that_the_database_took_back_is_run_again(database):
     crossing = two_balances()
@@ -233,6 +234,7 @@ def test_a_handler_that_the_database_took_back_is_run_again(database):
     assert len(runs) == 3
 
 
+@pytest.mark.slow
 @with_several_writers
 def test_a_deadlock_that_a_handler_caught_leaves_no_half_of_its_effect(database):
     crossing = two_balances()

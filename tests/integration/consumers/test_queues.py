@@ -106,6 +106,7 @@ def test_only_a_bounded_number_of_unhandled_topics_is_remembered(
     assert [getattr(each, "event", "") for each in caplog.records].count("topic_unwanted") == 2
 
 
+@pytest.mark.slow
 def test_what_another_process_takes_from_the_queue_is_not_acknowledged_here(
     database: Any,
     rabbitmq: Broker,

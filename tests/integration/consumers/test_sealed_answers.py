@@ -82,6 +82,7 @@ def reencrypt(*options):
     call_command("outbox_reencrypt", *SOURCES, "--batch-size=1", *options, stdout=StringIO())
 
 
+@pytest.mark.slow
 @every_database
 def test_old_and_new_rows_are_replayed_and_old_ones_can_be_encrypted(database, seal):
     new = answer("new")
@@ -99,6 +100,7 @@ def test_old_and_new_rows_are_replayed_and_old_ones_can_be_encrypted(database, s
     old()
 
 
+@pytest.mark.slow
 @every_database
 def test_a_rotation_covers_them_even_after_the_settings_are_turned_off(database, seal, rings):
     replays = [answer("first"), answer("second")]

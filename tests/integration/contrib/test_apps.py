@@ -20,6 +20,7 @@ django.setup()
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("extra", ["opentelemetry", "prometheus", "sentry"])
 def test_a_project_starts_with_the_app_in_either_order(extra):
     app = f"django_outbox.contrib.{extra}"

@@ -44,6 +44,7 @@ def instrumented(request: pytest.FixtureRequest) -> Iterator[str]:
         instrumentor.uninstrument()
 
 
+@pytest.mark.slow
 def test_an_event_goes_out_and_keeps_its_own_context(
     database: Any, plant: Plant, settings: Any, instrumented: str
 ) -> None:
@@ -75,6 +76,7 @@ def test_a_task_message_keeps_the_events_context(
     assert properties.headers["traceparent"] == row.headers["traceparent"]
 
 
+@pytest.mark.slow
 def test_a_message_is_received_put_aside_and_received_again(
     database: Any, plant: Plant, settings: Any, instrumented: str
 ) -> None:

@@ -49,6 +49,7 @@ def value(registry: CollectorRegistry, name: str, **labels: str) -> float | None
     return registry.get_sample_value(f"django_outbox_{name}", labels)
 
 
+@pytest.mark.slow
 def test_the_way_of_a_message_through_a_broker_is_counted_and_timed(
     database, plant, settings, registry
 ):

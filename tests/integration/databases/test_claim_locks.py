@@ -173,6 +173,7 @@ def test_a_discard_that_is_taken_back_leaves_the_order_as_it_was(
     assert numbers(claiming.result(LONG) or database.claim(LIMITS, "relay")) == [0, 1]
 
 
+@pytest.mark.slow
 def test_who_holds_a_row_that_is_to_be_discarded_holds_up_no_relay(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -250,6 +251,7 @@ def test_a_backlog_is_shared_by_two_relays(database: Database, isolation: str) -
     assert min(shares) > 0
 
 
+@pytest.mark.slow
 def test_a_claim_gives_up_on_a_claim_that_never_ends(
     database: Database, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

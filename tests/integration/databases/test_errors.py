@@ -55,6 +55,7 @@ def test_mistakes_are_neither(database: Database) -> None:
     assert not is_disconnect(ValueError("gone away"))
 
 
+@pytest.mark.slow
 @SERVERS
 def test_a_deadlock_may_be_retried(database: Database) -> None:
     rows = [new_message() for _ in range(2)]

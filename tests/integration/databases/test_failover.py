@@ -57,6 +57,7 @@ def sleep_in_server(seconds):
     execute(f"SELECT {'pg_sleep' if connection.vendor == 'postgresql' else 'SLEEP'}({seconds})")
 
 
+@pytest.mark.slow
 @servers
 def test_a_silent_commit_fails_and_its_locks_are_released(database, proxy, caplog):
     entry = LedgerEntry.objects.create(account="ledger", amount=1)
@@ -370,6 +371,7 @@ def test_a_listener_leaves_a_read_only_server(database):
         wait_until(listener.prepare, "the listener has a new session")
 
 
+@pytest.mark.slow
 @postgresql
 def test_a_worker_needs_no_connection_of_djangos_pool(database):
     pytest.importorskip("psycopg_pool")
@@ -384,6 +386,7 @@ def test_a_worker_needs_no_connection_of_djangos_pool(database):
             connection.close_pool()
 
 
+@pytest.mark.slow
 @postgresql
 def test_a_long_handler_succeeds_at_the_servers_repeatable_read(database, outbox_settings):
 

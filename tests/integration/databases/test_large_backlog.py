@@ -36,6 +36,7 @@ def backlog(database: Database) -> Database:
     return database
 
 
+@pytest.mark.slow
 @on_every_database
 @pytest.mark.deep_on("mysql", "sqlite")
 def test_the_others_go_out_in_the_next_claim_and_order_is_looked_up_and_not_run_for_each_row(
@@ -78,6 +79,7 @@ def test_the_most_urgent_task_is_found_without_sorting_those_that_wait(database:
     assert not any("filesort" in line for line in lines)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_statistics_of_an_outbox_without_pending_rows_lead_no_claim_to_sort_a_backlog(
     database: Database,

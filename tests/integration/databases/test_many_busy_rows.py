@@ -60,6 +60,7 @@ def measuring_work():
         connection.connection.set_progress_handler(None, 0)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("are_unroutable", [False, True])
 def test_the_work_of_a_claim_does_not_grow_with_the_messages_that_back_off(
     database, are_unroutable

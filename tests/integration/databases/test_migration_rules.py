@@ -231,6 +231,7 @@ def schema():
         }
 
 
+@pytest.mark.slow
 @SERVERS
 def test_a_migration_behind_a_backup_holds_no_lock_and_is_not_half_applied(database, monkeypatch):
     """0014 creates a table and alters the deliveries before it needs the outbox."""

@@ -29,6 +29,7 @@ def one(sql: str) -> object:
         return cursor.fetchone()[0]
 
 
+@pytest.mark.slow
 def test_the_tables_go_and_come_back(database: Database) -> None:
     before = connection.introspection.table_names()
     try:
@@ -44,6 +45,7 @@ def test_the_tables_go_and_come_back(database: Database) -> None:
     assert database.claim(LIMITS, "host:1") is not None
 
 
+@pytest.mark.slow
 def test_building_indexes_can_be_repeated_after_it_was_interrupted(database: Database) -> None:
     call_command("migrate", "django_outbox", "0009", fake=True, verbosity=0)
     migrate("0010")

@@ -99,6 +99,7 @@ def indexes(table):
     return dict(ask("SELECT indexname, indexdef FROM pg_indexes WHERE tablename = %s", table))
 
 
+@pytest.mark.slow
 def test_rows_ids_indexes_settings_and_rights_survive_there_and_back(database):
     role = session_name("outbox_reader")
     with connection.cursor() as cursor:
@@ -137,6 +138,7 @@ def test_rows_ids_indexes_settings_and_rights_survive_there_and_back(database):
             cursor.execute(f"DROP ROLE {role}")
 
 
+@pytest.mark.slow
 def test_another_role_that_migrates_does_not_take_the_table_from_its_owner(database):
     owners = (
         "SELECT DISTINCT pg_get_userbyid(relowner) FROM pg_class"
@@ -247,6 +249,7 @@ def test_what_is_written_into_the_default_one_while_its_month_is_made_moves_too(
     assert ask(f"SELECT count(*) FROM {TABLE}_default") == [(0,)]
 
 
+@pytest.mark.slow
 def test_a_month_that_is_done_with_is_dropped_whole(months, outbox_settings):
     outbox_settings(RETENTION=MONTHS)
     name, moment = make_past(months, 3)
@@ -277,6 +280,7 @@ def test_one_row_that_is_kept_keeps_its_month_and_the_others_go_one_by_one(
     assert list(OutboxMessage.objects.all()) == [kept]
 
 
+@pytest.mark.slow
 def test_what_was_published_late_keeps_its_month_until_it_is_due(months, outbox_settings):
     outbox_settings(RETENTION=MONTHS)
     name, moment = make_past(months, 3)
@@ -304,6 +308,7 @@ def test_this_month_is_pruned_by_nobody_before_it_is_over(months, outbox_setting
     assert list(OutboxMessage.objects.all()) == [row]
 
 
+@pytest.mark.slow
 def test_an_archive_sees_every_message_before_its_month_goes(months, outbox_settings):
     archive = f"{__name__}.keep"
     outbox_settings(RETENTION=MONTHS, ARCHIVE=archive)
@@ -327,6 +332,7 @@ def keep(rows):
     kept.extend(rows)
 
 
+@pytest.mark.slow
 def test_a_month_waits_where_a_long_transaction_uses_the_table(months, outbox_settings, caplog):
     outbox_settings(RETENTION=MONTHS)
     name, moment = make_past(months, 3)
@@ -349,6 +355,7 @@ def test_a_month_waits_where_a_long_transaction_uses_the_table(months, outbox_se
     assert prune().partitions == 1
 
 
+@pytest.mark.slow
 def test_a_foreign_key_to_the_outbox_is_refused_before_anything_is_changed(database):
     migrate(back=True)
     with connection.cursor() as cursor:

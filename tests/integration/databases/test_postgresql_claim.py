@@ -162,6 +162,7 @@ def test_claims_go_on_when_the_table_is_altered(
             )
 
 
+@pytest.mark.slow
 def test_a_claim_that_failed_before_it_began_leaves_the_plans_to_the_next(
     database: Database,
     outbox_settings: Callable[..., None],

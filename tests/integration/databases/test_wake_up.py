@@ -232,6 +232,7 @@ def test_a_role_that_may_not_listen_polls_and_says_so_once(
     assert [record.event for record in caplog.records] == ["listening_refused"]  # type: ignore[attr-defined]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("each", [100, pytest.param(2000, marks=pytest.mark.deep)])
 def test_no_wake_up_is_lost_whenever_writers_commit(database: Database, each: int) -> None:
     """The relay sleeps whenever it finds nothing, for good."""

@@ -96,6 +96,7 @@ def pages_for_an_event(dispatcher, **options):
     return pages[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dispatcher", [("auto", 0), ("poll", 0)], indirect=True)
 @pytest.mark.parametrize("aggregate", [None, "a"])
 def test_an_event_costs_the_same_after_many_have_passed_under_a_snapshot(
@@ -126,6 +127,7 @@ def test_no_other_index_competes_with_that_of_an_aggregates_deliveries():
         transaction.set_rollback(True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("dispatcher", [("auto", 300)], indirect=True)
 def test_idle_consumers_add_nothing_to_the_cost_of_an_event(dispatcher):
     assert pages_for_an_event(dispatcher) < 150

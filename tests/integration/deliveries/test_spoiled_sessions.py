@@ -9,6 +9,7 @@ from tests.support.deliveries import book, booked, running, send, states
 from tests.support.threads import wait_until
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_a_search_path_that_hides_the_tables_does_not_stop_the_worker(transport):
     @consumer("order.placed", name="ledger", mode="seen", max_attempts=1)

@@ -50,6 +50,7 @@ def fan_out():
     Relay().drain()
 
 
+@pytest.mark.slow
 @on_servers
 def test_threads_run_one_consumer_at_the_same_time():
     barrier = threading.Barrier(3, timeout=PATIENCE)
@@ -64,6 +65,7 @@ def test_threads_run_one_consumer_at_the_same_time():
         wait_until(lambda: sorted(booked()) == [1, 2, 3], "all three have run")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_threads_keep_the_order_of_each_aggregate():
     consumer("order.#", name="ledger")(lambda message: book(message, message.aggregate_id))
@@ -75,6 +77,7 @@ def test_threads_keep_the_order_of_each_aggregate():
     assert [booked(each) for each in "abc"] == [list(range(12))] * 3
 
 
+@pytest.mark.slow
 @on_servers
 def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch):
     monkeypatch.setattr(workers, "OCCUPIED_AFTER", 0.05)
@@ -90,6 +93,7 @@ def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch
         go_on.set()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("large_claims")
 def test_a_consumer_with_a_backlog_takes_turns_with_another():
     calls = []
@@ -101,6 +105,7 @@ def test_a_consumer_with_a_backlog_takes_turns_with_another():
     assert calls.index("ledger") <= 10
 
 
+@pytest.mark.slow
 @on_servers
 @pytest.mark.usefixtures("large_claims")
 def test_a_slow_handler_keeps_its_lease_and_releases_what_waits_behind_it(
@@ -148,6 +153,7 @@ def test_the_process_ends_after_max_messages():
     assert states("mail") == [("pending", 0)] * 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeypatch):
     monkeypatch.setattr(recycling, "PATIENCE", 0.05)
@@ -164,6 +170,7 @@ def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeyp
     assert states("slow") == [("done", 1)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monkeypatch):
     def counted(store, *arguments, survey=PostgreSQLStore.survey):
@@ -181,6 +188,7 @@ def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monke
     assert len(surveys) <= 20
 
 
+@pytest.mark.slow
 @on_servers
 @pytest.mark.usefixtures("large_claims")
 def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_others():
@@ -231,6 +239,7 @@ def test_a_consumer_in_another_database_is_settled_after_its_commit():
     assert states() == [("done", 1)]
 
 
+@pytest.mark.slow
 @on_servers
 @pytest.mark.usefixtures("large_claims")
 def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
@@ -329,6 +338,7 @@ def test_a_crash_in_another_thread_does_not_use_up_a_last_attempt():
     assert states() == [("dead", 1)] * 2
 
 
+@pytest.mark.slow
 @on_servers
 def test_the_last_attempt_of_an_interrupted_delivery_runs_alone_and_is_counted():
     @consumer("order.#", name="ledger", max_attempts=1)

@@ -169,6 +169,7 @@ def test_a_claimed_task_is_ready_until_it_starts():
     assert refreshed(later).status == SUCCESSFUL
 
 
+@pytest.mark.slow
 @on_every_database
 def test_tasks_run_by_priority_across_the_selected_queues():
     for amount, priority, queue in [(1, -5, "a"), (2, 0, "a"), (3, 9, "b"), (4, 50, "c")]:
@@ -188,6 +189,7 @@ def test_an_unknown_queue_is_refused(settings):
         consume("--tasks", "mial")
 
 
+@pytest.mark.slow
 @on_every_database
 def test_a_failing_task_is_ready_then_failed_and_ready_again_after_a_requeue():
     finished = []
@@ -249,6 +251,7 @@ def test_a_task_that_is_fanned_out_can_be_replaced_and_cancelled():
     assert cancel(second.result.id) is Cancellation.TOO_LATE
 
 
+@pytest.mark.slow
 def test_a_relay_for_tasks_runs_the_deliveries_that_it_creates():
     tasks.book.enqueue("ledger", 1)
     call_command("outbox_relay", "--tasks", "--once")
@@ -268,6 +271,7 @@ def test_a_task_that_stores_data_for_an_erased_person_fails_once(publishers, out
     assert not Delivery.objects.exclude(status="done").exists()
 
 
+@pytest.mark.slow
 def test_the_page_of_a_task_shows_its_failure():
     tasks.book_and_fail.enqueue("ledger")
     row = OutboxMessage.objects.get()
@@ -288,6 +292,7 @@ def hang():
     goes_on.wait(PATIENCE)
 
 
+@pytest.mark.slow
 def test_a_relay_is_not_alive_while_a_task_exceeds_the_consumer_timeout(
     outbox_settings, monkeypatch, tmp_path
 ):

@@ -154,6 +154,7 @@ def test_a_task_that_is_discarded_before_it_has_run_has_failed_and_says_why():
     assert "discarded: merged into 43" in result.errors[0].traceback
 
 
+@pytest.mark.slow
 def test_a_result_is_pruned_after_its_message(outbox_settings):
     result, kept = tasks.book.enqueue("ledger"), tasks.book.enqueue("ledger")
     relay_all()

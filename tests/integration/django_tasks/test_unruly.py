@@ -22,6 +22,7 @@ def close_at_the_end():
     close_old_connections()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("unruly", "error"), [(hang, "TimeLimitExceeded"), (close_at_the_end, "TransactionMisused")]
 )

@@ -125,6 +125,7 @@ def test_every_question_is_answered_as_in_clear():
     assert_twins_agree()
 
 
+@pytest.mark.slow
 def test_every_question_is_answered_alike_all_through_an_index_key_rotation(rings: Any):
     put_both(TAX_IDS[:4])
     rings(index=[entry("i2"), entry("i1", "retired")])

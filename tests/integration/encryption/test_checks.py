@@ -72,6 +72,7 @@ Command().check(**Command().get_check_kwargs({}))
 """
 
 
+@pytest.mark.slow
 def test_no_check_needs_a_database_that_is_up(tmp_path: Path):
     """From Django 6.1 on, models are checked against every database."""
     project = SmallProject(

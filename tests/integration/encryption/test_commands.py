@@ -51,6 +51,7 @@ def test_a_key_can_be_generated_where_nothing_is_configured(settings: Any):
         call("outbox_keys", "generate", kid="a.b")
 
 
+@pytest.mark.slow
 def test_status_counts_values_by_key_and_shows_no_secret(rings: Any):
     Customer.objects.create(tax_id=SECRET, notes="x")
     rings(default=[entry("b"), entry("a", "retired")])
@@ -93,6 +94,7 @@ def test_an_exported_key_is_the_topics_alone(rings: Any):
         call("outbox_keys", "export", topic="invoice.issued", kid="z")
 
 
+@pytest.mark.slow
 def test_status_says_which_service_was_not_given_the_next_key(rings: Any):
     exported = call("outbox_keys", "export", "--topic", "invoice.issued", "--for", "ledger")
     call("outbox_keys", "export", topic="invoice.issued", recipient="search")

@@ -29,6 +29,7 @@ def browse(database: Any) -> Any:
     return as_somebody
 
 
+@pytest.mark.slow
 def test_it_shows_the_keys_and_counts_values_when_asked_to(browse: Any, settings: Any):
     Customer.objects.create(name="n", tax_id=SECRET, notes=SECRET)
     client = browse("view_keyfingerprint")

@@ -62,6 +62,7 @@ def old_value(database, rings):
     rings(default=[entry("b"), entry("a", "retired")])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_migrated_again", [False, True])
 def test_a_wrong_key_is_noticed_in_a_copy_without_the_fingerprints(rings, is_migrated_again):
     Customer.objects.create(tax_id="12345")
@@ -75,6 +76,7 @@ def test_a_wrong_key_is_noticed_in_a_copy_without_the_fingerprints(rings, is_mig
     assert "E050" in check_ids()
 
 
+@pytest.mark.slow
 def test_a_wrong_key_is_noticed_in_messages(rings):
     schema = {
         "type": "object",
@@ -93,6 +95,7 @@ def test_a_wrong_key_is_noticed_in_messages(rings):
             run(*words)
 
 
+@pytest.mark.slow
 def test_nothing_is_reencrypted_under_a_wrong_primary_key(old_value, rings):
     old = Customer.objects.get()
     before = stored(old, "tax_id")
@@ -154,6 +157,7 @@ def test_rows_that_row_level_security_hides_do_not_count_as_absent(old_value):
         assert "W051" in check_ids()
 
 
+@pytest.mark.slow
 @on_postgresql
 def test_a_table_that_may_not_be_read_does_not_count_as_empty(old_value):
     role = services.session_name("outbox_denied")
@@ -169,12 +173,14 @@ def test_a_table_that_may_not_be_read_does_not_count_as_empty(old_value):
                 run(*words)
 
 
+@pytest.mark.slow
 def test_rows_that_the_base_manager_hides_are_counted(old_value, monkeypatch):
     monkeypatch.setattr(Customer._base_manager, "get_queryset", Customer.objects.none)
     with pytest.raises(StillInUse):
         destroy()
 
 
+@pytest.mark.slow
 @on_postgresql
 def test_a_database_that_the_routers_exclude_is_counted_before_a_key_is_destroyed(rings, settings):
     class OnlyDefault:

@@ -102,6 +102,7 @@ def count_requests(monkeypatch):
     return requests
 
 
+@pytest.mark.slow
 @every_service
 def test_a_key_is_unwrapped_once_for_all_values_checks_and_reloads(database, kms_key, monkeypatch):
     requests = count_requests(monkeypatch)

@@ -68,6 +68,7 @@ def check_ids(**options):
     return {each.id.rpartition(".")[2] for each in checks.run_checks(**options)}
 
 
+@pytest.mark.slow
 @every_database
 @pytest.mark.parametrize("library", DECRYPTORS)
 def test_every_value_of_the_library_is_read_and_converted(database, previously, library, settings):

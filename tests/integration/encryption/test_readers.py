@@ -123,12 +123,14 @@ def _path_of(exported: Any) -> str:
     return str(exported)
 
 
+@pytest.mark.slow
 def test_jose_under_node_opens_what_is_sealed_here(tmp_path: Path):
     jwk = jwe.exported_jwk(ring(), PLACE["topic"])
     answer = run_node(tmp_path, jwk=jwk, tokens=[seal(member) for member in MEMBERS])
     assert answer["opened"] == [[member, header()] for member in MEMBERS]
 
 
+@pytest.mark.slow
 def test_what_jose_under_node_seals_opens_here(tmp_path: Path):
     jwk = jwe.exported_jwk(ring(), PLACE["topic"])
     answer = run_node(tmp_path, jwk=jwk, plaintexts=MEMBERS)

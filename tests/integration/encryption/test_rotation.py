@@ -197,6 +197,7 @@ def test_a_batch_that_a_deadlock_took_back_is_tried_again(rings: Any):
     assert beginnings() == {"i1 b"}
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("sql")
 def test_killed_in_the_middle_everything_is_readable_and_the_next_run_ends_it(rings: Any):
     put_customers(40)
@@ -392,6 +393,7 @@ def is_given_up() -> bool:
     return KeyFingerprint.objects.get(ring="default", kid="a").destroyed_at is not None
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
@@ -412,6 +414,7 @@ def test_what_an_old_process_seals_before_it_notices_keeps_the_key(rings: Any):
     Customer.objects.create(notes="the key is as it was")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
@@ -424,6 +427,7 @@ def test_a_destroy_that_is_interrupted_leaves_the_key_as_it_was():
     assert not is_given_up()
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
@@ -443,6 +447,7 @@ def test_a_destroy_that_was_killed_is_ended_or_taken_back_by_the_next():
     assert is_given_up()
 
 
+@pytest.mark.slow
 def test_destroying_a_wrong_key_does_not_touch_the_one_that_is_known(rings: Any):
     Customer.objects.create(notes="x")
     rings(default=[entry("b"), wrong_entry("a", "retired")])

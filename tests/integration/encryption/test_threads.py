@@ -23,6 +23,7 @@ pytestmark = [
 FORM = modelform_factory(Customer, fields=["name", "tax_id", "surname", "notes"])
 
 
+@pytest.mark.slow
 def test_eight_threads_read_while_forms_clean():
     Customer.objects.bulk_create(
         [Customer(tax_id=f"{n}", surname=f"name {n}", notes=f"note {n}") for n in range(40)]

@@ -38,6 +38,7 @@ def refused(person, match):
     assert list(SubjectKey.objects.order_by("pk").values()) == keys
 
 
+@pytest.mark.slow
 @on_every_database
 def test_rows_that_share_a_generated_id_are_not_erased_together(define):
     member = define("Member", uid=models.UUIDField(default=uuid4), text=text_of("uid"))
@@ -128,6 +129,7 @@ def test_an_erasure_waits_for_a_merge(with_save):
     assert (Visit.objects.get().notes, is_erased(subject(twin))) == ("a broken arm", with_save)
 
 
+@pytest.mark.slow
 @on_every_database
 @pytest.mark.parametrize("changed", [None, ("doctor", "doctor"), ("patient", "doctor")])
 def test_a_field_that_lost_or_changed_its_subject_keeps_its_values(define, changed):

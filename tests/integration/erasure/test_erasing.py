@@ -161,6 +161,7 @@ def test_values_and_events_from_before_the_subject_are_erased_too():
     assert isinstance(name_in(old), Erased)
 
 
+@pytest.mark.slow
 def test_a_dry_run_and_a_rollback_change_nothing(tmp_path):
     ada = patient()
     row = admit(ada, SHARED)
@@ -205,6 +206,7 @@ def test_a_person_who_comes_back_gets_a_new_key():
     assert isinstance(Patient.objects.get().name, Erased)
 
 
+@pytest.mark.slow
 @on_every_database
 def test_rows_that_were_merged_into_another_person_are_protected():
     ada, bob = patient("Ada"), patient("Bob")
@@ -225,6 +227,7 @@ def test_rows_that_lost_their_person_are_erased():
     assert erase(subject(ada)).erased["clinic.Visit.notes"] == 1
 
 
+@pytest.mark.slow
 @on_every_database
 def test_reencrypt_moves_older_values_and_cleans_up_after_a_race(rings):
     ada, bob, cem = patient("Ada"), patient("Bob"), patient("Cem")
@@ -311,6 +314,7 @@ def test_nobody_is_erased_without_a_journal(rings):
     assert not is_erased(subject(ada))
 
 
+@pytest.mark.slow
 def test_the_same_id_is_another_person_in_another_tenant(settings):
     settings.OUTBOX_TENANTS = HOOK
     ada, nurses, rows = patient(), {}, {}

@@ -43,6 +43,7 @@ def living():
     return SubjectKey.objects.exclude(wrapped="").count()
 
 
+@pytest.mark.slow
 @on_every_database
 def test_the_leaked_key_decrypts_no_field_and_an_erasure_destroys_both(rotate):
     ada, bob = patient("Ada"), patient("Bob")
@@ -68,6 +69,7 @@ def test_the_leaked_key_decrypts_no_field_and_an_erasure_destroys_both(rotate):
     assert [repr(read_message(each).payload["name"]) for each in messages] == ["<erased>"] * 2
 
 
+@pytest.mark.slow
 def test_an_interrupted_run_continues(rotate):
     for name in ("Ada", "Bob", "Cem"):
         patient(name)
@@ -84,6 +86,7 @@ def test_the_keyring_must_be_rotated_first():
     assert living() == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backup_has_new_key", [True, False])
 @pytest.mark.parametrize("erasure_saw_new_key", [True, False])
 def test_an_erasure_is_repeated_whichever_keys_the_backup_has(
@@ -111,6 +114,7 @@ def test_an_erasure_is_repeated_whichever_keys_the_backup_has(
     assert names() == ["Ada"]
 
 
+@pytest.mark.slow
 def test_a_restored_person_gets_no_new_key(rotate):
     ada = patient()
     restore = backup()
@@ -122,6 +126,7 @@ def test_a_restored_person_gets_no_new_key(rotate):
     assert living() == 1
 
 
+@pytest.mark.slow
 def test_dumps_with_different_new_keys_can_be_loaded_and_bring_nobody_back(rotate, tmp_path):
     ada, _ = patient("Ada"), patient("Bob")
     rotate()

@@ -294,6 +294,7 @@ def database(database):
     empty_tables()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(120 + 5 * int(SEQUENCES or 0))
 def test_only_erased_persons_are_unreadable(define, topics, tmp_path):
     member, note = (

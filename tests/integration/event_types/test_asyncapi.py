@@ -40,6 +40,7 @@ def official_schema():
     return json.loads(path.read_text())
 
 
+@pytest.mark.slow
 def test_the_document_is_valid_by_the_official_schema():
     types = [find_event_type(TOPIC, 1), find_event_type(TOPIC, 2)]
     document = asyncapi_document(types, title="Billing", version="1.0.0", exchange="domain.events")

@@ -148,6 +148,7 @@ def test_a_due_delivery_behind_many_later_ones_is_not_taken_for_idleness(monkeyp
     assert (found[QUIET].backlog, found[LEDGER].backlog, found[TOTAL].backlog) == (1, 0, 1)
 
 
+@pytest.mark.slow
 @everywhere
 @pytest.mark.parametrize("paused", [{}, {"consumer": "ledger"}, {"topic": "order.#"}], ids=str)
 def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
@@ -172,6 +173,7 @@ def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
     assert (few[TOTAL].backlog, few[TOTAL].wait) == ((4, 1) if "topic" in paused else (6, 2))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 @pytest.mark.parametrize("waiting", [0, 1])
 def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(waiting):
@@ -207,6 +209,7 @@ def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(w
     assert after - before < passed / 2
 
 
+@pytest.mark.slow
 def test_tasks_are_recorded_under_their_names(settings):
     from django_outbox.django_tasks.calls import register_consumer
     from tests.integration.django_tasks.tasks import book

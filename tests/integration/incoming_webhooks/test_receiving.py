@@ -76,6 +76,7 @@ def test_simultaneous_duplicates_store_one_message(client):
     assert rows.count() == 1
 
 
+@pytest.mark.slow
 def test_consumers_retry_and_die_separately(client, handled):
     attempts = []
 
@@ -145,6 +146,7 @@ def test_neither_an_older_relay_nor_debezium_nor_enqueue_touches_the_topics(
         enqueue("incoming-webhook.stripe.a", {})
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_any_valid_json_is_accepted(client, handled, outbox_settings):
     outbox_settings(REQUIRE_EVENT_TYPES=True)
@@ -260,6 +262,7 @@ def test_ids_outlive_their_messages_and_are_then_pruned(client):
     assert not ReceivedWebhook.objects.exists()
 
 
+@pytest.mark.slow
 def test_key_rotation_covers_a_webhook_that_waits_for_its_consumer(client, handled):
     def keyring(entries):
         return override_settings(OUTBOX_ENCRYPTION={"KEYRINGS": {"default": entries}})

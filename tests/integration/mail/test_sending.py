@@ -353,6 +353,7 @@ def test_refused_recipients_never_cause_a_second_mail_to_the_others(smtp):
     assert rows.last().causation_id == str(rows.first().message_id)
 
 
+@pytest.mark.slow
 def test_a_hanging_server_delays_no_event_and_gets_the_mail_once(smtp, outbox_settings):
     outbox_settings(LEASE=2, CONFIRM_TIMEOUT=1)
     smtp.may_answer.clear()
@@ -473,6 +474,7 @@ def test_the_backend_refuses_mail_that_no_relay_would_send(database, outbox_sett
     assert EmailBackend().send_messages([EmailMessage(to=[ADA]), EmailMessage()]) == 1
 
 
+@pytest.mark.slow
 def test_key_rotation_covers_waiting_mail(smtp):
     old = django_settings.OUTBOX_ENCRYPTION["KEYRINGS"]["default"]
     new = "mail:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="

@@ -383,6 +383,7 @@ def refuse_bob(body):
     return (401, {}) if BOB.encode() in body else (200, ANSWERS["postmark"])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_a_refusal_counts_once_other_mail_passes(service):
     service.use("postmark")
@@ -400,6 +401,7 @@ def test_a_refusal_counts_once_other_mail_passes(service):
     assert states()[1:] == [("dead", 3), ("dead", 3), ("published", 1)]
 
 
+@pytest.mark.slow
 def test_a_backlog_survives_an_outage_and_a_rate_limit(service):
     service.use("postmark")
     allowed = []

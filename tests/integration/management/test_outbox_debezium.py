@@ -104,6 +104,7 @@ def test_what_debezium_cannot_do_is_refused_with_the_setting_that_asks_for_it(
         run()
 
 
+@pytest.mark.slow
 def test_each_remedy_makes_right_what_it_is_given_for(logical_database, outbox_settings):
     wrong = checked()
     assert [each.split()[3] for each in wrong] == ["publication", "slot"]

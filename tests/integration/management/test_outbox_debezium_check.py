@@ -70,6 +70,7 @@ def naming(name):
     return [line for line in checked() if name in line]
 
 
+@pytest.mark.slow
 def test_outbox_topology_creates_the_topics_that_the_check_finds_missing(topic, outbox_settings):
     heartbeats = heartbeat_topic("default")
     assert naming(topic)
@@ -106,6 +107,7 @@ def test_a_missing_slot_calls_for_a_replay_if_messages_were_enqueued(topic):
     assert naming("outbox_replay")
 
 
+@pytest.mark.slow
 def test_a_slot_that_is_active_must_also_advance(logical_database, postgresql_port, monkeypatch):
     name = connector_name("default")
     with connection.cursor() as cursor:
@@ -131,6 +133,7 @@ def connector_problems():
     return [(each.code, each.level) for each in found if each.code.startswith("debezium")]
 
 
+@pytest.mark.slow
 def test_the_status_reports_a_connector_that_is_not_running(
     topic, postgresql_port, outbox_settings
 ):

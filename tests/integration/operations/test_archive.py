@@ -223,6 +223,7 @@ def test_an_archive_and_deleting_at_settle_contradict_each_other(outbox_settings
     assert "ARCHIVE" in hint
 
 
+@pytest.mark.slow
 def test_what_is_archived_shows_no_value(database, archived):
     old(payload={"name": "Ünal"}, correlation_id="of-Ünal", headers={"h": "Ünal"})
     prune()

@@ -71,6 +71,7 @@ def test_a_call_is_found_where_the_routers_allow_no_migration(message, settings)
     assert ExternalCall.objects.get().state == CallState.FAILED
 
 
+@pytest.mark.slow
 def test_a_list_that_is_cut_says_how_many_calls_it_leaves_out(database):
     for _ in range(103):
         ExternalCall.objects.create(consumer="pay", message_id=uuid4(), state=CallState.UNKNOWN)

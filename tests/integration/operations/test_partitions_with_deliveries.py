@@ -2,6 +2,8 @@
 
 from datetime import timedelta
 
+import pytest
+
 from django_outbox.databases import partitioning
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.partitioning import partitions_of
@@ -13,6 +15,7 @@ from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end,
 __all__ = ["database", "partitioned"]
 
 
+@pytest.mark.slow
 def test_a_partition_waits_for_open_and_dead_deliveries(database, outbox_settings, monkeypatch):
     outbox_settings(PUBLISHERS=PUBLISHERS)
     with deployed(consumer("ledger")):

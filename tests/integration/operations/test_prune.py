@@ -133,6 +133,7 @@ def test_a_row_that_somebody_holds_is_passed_over(database):
     assert prune().published == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 def test_pruning_waits_for_no_transaction_that_enqueues(database):
     for _ in range(5):

@@ -41,6 +41,7 @@ def left():
     return OutboxMessage.objects.count(), ProcessedMessage.objects.count()
 
 
+@pytest.mark.slow
 def test_a_step_deletes_from_every_table():
     write_expired(5)
 
@@ -60,6 +61,7 @@ def test_a_command_prunes_only_if_it_is_told_to(command):
     assert left() == (0, 0)
 
 
+@pytest.mark.slow
 def test_a_worker_prunes_what_expires_while_it_runs(outbox_settings):
     outbox_settings(RETENTION={"published": 0})
     with running("--relay", "--prune"):

@@ -105,6 +105,7 @@ def test_a_dry_run_promises_what_the_replay_then_sends(database, plant, outbox_s
     received(plant, 2)
 
 
+@pytest.mark.slow
 def test_a_dry_run_promises_no_call_of_a_task_to_a_consumer(
     database, plant, outbox_settings, capsys
 ):
@@ -121,6 +122,7 @@ def test_a_dry_run_promises_no_call_of_a_task_to_a_consumer(
     received(plant, 1)
 
 
+@pytest.mark.slow
 def test_no_other_queue_of_the_exchange_gets_any(database, plant, outbox_settings, rabbitmq):
     other = "other." + plant.queue
     settings = plant.settings["QUEUES"]
@@ -138,6 +140,7 @@ def test_no_other_queue_of_the_exchange_gets_any(database, plant, outbox_setting
         plant.topology = topology
 
 
+@pytest.mark.slow
 def test_messages_of_an_aggregate_come_in_their_order(database, plant, outbox_settings):
     outbox_settings(**plant.outbox)
     declare_consumer()
@@ -149,6 +152,7 @@ def test_messages_of_an_aggregate_come_in_their_order(database, plant, outbox_se
     assert [n for n in numbers if not n % 2] == list(range(0, 30, 2))
 
 
+@pytest.mark.slow
 def test_no_more_bytes_are_in_memory_at_a_time_than_a_claim_takes(database, plant, outbox_settings):
     outbox_settings(**plant.outbox, BATCH_BYTES=100)
     declare_consumer()
@@ -177,6 +181,7 @@ def test_a_partitioned_queue_is_reached_through_what_shares_it_out(
     made.remove()
 
 
+@pytest.mark.slow
 def test_the_first_that_is_not_confirmed_stops_it_and_says_how_to_go_on(
     database, plant, outbox_settings
 ):
@@ -207,6 +212,7 @@ def test_the_first_that_is_not_confirmed_stops_it_and_says_how_to_go_on(
         narrow.remove()
 
 
+@pytest.mark.slow
 def test_a_queue_that_does_not_exist_takes_nothing_and_that_is_an_error(
     database, rabbitmq, outbox_settings
 ):

@@ -159,6 +159,7 @@ def test_where_published_rows_are_deleted_no_rate_is_known(database, outbox_sett
     assert collect_stats().published_per_minute is None
 
 
+@pytest.mark.slow
 @everywhere
 def test_latency_counts_from_when_a_message_was_due(database):
     now = timezone.now()

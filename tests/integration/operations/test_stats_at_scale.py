@@ -45,6 +45,7 @@ def look(published: int, dead: int) -> None:
     assert published * 0.9 < estimate.number < published * 1.1
 
 
+@pytest.mark.slow
 @on_postgresql
 def test_an_index_serves_every_statement(database: Database) -> None:
     crowd(20_000, 5_000)
@@ -62,6 +63,7 @@ def test_five_million_published_and_fifty_thousand_dead_are_not_read(database: D
     look(5_000_000, 50_000)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 def test_a_backlog_beside_many_published_is_estimated_as_large_as_it_is(database: Database) -> None:
     fill(45_000, status="'published'", published_at=sql_of_now(connection)[0], attempts="1")

@@ -130,6 +130,7 @@ def test_a_large_backlog_is_a_lower_bound_and_hides_no_other(monkeypatch):
     assert [str(row.backlog) for row in collect_status().flow] == ["5+", "2"]
 
 
+@pytest.mark.slow
 def test_the_dashboard_needs_no_more_queries_for_more_data(browse):
     client, counts = browse("view"), []
     for size in (1, 25):
@@ -241,6 +242,7 @@ def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_s
     assert advice_for(Cause.HANDLER_REJECTED) in " ".join(printed.getvalue().split())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
     first, second = Activity("database", [("", "ledger")]), Activity("database", [("", "mail")])
@@ -270,6 +272,7 @@ def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
     assert not ConsumerProcess.objects.exists()
 
 
+@pytest.mark.slow
 def test_an_extension_reaches_every_front_end(browse, request):
     class Hooks(StatusExtension):
         def extend(self, stats, database):
@@ -301,6 +304,7 @@ def test_an_extension_reaches_every_front_end(browse, request):
 # Brokers.
 
 
+@pytest.mark.slow
 def test_rabbitmq_reports_its_queues_and_scrapes_share_one_connection(
     plant: Plant, outbox_settings, caplog
 ):
@@ -323,6 +327,7 @@ def test_rabbitmq_reports_its_queues_and_scrapes_share_one_connection(
     assert caplog.records == []
 
 
+@pytest.mark.slow
 def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
     plant: Plant, outbox_settings, browse, monkeypatch
 ):
@@ -341,6 +346,7 @@ def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
         backlog.close_monitors()
 
 
+@pytest.mark.slow
 def test_a_queue_that_does_not_exist_has_no_backlog(plant: Plant, outbox_settings):
     outbox_settings(TOPOLOGY={**plant.settings, "QUEUES": {"absent": {"BINDINGS": ["#"]}}})
     assert collect_status().flow[0].backlog is None

@@ -124,6 +124,7 @@ def test_a_success_in_another_process_is_progress():
     assert "consumer_behind" not in [code for code, _, _ in problems()]
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_handler_that_hangs_is_named_while_other_threads_make_progress():
     consumer("a.b", name="ledger")(book)
@@ -189,6 +190,7 @@ def test_messages_behind_a_long_retry_name_the_message_that_blocks_them():
     assert [code for code, *_ in problems()] == ["dead_letters", "paused"]
 
 
+@pytest.mark.slow
 @everywhere
 def test_a_consumer_is_failing_without_any_heartbeat_until_it_succeeds(outbox_settings):
     outbox_settings(**SETTINGS)
@@ -243,6 +245,7 @@ def test_a_failing_task_has_its_own_name_and_keeps_the_subject_of_all_tasks():
     assert ("task", "shop.tasks.charge", "due") not in scraped("deliveries_oldest_seconds")
 
 
+@pytest.mark.slow
 def test_a_message_that_is_postponed_again_and_again_is_named_in_every_state(outbox_settings):
     @consumer("order.*", name="ledger")
     def postpone(message):
@@ -277,6 +280,7 @@ def test_a_message_is_named_once_it_has_lost_two_workers(attempts, is_leased, is
         assert problem("worker_killed").message == Delivery.objects.get().message_id
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_pruning_that_does_not_run_is_reported_until_it_has_run(outbox_settings):
     make("published", published_at=ago(60 * 24 * 13))
@@ -314,6 +318,7 @@ def test_a_live_outage_comes_before_dead_letters(request):
 # What is no problem.
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("row", [None, "stopped", "starting"])
 def test_a_missing_worker_is_no_problem_until_a_message_has_waited(row):
     deliver(number=0)
@@ -345,6 +350,7 @@ def test_a_delivery_that_only_a_worker_can_unblock_waits_for_one():
     assert problems() == [("no_consumer", "error", "ledger")]
 
 
+@pytest.mark.slow
 def test_a_queue_without_a_worker_has_waited_since_its_backlog_was_published(
     plant, outbox_settings
 ):
@@ -399,6 +405,7 @@ def test_a_worker_without_a_connection_does_not_know_the_waiting_time():
     assert (row.name, row.oldest, row.without_progress) == ("orders", None, None)
 
 
+@pytest.mark.slow
 def test_a_deleted_queue_is_an_error_and_its_advice_restores_the_messages(plant, outbox_settings):
     queues = {**plant.settings["QUEUES"], (name := f"{plant.queue}.stock"): {"BINDINGS": ["#"]}}
     outbox_settings(**{**plant.outbox, "TOPOLOGY": {**plant.settings, "QUEUES": queues}})

@@ -104,6 +104,7 @@ def test_a_large_backlog_is_capped_and_hides_no_other_consumer(monkeypatch):
     assert found == {"large": (Count(3, True), Count(2)), "small": (Count(3), Count(3, True))}
 
 
+@pytest.mark.slow
 def test_the_status_of_a_thousand_consumers_takes_no_more_queries_than_that_of_one():
     deliver(status="done")
     collect_status()

@@ -1,5 +1,6 @@
 """The admin pages for endpoints and attempts."""
 
+import pytest
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
 from django.test import Client
@@ -33,6 +34,7 @@ def operate(client, made, name, **data):
     return client.post(page("endpoint_operate", made.pk, name), data)
 
 
+@pytest.mark.slow
 def test_an_endpoint_is_added_changed_and_deleted(database, receiver):
     client, form = staff(), {**FORM, "url": receiver.url("/?token=private")}
     assert client.get(page("endpoint_add")).status_code == 200
@@ -129,6 +131,7 @@ def test_the_buttons_test_disable_resume_and_replay(endpoint, receiver):
     ]
 
 
+@pytest.mark.slow
 def test_a_replay_runs_in_steps_and_stops_while_the_endpoint_is_disabled(endpoint, monkeypatch):
     monkeypatch.setattr("django_outbox.webhooks.outgoing.bulk_replay.CHUNK", 2)
     monkeypatch.setattr("django_outbox.admin.bulk.SECONDS", 0)
@@ -147,6 +150,7 @@ def test_a_replay_runs_in_steps_and_stops_while_the_endpoint_is_disabled(endpoin
     assert AuditEntry.objects.values_list("count", "outcome").get() == (3, "done")
 
 
+@pytest.mark.slow
 def test_the_lists_pause_and_resend(endpoint, receiver):
     client, made, other = staff(), endpoint(), endpoint("/other")
     message_id = place()
@@ -170,6 +174,7 @@ def test_the_lists_pause_and_resend(endpoint, receiver):
     assert {each.headers["webhook-id"] for each in receiver.requests} == {str(message_id)}
 
 
+@pytest.mark.slow
 def test_a_tenant_sees_only_its_own_endpoints(endpoint, settings, receiver):
     settings.OUTBOX_TENANTS, client = HOOK, staff()
     with tenant("acme"):
@@ -208,6 +213,7 @@ def test_headers_can_be_written_but_not_read(database, receiver):
     assert "private" not in str([*LogEntry.objects.values(), *AuditEntry.objects.values()])
 
 
+@pytest.mark.slow
 def test_events_are_listed_and_retried(endpoint, receiver):
     made, client = endpoint(), staff()
     delivered, _ = place(), send()

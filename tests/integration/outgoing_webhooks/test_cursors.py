@@ -80,6 +80,7 @@ def test_a_sender_that_runs_once_uses_no_cursor(endpoint, monkeypatch):
     assert send() == 20
 
 
+@pytest.mark.slow
 def test_an_aggregate_stays_in_order_and_its_retry_is_found(
     endpoint, receiver, configure, monkeypatch
 ):

@@ -22,6 +22,7 @@ def listed(made):
     return [(each.status, each.attempts, each.error) for each in webhooks.events_of(made)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_each_event_has_a_status(endpoint, receiver):
     made, _ = endpoint(), endpoint("/other", owner="b")
@@ -42,6 +43,7 @@ def test_each_event_has_a_status(endpoint, receiver):
     assert webhooks.events_of(made).filter(next_attempt_at=None).count() == 3
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_retry_now_ends_the_waits_of_one_endpoint(endpoint, receiver):
     made, _ = endpoint(), endpoint()

@@ -39,6 +39,7 @@ def errors():
     return list(Attempt.objects.order_by("endpoint_id", "id").values_list("error", flat=True))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_retries_follow_the_schedule_under_one_id_and_then_end(endpoint, receiver, configure):
     configure(RETRY_DELAYS=[timedelta(hours=1), timedelta(days=2)])
@@ -80,6 +81,7 @@ def test_a_refused_event_does_not_hold_back_the_others(endpoint, receiver):
     assert Endpoint.objects.get().failures == 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_410_disables_and_what_was_missed_can_be_replayed_by_period(endpoint, receiver):
     made, receiver.answers["/"] = endpoint(ordered=True), 410
@@ -107,6 +109,7 @@ def test_410_disables_and_what_was_missed_can_be_replayed_by_period(endpoint, re
     assert webhooks.replay_events(made, include_delivered=True) == 4
 
 
+@pytest.mark.slow
 def test_failing_and_recovery_are_each_announced_once(endpoint, receiver):
     made, receiver.answers["/"] = endpoint(), 500
     place(), send()
@@ -145,6 +148,7 @@ def test_a_redirect_is_a_failure_and_is_not_followed(endpoint, receiver):
     assert (errors(), receiver.at("/other")) == (["redirect"] * 2, [])
 
 
+@pytest.mark.slow
 def test_one_deadline_covers_the_request_and_an_answer_is_read_in_part(
     endpoint, receiver, configure
 ):

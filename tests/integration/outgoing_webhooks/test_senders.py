@@ -24,6 +24,7 @@ def wait_until_done():
     wait_until(lambda: not Delivery.objects.open().exists(), "everything is delivered")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_concurrency_limit_holds_across_senders(endpoint, receiver):
     is_full = threading.Event()
@@ -93,6 +94,7 @@ def test_without_order_a_failure_blocks_nothing(endpoint, receiver):
     assert send() == 2
 
 
+@pytest.mark.slow
 def test_a_running_sender_notices_a_pause_and_a_new_url(endpoint, receiver):
     made = endpoint(rate_limit=10)
     for n in range(100):

@@ -98,6 +98,7 @@ def test_an_event_that_the_transaction_cannot_see_yet_is_known_all_the_same(data
     assert sorted(m.payload["n"] for m in OutboxMessage.objects.all()) == [1, 3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 def test_a_deadlock_of_a_listener_does_not_undo_the_business_in_silence(database):
     Balance.objects.bulk_create([Balance(account="one"), Balance(account="two")])

@@ -26,6 +26,7 @@ def numbers():
     ]
 
 
+@pytest.mark.slow
 @everywhere
 def test_ten_thousand_events_take_ten_statements_and_a_savepoint(
     database, django_assert_num_queries
@@ -45,6 +46,7 @@ def test_ids_of_their_own_cost_a_savepoint_more(database, django_assert_num_quer
     assert len(numbers()) == 2_500
 
 
+@pytest.mark.slow
 @everywhere
 def test_the_order_of_the_events_is_the_order_of_their_ids(database):
     with transaction.atomic():
@@ -222,6 +224,7 @@ def test_listeners_hear_of_all_at_once(database):
     assert heard == [written]
 
 
+@pytest.mark.slow
 @everywhere
 def test_many_large_events_are_no_statement_that_a_server_refuses(database):
     """MariaDB would end the connection over 16 MiB, and with it the business transaction."""

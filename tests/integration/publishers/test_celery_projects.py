@@ -248,6 +248,7 @@ print(len(queries))
 """
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("outside", "atomic"), [("enqueue", True), ("error", False)])
 def test_a_data_migration_can_call_tasks_whatever_the_state_of_the_table(tmp_path, outside, atomic):
     folder = tmp_path / "billing" / "migrations"

@@ -65,6 +65,7 @@ def test_a_round_arrives_with_its_cloud_event(kafka: KafkaBroker, publisher: Any
     assert headers["tenant"] == b"3"
 
 
+@pytest.mark.slow
 def test_an_aggregates_records_share_a_partition_and_keep_their_order(
     kafka: KafkaBroker, publisher: Any
 ) -> None:
@@ -175,6 +176,7 @@ def test_an_outage_is_told_as_one_and_the_same_publisher_goes_on_afterwards(
         missing -= {dict(record.headers())["ce_id"].decode() for record in records}
 
 
+@pytest.mark.slow
 def test_a_connection_cut_in_mid_round_loses_and_doubles_nothing(
     kafka: KafkaBroker, publisher: Any
 ) -> None:
@@ -187,6 +189,7 @@ def test_a_connection_cut_in_mid_round_loses_and_doubles_nothing(
     assert counted.keys() == {str(message.id).encode() for message in messages}
 
 
+@pytest.mark.slow
 def test_threads_share_a_publisher_and_each_gets_its_own_receipts(
     kafka: KafkaBroker, publisher: Any
 ) -> None:
@@ -205,6 +208,7 @@ def test_threads_share_a_publisher_and_each_gets_its_own_receipts(
         assert outcomes(receipts) == {Outcome.CONFIRMED: 300}
 
 
+@pytest.mark.slow
 def test_a_closed_publisher_can_be_used_again(kafka: KafkaBroker, publisher: Any) -> None:
     publishing = publisher(kafka.topic())
     publishing.publish(make_messages(2))
@@ -212,6 +216,7 @@ def test_a_closed_publisher_can_be_used_again(kafka: KafkaBroker, publisher: Any
     assert outcomes(publishing.publish(make_messages(2))) == {Outcome.CONFIRMED: 2}
 
 
+@pytest.mark.slow
 def test_a_forked_child_publishes_with_a_client_of_its_own_and_ends(kafka: KafkaBroker) -> None:
     script = f"""
 import os, sys
@@ -234,6 +239,7 @@ sys.exit(os.waitstatus_to_exitcode(status))
     assert done.returncode == 0
 
 
+@pytest.mark.slow
 def test_the_relay_publishes_an_outbox_to_kafka(
     database: Database, kafka: KafkaBroker, outbox_settings: Any
 ) -> None:

@@ -15,6 +15,7 @@ from tests.support.publishing import make_message, make_messages, outcomes
 from tests.support.threads import Worker
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
 def test_a_round_is_confirmed_and_arrives_in_order(rabbitmq, rabbitmq_publisher, kind):
     exchange = rabbitmq.exchange()
@@ -140,6 +141,7 @@ def test_the_second_host_is_taken_when_the_first_does_not_answer(rabbitmq, rabbi
     assert rabbitmq.count(queue) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(shutil.which("rabbitmqctl") is None, reason="asks rabbitmqctl")
 def test_the_connection_has_a_name_that_tells_host_and_process(rabbitmq, rabbitmq_publisher):
     exchange = rabbitmq.exchange()

@@ -74,6 +74,7 @@ def test_a_claim_from_the_cursor_on_reads_none_of_the_rows_before_it(database):
     assert with_cursor < 2500 < 5000 < without
 
 
+@pytest.mark.slow
 @on_postgresql
 def test_an_aggregate_that_comes_free_goes_out_in_order_before_the_cursor_ends(start):
     stuck(3)

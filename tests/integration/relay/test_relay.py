@@ -95,6 +95,7 @@ def test_a_failed_message_waits_and_is_dead_after_the_limit(database, outbox_set
     assert (row.status, row.attempts) == (Status.DEAD, 2)
 
 
+@pytest.mark.slow
 @on_every_database
 def test_an_outage_charges_no_attempt_and_opens_and_closes_the_breaker_once(
     database, outbox_settings
@@ -685,6 +686,7 @@ def test_a_drain_that_is_stopped_settles_and_leaves_no_lease(database, outbox_se
     assert not rows().exclude(lease_token=None).exists()
 
 
+@pytest.mark.slow
 def test_where_order_holds_the_rest_back_few_claims_find_nothing(
     database, outbox_settings, monkeypatch
 ):
@@ -714,6 +716,7 @@ def test_where_order_holds_the_rest_back_few_claims_find_nothing(
     assert sum(batch is None for batch in found) < 20, "at each of 100 batches one"
 
 
+@pytest.mark.slow
 def test_a_slow_broker_does_not_hold_back_the_other(database, outbox_settings, monkeypatch):
     monkeypatch.setattr(loop, "BLOCKED_CLAIM_INTERVAL", 10**9)  # never, as far as one can wait
     outbox_settings(
@@ -830,6 +833,7 @@ def test_a_relay_hears_within_seconds_that_the_machine_of_the_database_is_gone(
     assert known == [str(milliseconds)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 def test_a_listening_relay_is_woken_long_before_it_would_poll(
     database, outbox_settings, monkeypatch

@@ -33,6 +33,7 @@ def post(client, action, **data):
     return client.post(f"{LIST}tick/{action}/", {"key": uuid4(), **data}, follow=True)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_a_schedule_is_reported_until_a_relay_runs_it():
     tick(every=RARELY)
@@ -47,6 +48,7 @@ def test_a_schedule_is_reported_until_a_relay_runs_it():
     assert seen.last_run < seen.next_run == enqueued()[0] + RARELY
 
 
+@pytest.mark.slow
 def test_a_failing_schedule_is_reported_with_its_error(browse):
     tick(event=lambda time: 1 / 0)
     Process().check("09:30", "10:00")
@@ -57,6 +59,7 @@ def test_a_failing_schedule_is_reported_with_its_error(browse):
     assert AuditEntry.objects.get().outcome == "partial"
 
 
+@pytest.mark.slow
 def test_skipped_occurrences_are_reported_and_run_now_ends_them(browse):
     tick(every=RARELY, skip_if_unfinished=True)
     Process().check("2020-01-01 00:00", "2022-01-01 00:00")
@@ -67,6 +70,7 @@ def test_skipped_occurrences_are_reported_and_run_now_ends_them(browse):
     assert (len(enqueued()), problems()) == (2, [])
 
 
+@pytest.mark.slow
 def test_the_dashboard_shows_the_last_and_the_next_run(browse):
     tick(every=RARELY)
     Process().check("2020-01-01 00:00")
@@ -79,6 +83,7 @@ def test_the_dashboard_shows_the_last_and_the_next_run(browse):
     assert f"{LIST}tick/run/" in browse("view", "operate_schedule").get(DASHBOARD).text
 
 
+@pytest.mark.slow
 def test_run_now_enqueues_once_and_keeps_the_next_run(browse):
     tick(every=RARELY)
     Scheduler("default").run_due()

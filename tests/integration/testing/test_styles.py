@@ -83,6 +83,7 @@ class WithTransactionTestCase(OutboxTestMixin, TransactionTestCase):
 WithTestCase.__test__ = WithTransactionTestCase.__test__ = False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", [WithTestCase, WithTransactionTestCase])
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_mixin_works_in_both_classes_of_django(case, database):
@@ -116,6 +117,7 @@ def test_the_fixture_empties_what_an_earlier_test_has_published(request):
     assert locmem.outbox == []
 
 
+@pytest.mark.slow
 def test_the_plugin_loads_before_django_does(pytestconfig):
     """pytest imports it in projects whose settings are not read yet, and in some without any."""
     code = "import sys, django_outbox.pytest_plugin; print('django' in sys.modules)"

@@ -68,6 +68,7 @@ def consume(queue, *arguments):
     )
 
 
+@pytest.mark.slow
 def test_threads_drain_a_queue_together(plant):
     barrier = threading.Barrier(2, timeout=PATIENCE)
 
@@ -83,6 +84,7 @@ def test_threads_drain_a_queue_together(plant):
     assert plant.is_empty()
 
 
+@pytest.mark.slow
 def test_max_messages_does_not_take_waiting_messages_to_their_delivery_limit(plant):
     consumer("#", name="ledger")(book)
     publish(plant, 8)

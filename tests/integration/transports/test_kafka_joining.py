@@ -43,6 +43,7 @@ def joins(source):
     return source.is_connected()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "config", [{}, pytest.param({"group.protocol": "consumer"}, marks=pytest.mark.thorough)]
 )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -47,6 +48,7 @@ def test_a_delivery_that_went_back_holds_no_ack_up_and_gets_none() -> None:
     assert acks.take() == []
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_exactly_what_is_done_is_acked_each_once(data: st.DataObject) -> None:
     """Against a broker that keeps the set of what it has delivered."""

@@ -84,6 +84,7 @@ def test_a_message_that_cannot_be_encoded_takes_no_tag():
     assert outcomes(batch) == {ids[1]: Outcome.REJECTED, ids[2]: Outcome.CONFIRMED}
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_every_message_gets_exactly_one_receipt_whatever_the_broker_says(data):
     """Against a plain model: a dict of what is outstanding. Tags of other batches are among the answers."""

@@ -3,6 +3,7 @@
 from collections import Counter
 from uuid import uuid4
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -46,6 +47,7 @@ def found(suspects, channel, has_time=lambda: True):
     return {receipt.message_id: receipt.outcome for receipt in receipts}
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_only_bad_messages_are_charged_however_many_and_wherever_they_are(data):
     suspects = outgoing(data.draw(st.integers(1, 60)))

@@ -63,6 +63,7 @@ def test_every_printable_key_survives_quoting(key):
     assert parse_key(f'"{escaped}"') == key
 
 
+@pytest.mark.slow
 @given(st.text())
 def test_any_header_is_a_key_or_malformed(header):
     try:

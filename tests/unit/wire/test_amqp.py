@@ -52,6 +52,7 @@ def decoded(message):
     return pika.BasicProperties().decode(encoded_properties(message))
 
 
+@pytest.mark.slow
 @given(messages())
 def test_our_bytes_are_the_ones_pika_makes(message):
     try:
@@ -63,6 +64,7 @@ def test_our_bytes_are_the_ones_pika_makes(message):
         assert encoded_properties(message) == expected
 
 
+@pytest.mark.slow
 @given(messages())
 def test_a_message_comes_back_as_it_was(message):
     assert from_amqp(decoded(message), message.body.encode()) == message.identified()
@@ -357,6 +359,7 @@ def test_the_headers_of_whatever_arrives_are_taken_again(headers):
     headers_of("order.placed", received(headers=headers | {"ce-id": "1"}).headers)
 
 
+@pytest.mark.slow
 @given(messages())
 def test_no_header_of_a_message_is_reserved(message):
     assert not any(is_reserved(name) for name in message.headers)

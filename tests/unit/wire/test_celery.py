@@ -36,6 +36,7 @@ def back(message: Message) -> Message:
     )
 
 
+@pytest.mark.slow
 @given(messages())
 @example(Message(id=uuid4(), topic="a.b", body="{}", headers={"__dict__": None, "task": "mine"}))
 def test_a_message_comes_back_as_it_was_sent(message: Message) -> None:

@@ -72,12 +72,14 @@ def test_what_a_message_lacks_is_not_written():
     }
 
 
+@pytest.mark.slow
 @given(messages())
 def test_every_attribute_name_is_known_and_legal(message):
     assert set(attributes_of(message)) <= set(ATTRIBUTES)
     assert all(name.isalnum() and name.islower() for name in ATTRIBUTES)
 
 
+@pytest.mark.slow
 @given(messages())
 def test_a_message_comes_back_as_it_was(message):
     assert (
@@ -85,6 +87,7 @@ def test_a_message_comes_back_as_it_was(message):
     )
 
 
+@pytest.mark.slow
 @given(messages(), st.sampled_from(PREFIXES))
 def test_a_message_comes_back_under_every_prefix(message, prefix):
     headers = {f"{prefix}{name}": value for name, value in attributes_of(message).items()}
@@ -92,6 +95,7 @@ def test_a_message_comes_back_under_every_prefix(message, prefix):
     assert message_from(attributes, message.body, others) == message.identified()
 
 
+@pytest.mark.slow
 @given(messages(headers=False))
 def test_a_message_comes_back_from_the_structured_form(message):
     read = parse_structured(structured_text(message))

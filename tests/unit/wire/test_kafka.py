@@ -19,6 +19,7 @@ from tests.support.messages import received
 from tests.support.strategies import messages
 
 
+@pytest.mark.slow
 @given(messages())
 def test_a_reader_of_cloud_events_finds_the_message_in_the_record(message: Message):
     record = to_kafka(message)
