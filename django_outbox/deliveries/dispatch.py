@@ -39,10 +39,10 @@ MOST_ROWS: Final = 200
 _GROWTH: Final = 4
 #: The approximate number of recent deliveries in the average handler time.
 _WINDOW: Final = 20
-#: A process that notifications wake in vain, because others are quicker, ignores them for this many
-#: seconds more each time after the first few, up to the limit. Otherwise every message would make
-#: every idle process query the database.
-_DOZE, _FREE_MISSES, _LONGEST_DOZE = 0.01, 2, 0.25
+#: A process that notifications wake in vain, because others are quicker, ignores them for a while.
+#: These are the seconds after no, one, two or more such wake-ups in a row. Otherwise every message
+#: would make every idle process query the database.
+_DOZES: Final = (0.0, 0.0, 0.0, 0.02, 0.08, 0.25)
 
 
 @dataclass(slots=True)
@@ -306,8 +306,7 @@ class Dispatcher:
                 self._interval, self._misses, self._dozes_until = self._shortest, 0, 0.0
                 return claim
             is_moving |= self.gate.has_parked
-        doze = min((self._misses - _FREE_MISSES) * _DOZE, _LONGEST_DOZE)
-        self._dozes_until = monotonic() + doze
+        self._dozes_until = monotonic() + _DOZES[min(self._misses, len(_DOZES) - 1)]
         self.store.database.require_primary()
         self._is_moving = is_moving
         seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
