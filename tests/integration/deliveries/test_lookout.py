@@ -2,6 +2,7 @@
 
 from contextlib import closing, contextmanager
 from datetime import timedelta
+from unittest.mock import patch
 
 import pytest
 from django.db import connection, connections, transaction
@@ -10,7 +11,7 @@ from django.db.models import F
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import lifecycle, lookout, vendors
+from django_outbox.deliveries import dispatch, lifecycle, lookout, vendors
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Dispatcher, Pace
 from django_outbox.deliveries.vendors import store_for
@@ -143,6 +144,30 @@ def test_a_delivery_that_commits_late_is_found(dispatcher):
     Relay().drain()
     assert Delivery.objects.open().latest("available_at") != late
     assert [*work(dispatcher), *work(dispatcher)] == [1, 2]
+
+
+def test_a_process_that_is_woken_in_vain_stops_waiting_for_notifications(dispatcher, monkeypatch):
+    def loses_a_race():
+        send(1)
+        Relay().drain()
+        claimed_by_another_worker()
+        assert dispatcher.claim(10, 0.05) is None
+
+    monkeypatch.setattr(dispatch, "_DOZES", (0.0, 0.0, 3600.0))
+    with patch.object(dispatcher._listener, "wait", wraps=dispatcher._listener.wait) as wait:
+
+        def listens():
+            wait.reset_mock()
+            loses_a_race()
+            loses_a_race()
+            return wait.called
+
+        assert listens()
+        wait_until(lambda: not listens(), "it stopped listening", every=0)
+        send(2)
+        Relay().drain()
+        assert work(dispatcher) == [2]
+        assert listens()
 
 
 def test_a_delivery_that_another_worker_releases_is_found(dispatcher):
