@@ -299,11 +299,16 @@ class Dispatcher:
         if is_exact or is_moving or paused.topic_pauses != self._topic_pauses:
             self._topic_pauses = paused.topic_pauses
             self._lookout.forget()
+        # If other processes have recently been quicker, asking first is cheaper than a claim in vain.
+        if self._misses <= 1 and (announced := self._lookout.announced(names)):
+            [lane] = self._in_turn([announced])
+            if claim := self._claim_from(lane, limit, is_only=True):
+                return claim
+            is_moving |= self.gate.has_parked
         lanes = self._lookout.lanes(names)
         due = [each for each in lanes if each.due_in <= 0]
         for lane in self._in_turn(due):
             if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
-                self._interval, self._misses, self._dozes_until = self._shortest, 0, 0.0
                 return claim
             is_moving |= self.gate.has_parked
         self._dozes_until = monotonic() + _DOZES[min(self._misses, len(_DOZES) - 1)]
@@ -376,6 +381,7 @@ class Dispatcher:
         claimed = self.gate.admit(lane, claim(lane, rows, size, lease))
         if not claimed:
             return None
+        self._interval, self._misses, self._dozes_until = self._shortest, 0, 0.0
         if is_batch and is_only and len(claimed) == rows:
             self._backlog = lane
         self._served[lane.destination_id, lane.queue] = began

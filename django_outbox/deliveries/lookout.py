@@ -41,12 +41,14 @@ class _Watched:
     look_at: float
     """The monotonic time at which its first delivery is due."""
     seen_at: float
+    is_announced: bool = False
+    """Whether a notification has named it, and it has not been read since."""
 
 
 class Lookout:
     """Knows where the consumers of one worker, or the publishers of one relay, have work.
 
-    One thread at a time may call ``lanes()`` and ``hear()``. Any thread may call ``look_again()``.
+    Any thread may call ``look_again()``, and one thread at a time the other methods.
     """
 
     def __init__(
@@ -89,7 +91,7 @@ class Lookout:
                 self._is_unsure = is_relevant = True
                 continue
             for lane in filter(self._serves, lanes):
-                self._rewind(lane)
+                self._rewind(lane, is_announced=True)
                 is_relevant = True
         return is_relevant
 
@@ -116,6 +118,20 @@ class Lookout:
         spacing = min(self._costs) * (_URGENT_SPACING if is_urgent else _SPACING)
         interval = max(min(spacing, _SPACING_CAP), 0.0 if is_urgent else self._interval)
         return max(self._surveyed_at + interval - self._clock(), 0.0)
+
+    def announced(self, names: Collection[str]) -> Lane | None:
+        """Return the lane that a notification has just named, if there is nothing else to look at.
+
+        It probably has a due delivery, so claiming from it without calling ``lanes()`` saves a query.
+        """
+        if self._finished or self.seconds_to_survey <= 0:
+            return None
+        now = self._clock()
+        due = [each for each in self._watched.values() if each.look_at <= now]
+        if len(due) != 1 or not due[0].is_announced or due[0].lane.name not in names:
+            return None
+        due[0].is_announced = False
+        return due[0].lane
 
     def lanes(self, names: Collection[str]) -> list[Lane]:
         """Unblock what can proceed, and return the lanes of these consumers that have deliveries."""
@@ -191,10 +207,10 @@ class Lookout:
             since = min(since, database_now - _LATE_COMMIT)
         self._watched[_key(lane)] = _Watched(lane._replace(due_since=since), now + lane.due_in, now)
 
-    def _rewind(self, lane: Lane) -> None:
+    def _rewind(self, lane: Lane, *, is_announced: bool = False) -> None:
         if known := self._watched.get(_key(lane)):
             lane = lane._replace(due_since=min(lane.due_since, known.lane.due_since))
-        self._watched[_key(lane)] = _Watched(lane, -inf, self._clock())
+        self._watched[_key(lane)] = _Watched(lane, -inf, self._clock(), is_announced)
 
 
 def _key(lane: Lane) -> tuple[int, str, int]:

@@ -170,6 +170,40 @@ def test_a_process_that_is_woken_in_vain_stops_waiting_for_notifications(dispatc
         assert listens()
 
 
+def test_an_idle_worker_claims_what_a_notification_names_without_a_survey(dispatcher):
+    wait_until(lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lookout._watched, "idle")
+    send(1)
+    Relay().drain()
+    with patch.object(store_for(), "survey_from", side_effect=AssertionError):
+        assert work(dispatcher) == [1]
+
+
+def test_an_announced_lane_is_offered_once_and_only_if_nothing_else_needs_a_look():
+    watching = lookout.Lookout(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
+    watching.is_listening = True
+    watching.lanes(["ledger"])
+    ordinary, urgent = '[[1, "ledger", "", 0, 5]]', '[[1, "ledger", "", -9, 5]]'
+
+    watching.hear([ordinary])
+    assert watching.announced([]) is None, "its consumer is paused"
+    lane = watching.announced(["ledger"])
+    assert (lane.destination_id, lane.due_since) == (1, 5)
+    assert watching.announced(["ledger"]) is None
+
+    watching.hear([ordinary])
+    watching.look_again(lane)
+    assert watching.announced(["ledger"]) is None, "successors may have to be unblocked"
+
+    watching.lanes(["ledger"])
+    watching.hear([ordinary, urgent])
+    assert watching.announced(["ledger"]) is None, "the priorities must be compared"
+
+    watching.lanes(["ledger"])
+    watching.hear([ordinary])
+    watching.forget()
+    assert watching.announced(["ledger"]) is None, "a full survey is due"
+
+
 def test_a_delivery_that_another_worker_releases_is_found(dispatcher):
     send(1, 2)
     Relay().drain()
