@@ -3,7 +3,6 @@
     python -m tests.benchmarks.bench_deliveries [--only tasks batches latency claim memory processes] [--rounds 3]
 
 - ``tasks``: Django tasks per second in one process, through deliveries and through the local publisher.
-  ``by hand`` does only what a worker with our guarantees must do for each task, with no claim or fan-out.
   ``no queue`` only calls the task in a transaction, which is the limit for a worker that commits each task.
 - ``batches``: a consumer with batches of 100 over one that takes each message alone, including the fan-out.
   ``statements alone`` runs the same SQL without the worker, which is the limit for batches.
@@ -100,7 +99,7 @@ def rate(count, outbox, way, *arguments):
 
 
 def tasks(options):
-    from tests.benchmarks.delivered_tasks import insert, run_by_hand
+    from tests.benchmarks.delivered_tasks import insert
 
     found = {}
     for way, outbox, arguments in (
@@ -113,12 +112,6 @@ def tasks(options):
                 insert.enqueue(number)
         found[way] = rate(1500, outbox, "tasks", *arguments)
     empty()
-    deliveries(destination(), 1500)
-    rows = sql("SELECT id, message_id::text FROM django_outbox_delivery ORDER BY id")
-    sql("ANALYZE")
-    began = time.perf_counter()
-    run_by_hand(rows)
-    found["by hand"] = 1500 / (time.perf_counter() - began)
     began = time.perf_counter()
     for number in range(1500):
         with transaction.atomic():

@@ -6,6 +6,8 @@
 Each worker is one process with its default settings, and runs a backlog of tasks that insert one row.
 The rate is that of the last 1,500 tasks. The WAL covers enqueuing and running, and is right only on a
 server that does nothing else.
+
+``by_hand`` is the least that the design allows: our relay and our statements, in a loop that does nothing else.
 """
 
 import argparse
@@ -26,7 +28,9 @@ COMMANDS = {
     "procrastinate": ["procrastinate", "worker"],
     "django_ox": ["ox_worker"],
     "django_tasks_db": ["db_worker", "--no-startup-delay", "--no-reload"],
+    "by_hand": ["shell", "-c", "from tests.benchmarks.workers_project.by_hand import run; run()"],
 }
+OURS = ("outbox", "by_hand")
 DATABASE = f"bench_workers_{os.getpid()}"
 URL = urlsplit(POSTGRESQL_URL)._replace(path=f"/{DATABASE}").geturl()
 # The WAL records in a range, added up by table. Those of an index count for its table.
@@ -66,7 +70,7 @@ def measure(worker, options):
             subprocess.run([*manage, "shell", "-c", code], check=True, **quiet)
 
         database.execute("CREATE TABLE sink (number int, at timestamptz DEFAULT clock_timestamp())")
-        if options.fillfactor and worker == "outbox":
+        if options.fillfactor and worker in OURS:
             for table in ("django_outbox_outboxmessage", "django_outbox_delivery"):
                 database.execute(f"ALTER TABLE {table} SET (fillfactor = {options.fillfactor})")
         if options.tables:
@@ -132,6 +136,14 @@ def main():
                     rounds.append(measure(worker, options))
                 finally:
                     server.execute(f"DROP DATABASE {DATABASE} WITH (FORCE)")
+    peers = [rounds for worker, rounds in found.items() if worker not in OURS]
+    for worker in [each for each in OURS if each in found and peers]:
+        pairs = [zip(found[worker], rounds, strict=True) for rounds in peers]
+        ratios = min(([a[0] / b[0] for a, b in each] for each in pairs), key=median)
+        print(
+            f"{worker} over the fastest other worker: {median(ratios):.2f}"
+            f" ({min(ratios):.2f} to {max(ratios):.2f})"
+        )
     for worker, rounds in found.items():
         for number, unit in enumerate(("tasks per second", "bytes of WAL for each task")):
             ratios = [a[number] / b[number] for a, b in zip(found["outbox"], rounds, strict=True)]
