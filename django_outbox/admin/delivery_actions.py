@@ -7,7 +7,7 @@ as described in bulk.py.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -101,6 +101,11 @@ class Chosen:
     """The highest id when the confirmation page was shown."""
     shown_at: str
     """When the confirmation page was shown. A message that first fails after that is not changed."""
+    counted: tuple[int, ...] = ()
+    """The ids that the confirmation page counted, if it could count the whole list.
+
+    No column says when a delivery was unblocked, so only this keeps such a one out of the action.
+    """
 
     @classmethod
     def read(cls, form: QueryDict, action: DeliveryAction) -> Chosen:
@@ -122,12 +127,16 @@ class Chosen:
         fault = form.get("fault", "")
         if fault and not (fault.isascii() and fault.isalnum()):
             raise BadRequest("The group of failures is not valid.")
-        return cls(kind, name, state, fault, ids, last, at.isoformat())
+        counted = str(form["counted"]).split(",") if form.get("counted") else []
+        if len(counted) > COUNTED:
+            raise BadRequest("The list of counted messages is too long.")
+        return cls(kind, name, state, fault, ids, last, at.isoformat(), tuple(map(row_id, counted)))
 
     def fields(self) -> list[tuple[str, str]]:
         """Return the hidden inputs (name, value) from which ``read()`` restores this object."""
         named = [(ACTION_CHECKBOX_NAME, str(each)) for each in self.ids] or [("everything", "1")]
-        return [*named, *((key, str(it)) for key, it in asdict(self).items() if key != "ids")]
+        values = asdict(self) | {"counted": ",".join(map(str, self.counted))}
+        return [*named, *((key, str(it)) for key, it in values.items() if key != "ids")]
 
     @property
     def source(self) -> DeliveryList:
@@ -140,8 +149,14 @@ class Chosen:
         """Leave out the deliveries that were not selected, or that have joined the list since."""
         if self.ids:
             return rows.filter(id__in=self.ids)
+        if self.counted:
+            return rows.filter(database_for(rows.db).has_pk_in(self.counted))
         at = as_parameter(datetime.fromisoformat(self.shown_at), connections[rows.db])
-        later = {"dead": Q(finished_at__gt=at), "retrying": Q(started_at__gt=at)}
+        later = {
+            "dead": Q(finished_at__gt=at),
+            "retrying": Q(started_at__gt=at),
+            "due": Q(available_at__gt=at),
+        }
         return rows.filter(id__lte=self.last).exclude(later.get(self.state, Q()))
 
     def describe(self) -> str:
@@ -273,6 +288,8 @@ def _preview(
     read = list(rows.only("message_id", "topic", "last_error", "last_cause")[: most + 1])
     found = source.matching(read[:most])
     topics = Counter(task_of(each.topic) or each.topic for each in found)
+    if not chosen.ids and len(read) <= most:
+        chosen = replace(chosen, counted=tuple(each.pk for each in found))
     return {
         "chosen": chosen,
         "kind_label": KINDS[chosen.kind],

@@ -15,7 +15,9 @@ from django_outbox import enqueue
 from django_outbox.admin import bulk, deliveries, delivery_actions
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.consumers.registry import register_declared
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.calls import register_consumer
 from django_outbox.models import AuditEntry, Delivery, Destination, OutboxMessage
 from django_outbox.operations.pauses import active_pauses
@@ -192,20 +194,60 @@ def test_discarding_everything_asks_first_and_spares_what_failed_later(
 
 
 @everywhere
-@pytest.mark.parametrize("chunk", [1, 500])
+@pytest.mark.parametrize(("chunk", "counted"), [(1, 1), (1, 10), (500, 10)])
 def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
-    browse, monkeypatch, chunk
+    browse, monkeypatch, chunk, counted
 ):
+    monkeypatch.setattr(delivery_actions, "COUNTED", counted)
     monkeypatch.setattr(delivery_actions, "CHUNK", chunk)
     for number in (0, 4, 5):
         for order in ("7", "8"):
             publish(number, aggregate=("order", order))
     client = browse(*OPERATOR)
     asked = client.post(DISCARD, of_ledger("due", everything="1"))
-    assert asked.context["matching"] == 2
+    assert asked.context["matching"] == min(counted, 2)
     confirm(client, asked)
     consume()
     assert states("ledger") == ["discarded"] * 2 + ["done"] * 4
+
+
+@everywhere
+def test_discarding_all_due_messages_spares_those_that_the_page_did_not_count(browse):
+    for number in (4, 5):
+        for order in ("7", "8"):
+            publish(number, aggregate=("order", order))
+    client = browse(*OPERATOR)
+    heads = to("ledger").filter(id__in=list(to("ledger").due().values_list("id", flat=True)))
+    asked = client.post(DISCARD, of_ledger("due", everything="1"))
+    assert asked.context["matching"] == 2
+    store_for().discard(heads)
+    assert to("ledger").due().count() == 2
+
+    again = confirm(client, asked, reason="")
+    assert again.context["matching"] == 0
+    confirm(client, asked)
+    consume()
+    assert states("ledger") == ["discarded"] * 2 + ["done"] * 2
+
+
+def test_discarding_a_long_list_spares_what_has_become_due_since(browse, monkeypatch):
+    monkeypatch.setattr(delivery_actions, "COUNTED", 1)
+    publish(4, 5, 6)
+    last = to("ledger").filter(pk=to("ledger").last().pk)
+    last.update(available_at=DatabaseNow() + timedelta(hours=1))
+    client = browse(*OPERATOR)
+    asked = client.post(DISCARD, of_ledger("due", everything="1"))
+    assert store_for().retry_now(last) == 1
+    confirm(client, asked)
+    assert states("ledger") == ["discarded", "discarded", "pending"]
+
+
+@pytest.mark.parametrize("counted", ["x", "1,,2", "-1", ",".join(["1"] * 10_001)], ids=len)
+def test_a_damaged_list_of_counted_messages_is_refused(browse, counted):
+    publish(4)
+    form = of_ledger("due", everything="1", counted=counted, confirmed="1", reason="junk")
+    assert browse(*OPERATOR).post(DISCARD, form).status_code == 400
+    assert states("ledger") == ["pending"]
 
 
 @pytest.mark.slow
