@@ -276,9 +276,9 @@ class Dispatcher:
         if not is_woken and monotonic() < self._look_at:
             return False
         self._misses += is_notified
-        is_checked = self._lookout.is_listening and (
-            is_notified or now < self._checked + self._longest
-        )
+        # A listener that loses its connection reports a notification that names no lane.
+        is_trusted = self._lookout.is_listening and not self._lookout.is_unsure
+        is_checked = is_trusted and (is_notified or now < self._checked + self._longest)
         if self._listener is not None and not is_checked:
             self._lookout.is_listening, self._checked = self._listener.prepare(), now
             self._hear()  # Notifications may have arrived with the answer to its query.

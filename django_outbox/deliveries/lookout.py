@@ -72,7 +72,8 @@ class Lookout:
         self._surveyed_at = -inf
         self._costs = deque([0.0], maxlen=2)
         """The seconds that the last full surveys took. One slow survey may just be a busy machine."""
-        self._is_unsure = True
+        self.is_unsure = True
+        """Whether there may be work that no notification has described."""
         self.is_listening = False
         """Whether notifications are arriving. The dispatcher sets this."""
         self.was_partial = False
@@ -88,7 +89,7 @@ class Lookout:
                     for pk, name, queue, niceness, since in json.loads(payload)
                 ]
             except (ValueError, TypeError):  # It is empty, or from another release.
-                self._is_unsure = is_relevant = True
+                self.is_unsure = is_relevant = True
                 continue
             for lane in filter(self._serves, lanes):
                 self._rewind(lane, is_announced=True)
@@ -114,7 +115,7 @@ class Lookout:
     @property
     def seconds_to_survey(self) -> float:
         """Return the seconds until the next full survey is due."""
-        is_urgent = self._is_unsure or not self.is_listening
+        is_urgent = self.is_unsure or not self.is_listening
         spacing = min(self._costs) * (_URGENT_SPACING if is_urgent else _SPACING)
         interval = max(min(spacing, _SPACING_CAP), 0.0 if is_urgent else self._interval)
         return max(self._surveyed_at + interval - self._clock(), 0.0)
@@ -158,7 +159,7 @@ class Lookout:
             for destination_id in survey.to_unblock:
                 self._unblock(destination_id, 0)
             survey = self._store.survey(self._kind, names)
-        self._names, self._surveyed_at, self._is_unsure = frozenset(names), began, False
+        self._names, self._surveyed_at, self.is_unsure = frozenset(names), began, False
         self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
         lanes = list(filter(self._serves, survey.lanes))
         for lane in lanes:
