@@ -421,7 +421,8 @@ def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, 
 def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
     """Mark a locked, waiting message and its deliveries as discarded. Their retention period starts now."""
     if message.status == Status.PUBLISHED:
-        store_for(database.alias).cancel(message.message_id, reason)
+        is_ordered = bool(message.aggregate_id)
+        store_for(database.alias).cancel(message.message_id, reason, is_ordered=is_ordered)
     _messages(database).filter(pk=message.pk).update(
         status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
     )

@@ -30,6 +30,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum, auto
@@ -37,6 +38,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 from uuid import UUID
 
+from django.db import Error as DatabaseError
 from django.db.backends.utils import CursorWrapper
 from django.db.models import (
     Case,
@@ -638,13 +640,22 @@ class Lifecycle(DeliveryTable):
             for each in deliveries
         )
 
-    def cancel(self, message_id: UUID, reason: str) -> int:
+    def cancel(self, message_id: UUID, reason: str, *, is_ordered: bool = False) -> int:
         """Discard the message's deliveries that have never started, and return their number.
 
         This includes deliveries that a loop has claimed. ``reason`` is stored in ``last_error``.
+        If the message ``is_ordered``, the next ones of its aggregate are unblocked after the commit.
         """
         rows = self._rows.filter(_NEVER_STARTED, message_id=message_id)
-        return rows.update(**_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason)
+        count = rows.update(**_ENDED, status=DeliveryStatus.DISCARDED, last_error=reason)
+
+        def unblock() -> None:
+            with suppress(DatabaseError):  # A loop's next full survey does it instead.
+                self.unblock_after(self._rows.filter(message_id=message_id))
+
+        if count and is_ordered:
+            self.database.connection.on_commit(unblock)
+        return count
 
     # What operators do.
 

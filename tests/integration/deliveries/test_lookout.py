@@ -8,6 +8,7 @@ import pytest
 from django.db import connection, connections, transaction
 from django.db.models import F
 
+from django_outbox import cancel
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
@@ -202,6 +203,28 @@ def test_an_announced_lane_is_offered_once_and_only_if_nothing_else_needs_a_look
     watching.hear([ordinary])
     watching.forget()
     assert watching.announced(["ledger"]) is None, "a full survey is due"
+
+
+def test_a_worker_listens_again_as_soon_as_it_has_lost_its_connection(dispatcher):
+    dispatcher._longest = 3600.0
+    listener = dispatcher._listener
+    lost = listener._connection
+    pid = lost.connection.info.backend_pid
+    with connection.cursor() as cursor:
+        cursor.execute("SELECT pg_terminate_backend(%s, 60000)", [pid])
+    wait_until(lambda: not dispatcher.claim(10, 0.05) and listener._connection is not lost, "lost")
+    assert listener._connection is not None
+    send(1)
+    Relay().drain()
+    assert work(dispatcher) == [1]
+
+
+def test_a_delivery_whose_predecessor_is_cancelled_is_found(dispatcher):
+    first, _ = send(1, 2, aggregate="a")
+    Relay().drain()
+    with transaction.atomic():
+        assert cancel(first.message_id)
+    assert work(dispatcher) == [2]
 
 
 def test_a_delivery_that_another_worker_releases_is_found(dispatcher):
