@@ -153,7 +153,7 @@ def send_lease_lost(messages: Sequence[Message]) -> None:
     logger.warning(
         "Lost the lease of %s before the outcome was recorded (%s), so duplicates are"
         " possible. Either this process was paused, or LEASE is too short and should be"
-        " increased.",
+        " increased. Deleting a tenant also ends the leases of its messages.",
         messages_in_words(len(messages)),
         _named(messages),
         extra={"event": "lease_lost", "count": len(messages)},
