@@ -3,15 +3,15 @@
 A confirmation page counts the messages by topic and asks for a reason. The action is then applied in
 steps, as described in bulk.py.
 
-An action on a filter covers the matches on all pages, oldest first, except messages that were
-enqueued after the confirmation page was shown.
+An action on a filter covers the matches on all pages, oldest first. It is limited to those that the
+confirmation page counted or, if there were too many, to messages that were enqueued before then.
 """
 
 from __future__ import annotations
 
 import shlex
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from uuid import uuid4
@@ -48,6 +48,7 @@ from django_outbox.operations.messages.changes import (
     Action,
     Changed,
 )
+from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 
@@ -55,6 +56,8 @@ from django_outbox.operations.messages.states import MessageState
 CHOSEN = 1_000
 #: The most messages that a confirmation page counts.
 MOST = 100_000
+#: The most ids of counted rows that a confirmation form posts back.
+REMEMBERED = 10_000
 #: Seconds for which a confirmation page searches for messages.
 SECONDS = 1.5
 #: The maximum number of matching messages that one request of a bulk action reads.
@@ -190,6 +193,8 @@ class Chosen:
     """
     total: int = 0
     """The number of matches for the progress bar, or 0 if the confirmation page has not counted all of them."""
+    counted: tuple[int, ...] = ()
+    """The ids of all matches when the confirmation page was shown, unless there were too many."""
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
@@ -200,7 +205,7 @@ class Chosen:
                 raise BadRequest("The submitted filters are not valid.")
             up_to = form.get("up_to")
             total = row_id(form.get("total") or 0)
-            return cls((), selection, row_id(up_to) if up_to else None, total)
+            return cls((), selection, row_id(up_to) if up_to else None, total, counted_ids(form))
         return cls(chosen_ids(form))
 
     def fields(self) -> Iterator[tuple[str, str]]:
@@ -211,6 +216,7 @@ class Chosen:
         yield "filters", query_string(self.selection)
         yield "up_to", "" if self.up_to is None else str(self.up_to)
         yield "total", str(self.total)
+        yield "counted", ",".join(map(str, self.counted))
 
     def last_id(self, among: OutboxMessageQuerySet) -> int:
         """Return the highest row id that an action on all matches of a filter may change.
@@ -277,9 +283,19 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
     found = chosen.selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
     # A search that was narrowed to a range of ids may have missed matches outside that range.
     has_rest = found.selection is not chosen.selection or (found.looked_to or last) < last
-    topics = Counter(match.topic for match in found.matches)
-    counted = Chosen((), chosen.selection, last, 0 if has_rest else topics.total())
+    matches = _among(found.matches, chosen.counted)
+    topics = Counter(match.topic for match in matches)
+    is_complete = not has_rest and len(matches) <= REMEMBERED
+    ids = tuple(match.id for match in matches) if is_complete else ()
+    total = 0 if has_rest else len(matches)
+    counted = Chosen((), chosen.selection, last, total, chosen.counted or ids)
     return Preview(counted, topics, has_rest=has_rest)
+
+
+def _among(matches: Sequence[Match], counted: Sequence[int]) -> Sequence[Match]:
+    """Leave out the matches that the confirmation page did not count, if their ids are known."""
+    known = set(counted)
+    return [match for match in matches if match.id in known] if known else matches
 
 
 class BulkOnMessages(BulkAction):
@@ -313,7 +329,7 @@ class BulkOnMessages(BulkAction):
         rest = replace(selection, after=after, before=step.plan["last"] + 1)
         search = rest.search(self.action.takes_now(selection), among=among)
         for batch in search.batches(most=_PER_STEP, seconds=step.seconds_left):
-            ids = [match.id for match in batch.matches]
+            ids = [match.id for match in _among(batch.matches, step.plan.get("counted", ()))]
             if ids and "first" not in step.plan:
                 step.record(first=ids[0])
             for start in range(0, len(ids), CHUNK):
@@ -374,6 +390,17 @@ def chosen_ids(form: QueryDict) -> tuple[int, ...]:
     if not 0 < len(ids) <= CHOSEN:
         raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
     return ids
+
+
+def counted_ids(form: QueryDict) -> tuple[int, ...]:
+    """Return the primary keys that the confirmation page counted, or none if it did not list them.
+
+    They share one field, because Django limits the number of fields in a request.
+    """
+    listed = str(form["counted"]).split(",") if form.get("counted") else []
+    if len(listed) > REMEMBERED:
+        raise BadRequest("The list of counted messages is too long.")
+    return tuple(map(row_id, listed))
 
 
 def row_id(text: object) -> int:
@@ -458,7 +485,7 @@ def _apply(
         write = partial(audit_rows, request, list(named.filter(action.takes_now())), title, reason)
     else:
         plan |= {SELECTION: selection.as_json(), "after": selection.after}
-        plan |= {"last": chosen.last_id(among), "total": chosen.total}
+        plan |= {"last": chosen.last_id(among), "total": chosen.total, "counted": chosen.counted}
         which = _("everything that matches: %s") % selection.describe()
         write = partial(audit_selection, request, which, title, reason)
     return BulkOnMessages(admin, request, action).start(

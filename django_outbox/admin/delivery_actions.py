@@ -23,7 +23,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
-from django_outbox.admin.actions import ReasonForm, chosen_ids, row_id
+from django_outbox.admin.actions import REMEMBERED, ReasonForm, chosen_ids, counted_ids, row_id
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
@@ -127,10 +127,7 @@ class Chosen:
         fault = form.get("fault", "")
         if fault and not (fault.isascii() and fault.isalnum()):
             raise BadRequest("The group of failures is not valid.")
-        counted = str(form["counted"]).split(",") if form.get("counted") else []
-        if len(counted) > COUNTED:
-            raise BadRequest("The list of counted messages is too long.")
-        return cls(kind, name, state, fault, ids, last, at.isoformat(), tuple(map(row_id, counted)))
+        return cls(kind, name, state, fault, ids, last, at.isoformat(), counted_ids(form))
 
     def fields(self) -> list[tuple[str, str]]:
         """Return the hidden inputs (name, value) from which ``read()`` restores this object."""
@@ -288,7 +285,7 @@ def _preview(
     read = list(rows.only("message_id", "topic", "last_error", "last_cause")[: most + 1])
     found = source.matching(read[:most])
     topics = Counter(task_of(each.topic) or each.topic for each in found)
-    if not chosen.ids and len(read) <= most:
+    if not chosen.ids and len(read) <= min(most, REMEMBERED):
         chosen = replace(chosen, counted=tuple(each.pk for each in found))
     return {
         "chosen": chosen,

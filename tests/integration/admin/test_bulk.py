@@ -41,6 +41,28 @@ def started(browse):
     return client, answer.redirect_chain[-1][0], page
 
 
+@everywhere
+@pytest.mark.parametrize("is_shown_again", [False, True])
+def test_a_message_that_dies_after_the_count_is_not_discarded(browse, is_shown_again):
+    older, *_ = make(Status.PENDING), make(), make(), make()
+    client = browse("view", "discard")
+    page = everything(client, "discard", "?state=dead")
+    OutboxMessage.objects.filter(pk=older.pk).update(status=Status.DEAD)
+    if is_shown_again:
+        page = confirm(client, "discard", page, reason="")
+    assert page.context["preview"].number == 3
+    to_the_end(client, confirm(client, "discard", page))
+    assert list(OutboxMessage.objects.dead()) == [older]
+
+
+def test_an_action_with_too_many_ids_to_remember_changes_all_matches(browse, monkeypatch):
+    monkeypatch.setattr(actions, "REMEMBERED", 2)
+    make(), make(), make()
+    client = browse("view", "discard")
+    to_the_end(client, confirm(client, "discard", everything(client, "discard", "?state=dead")))
+    assert AuditEntry.objects.get().count == 3
+
+
 def publish_again():
     return OutboxMessage.objects.pending().update(status="published", published_at=timezone.now())
 
