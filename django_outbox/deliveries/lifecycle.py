@@ -55,6 +55,7 @@ from django.db.models.functions import Concat
 from django.db.models.lookups import IsNull
 
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
+from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.claims import Lease, _storable
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
@@ -654,7 +655,7 @@ class Lifecycle(DeliveryTable):
                 self.unblock_after(self._rows.filter(message_id=message_id))
 
         if count and is_ordered:
-            self.database.connection.on_commit(unblock)
+            on_commit(unblock, self.database.alias)
         return count
 
     # What operators do.

@@ -301,6 +301,8 @@ class PostgreSQLStore(DeliveryStore):
         self.database.retrying(lambda: self._run(statements, params))
 
     def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
+        if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
+            return super()._read_all(sql, params)
         return self._run([sql], params, _BY_PAGE)
 
     def survey(self, kind: str, names: Collection[str]) -> Survey:

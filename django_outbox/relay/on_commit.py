@@ -13,10 +13,10 @@ from functools import partial
 from typing import Any
 
 from django.conf import settings
-from django.db import transaction
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
+from django_outbox.databases.callbacks import on_commit
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.signals import message_enqueued
 
@@ -37,7 +37,7 @@ def _on_enqueued(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         alias = first._state.db or ""
         # robust=True, because the transaction has committed even if publishing its events fails.
         ids = (first.pk, messages[-1].pk)
-        transaction.on_commit(partial(_publish, alias, ids), using=alias, robust=True)
+        on_commit(partial(_publish, alias, ids), using=alias, robust=True)
 
 
 class _Thread(threading.local):

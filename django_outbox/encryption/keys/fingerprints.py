@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from functools import partial
 from typing import Any
 
@@ -264,7 +264,10 @@ def _remember(use: _Use, home: str, now: float) -> None:
     # A rollback would remove the fingerprint, so the key counts as verified only after the commit.
     # Outside a transaction, the callback runs immediately.
     _commit_hooks[use] = connections[home].run_on_commit
-    transaction.on_commit(partial(_committed, use), using=home)
+    # After set_autocommit(False), Django accepts a callback only inside atomic().
+    is_open = not transaction.get_autocommit(home)
+    with transaction.atomic(home, savepoint=False) if is_open else nullcontext():
+        transaction.on_commit(partial(_committed, use), using=home)
 
 
 def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:

@@ -18,11 +18,11 @@ from typing import Any, Final, TypedDict, Unpack
 from uuid import UUID, uuid4
 
 from django.core.exceptions import ValidationError
-from django.db import transaction
 from django.db.models import Exists, Model, OuterRef, QuerySet
 from django.utils.translation import gettext
 
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.vendors import store_for
@@ -409,7 +409,7 @@ def _after_commit(work: Callable[[], object]) -> None:
         with hook.activate(tenant) if hook and tenant != current_tenant() else nullcontext():
             work()
 
-    transaction.on_commit(run, using=outbox_alias(), robust=True)
+    on_commit(run, using=outbox_alias(), robust=True)
 
 
 @contextmanager

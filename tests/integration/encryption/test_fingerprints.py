@@ -17,6 +17,7 @@ from django_outbox.encryption.models import KeyFingerprint
 from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, stored, wrong_entry
+from tests.support.transactions import managed_by_hand
 
 pytestmark = [
     pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
@@ -53,6 +54,16 @@ def test_a_savepoint_rolled_back_takes_the_record_along_too():
         assert not recorded()
         Customer.objects.create(notes="x")
         assert recorded() == {("default", "a")}
+    assert recorded() == {("default", "a")}
+
+
+@pytest.mark.usefixtures("sql")
+def test_a_key_is_recorded_in_a_transaction_that_is_managed_by_hand():
+    with managed_by_hand(commits=False):
+        Customer.objects.create(notes="x")
+    assert not recorded()
+    with managed_by_hand():
+        Customer.objects.create(notes="x")
     assert recorded() == {("default", "a")}
 
 

@@ -13,6 +13,7 @@ from django_outbox.relay import on_commit
 from django_outbox.relay.on_commit import publish_on_commit
 from django_outbox.signals import message_enqueued
 from tests.conftest import EVERY_DATABASE
+from tests.support.transactions import managed_by_hand
 
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 
@@ -51,6 +52,13 @@ def test_an_event_arrives_right_after_the_commit_and_so_does_what_it_causes(deve
         assert arrived == []
     assert sorted(arrived) == ["a.first", "a.first", "a.second", "a.second"]
     assert statuses() == ["published"] * 4
+
+
+def test_an_event_of_a_transaction_that_is_managed_by_hand_arrives_too(developing):
+    consumer("a.first", name="first")(print)
+    with managed_by_hand():
+        enqueue("a.first", {})
+    assert statuses() == ["published"]
 
 
 def test_a_consumer_that_fails_disturbs_nobody_who_has_committed(developing, caplog):
