@@ -21,7 +21,7 @@ from django.core.exceptions import ValidationError
 from django.db.models import Exists, Model, OuterRef, QuerySet
 from django.utils.translation import gettext
 
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.deliveries.lifecycle import is_cancelled
@@ -109,7 +109,7 @@ def create_endpoint(
         raise ValidationError({"owner": ValidationError(problem, code="deleted_owner")})
     begin_succession(key, current_tenant() or "")
     database = store_for().database
-    with database.transaction():
+    with _transaction(database.alias):
         destination = Destination.objects.using(database.alias).create(kind=KIND, name=uuid4().hex)
         return Endpoint.objects.using(database.alias).create(
             destination=destination, tenant=current_tenant() or "", **values
@@ -174,7 +174,7 @@ def delete_endpoint(endpoint: Endpoint) -> None:
     """Delete the endpoint and then, after the commit, its deliveries and its logged attempts."""
     refuse_other_tenant(endpoint)
     alias = outbox_alias()
-    with database_for(alias).transaction():
+    with _transaction(alias):
         Endpoint.objects.using(alias).filter(pk=endpoint.pk).only("pk").delete()
         _after_commit(partial(Schedule().clean_up, endpoint.pk))
 
@@ -237,7 +237,7 @@ def send_test_event(endpoint: Endpoint) -> UUID:
     """
     payload = {"endpoint_id": endpoint.pk}
     message = Message(id=uuid7(), topic=TEST_TOPIC, body=json.dumps(payload))
-    with database_for(outbox_alias()).transaction(), _sending_to(endpoint, EndpointState.ACTIVE):
+    with _transaction(outbox_alias()), _sending_to(endpoint, EndpointState.ACTIVE):
         OutboxMessage.objects.using(outbox_alias()).create(
             message_id=message.id,
             topic=message.topic,
@@ -413,6 +413,15 @@ def _after_commit(work: Callable[[], object]) -> None:
 
 
 @contextmanager
+def _transaction(alias: str) -> Iterator[None]:
+    """Open a transaction, or join the caller's, even one that began with ``set_autocommit(False)``."""
+    database = database_for(alias)
+    is_manual = database.is_in_transaction and not compat.in_atomic_block(database.connection)
+    with database.atomic() if is_manual else nullcontext(), database.transaction():
+        yield
+
+
+@contextmanager
 def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]]:
     """Lock the endpoint's row in a transaction, and yield ``(row, save)``.
 
@@ -422,7 +431,7 @@ def _locked(endpoint: Endpoint) -> Iterator[tuple[Endpoint, Callable[..., None]]
     refuse_other_tenant(endpoint)
     alias = outbox_alias()
     rows = Endpoint.objects.using(alias).filter(pk=endpoint.pk)
-    with database_for(alias).transaction():
+    with _transaction(alias):
         row = rows.select_for_update().only("state", "revision", "rate_limit").get()
 
         def save(**values: Any) -> None:

@@ -32,7 +32,9 @@ from django_outbox.webhooks.outgoing.checks import (
     check_sending,
 )
 from django_outbox.webhooks.outgoing.declarations import forget_webhook_event
+from tests.conftest import EVERY_DATABASE
 from tests.support.tenants import HOOK, tenant
+from tests.support.transactions import managed_by_hand
 from tests.support.webhooks import event_types, place, send
 
 
@@ -56,6 +58,25 @@ def test_an_invalid_value_is_refused_by_name(name, value):
         webhooks.create_endpoint(**{**valid, name: value})
     assert list(raised.value.message_dict) == [name]
     assert "private" not in str(raised.value)
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize("commits", [True, False])
+def test_changes_follow_a_transaction_that_is_managed_by_hand(database, endpoint, commits):
+    changed, deleted = endpoint("/changed"), endpoint("/deleted")
+    with managed_by_hand(commits=commits):
+        webhooks.update_endpoint(changed, description="new")
+    with managed_by_hand(commits=commits):
+        webhooks.delete_endpoint(deleted)
+    with managed_by_hand(commits=commits):
+        endpoint("/created")
+    found = {
+        each.url.rpartition("/")[2]: each.description
+        for each in webhooks.endpoints_of(changed.owner)
+    }
+    assert found == (
+        {"changed": "new", "created": ""} if commits else {"changed": "", "deleted": ""}
+    )
 
 
 def test_the_owner_cannot_be_changed(endpoint):
