@@ -42,6 +42,7 @@ from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.stories import page_of, story
 from tests.support.tenants import HOOK, active, tenant
 from tests.support.threads import Worker, wait_until
+from tests.support.transactions import managed_by_hand
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::PendingDeprecationWarning", "ignore::DeprecationWarning"
@@ -87,6 +88,16 @@ def test_only_committed_mail_is_sent(smtp, database):
     assert [each.recipients for each in smtp.accepted] == [[ADA], [EVE]]
     assert [(row.kind, row.status) for row in rows.all()] == [("mail", "published")] * 2
     assert locmem.outbox == []
+
+
+@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+def test_mail_follows_a_transaction_that_is_managed_by_hand(smtp, database):
+    with managed_by_hand(commits=False):
+        send(BOB)
+    with managed_by_hand():
+        send(ADA)
+    relay()
+    assert [each.recipients for each in smtp.accepted] == [[ADA]]
 
 
 def test_a_connection_is_reused_and_is_replaced_after_the_server_hangs_up(smtp, monkeypatch):

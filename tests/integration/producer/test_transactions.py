@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
+from uuid import uuid4
 
 import pytest
 from asgiref.sync import sync_to_async
@@ -17,6 +18,7 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import NotInTransaction
 from django_outbox.models import OutboxMessage
 from tests.conftest import EVERY_DATABASE
+from tests.support.transactions import managed_by_hand
 from tests.testapp.models import Invoice
 
 everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
@@ -171,6 +173,13 @@ def test_a_transaction_managed_by_hand_is_one(database):
         transaction.rollback()
         transaction.set_autocommit(True)
     assert topics() == ["after.rollback"]
+
+
+@everywhere
+def test_a_batch_with_ids_is_rolled_back_with_a_transaction_managed_by_hand(database):
+    with managed_by_hand(commits=False):
+        enqueue_many([Event("a.b", {}, message_id=uuid4()) for _ in range(2)])
+    assert topics() == []
 
 
 @pytest.fixture
