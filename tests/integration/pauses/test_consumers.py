@@ -101,13 +101,16 @@ def test_a_paused_consumer_waits_and_is_not_late_while_the_others_go_on():
 def test_a_running_worker_notices_a_pause_and_its_end(caplog):
     declare("ledger")
     declare("mailer")
-    with caplog.at_level("INFO", "django_outbox.pauses"), running("--relay"):
+    store_consumers()
+    # A running relay would log the pause too, but only if it happened to claim.
+    with caplog.at_level("INFO", "django_outbox.pauses"), running():
         send(1)
+        Relay().drain()
         wait_until(lambda: booked() == [1], "the first message is handled")
         pause(consumer="ledger", **WHO)
-        seen = lambda: [r for r in caplog.records if getattr(r, "event", "") == "pauses_changed"]  # noqa: E731 - used once
-        wait_until(lambda: len(seen()) >= 2, "the relay and the worker have read the pause")
+        wait_until(lambda: "Paused now: consumer ledger" in caplog.text, "the worker has read it")
         send(2)
+        Relay().drain()
         wait_until(lambda: booked("mailer") == [1, 2], "the other consumer has its message")
         assert booked() == [1]
         resume(consumer="ledger", by="ada")
