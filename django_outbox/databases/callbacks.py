@@ -16,7 +16,6 @@ def on_commit(callback: Callable[[], object], using: str, *, robust: bool = Fals
     Django refuses a callback there unless an ``atomic()`` block is open. It then calls it when
     autocommit is turned on again after a commit.
     """
-    connection = connections[using]
-    is_manual = not compat.in_atomic_block(connection) and not compat.autocommits(connection)
+    is_manual = compat.is_managed_by_hand(connections[using])
     with transaction.atomic(using, savepoint=False) if is_manual else nullcontext():
         transaction.on_commit(callback, using=using, robust=robust)

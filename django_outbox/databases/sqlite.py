@@ -220,7 +220,7 @@ class SQLite(Database):
         transaction of its own, and releasing it would commit.
         """
         connection = self.connection
-        if compat.in_atomic_block(connection) or compat.autocommits(connection):
+        if not compat.is_managed_by_hand(connection):
             return
         with connection.cursor() as cursor:
             if not connection.connection.in_transaction:

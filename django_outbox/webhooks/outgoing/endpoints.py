@@ -416,7 +416,7 @@ def _after_commit(work: Callable[[], object]) -> None:
 def _transaction(alias: str) -> Iterator[None]:
     """Open a transaction, or join the caller's, even one that began with ``set_autocommit(False)``."""
     database = database_for(alias)
-    is_manual = database.is_in_transaction and not compat.in_atomic_block(database.connection)
+    is_manual = compat.is_managed_by_hand(database.connection)
     with database.atomic() if is_manual else nullcontext(), database.transaction():
         yield
 
