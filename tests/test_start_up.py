@@ -96,8 +96,8 @@ PAGES = ours(
 )
 #: What only a relay, a worker or an operator's command needs.
 PROCESSES = ours(
-    "consumers.inbox deliveries.source operations.audit operations.prune relay.loop supervisor"
-    " transports"
+    "consumers.inbox deliveries.source operations.audit operations.prune relay.loop"
+    " runtime.supervisor transports"
 )
 
 

@@ -10,7 +10,7 @@ from django.utils.module_loading import import_string
 
 #: Imported by name, because it belongs to a higher layer of this package.
 _MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
-_STOP: Final = "django_outbox.relay.process.Stop"
+_STOP: Final = "django_outbox.runtime.stop.Stop"
 
 
 class MovesDeadLetters(bootsteps.StartStopStep):

@@ -23,7 +23,6 @@ from django.utils import timezone, translation
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
-from django_outbox.consumers.time_limits import Call, Interrupted, is_worker_process, running_in
 from django_outbox.databases import compat
 from django_outbox.databases.errors import lost_connection
 from django_outbox.databases.interrupting import has_open_transaction, is_autocommit_off
@@ -34,6 +33,7 @@ from django_outbox.exceptions import (
     is_interrupt,
 )
 from django_outbox.messages import Message
+from django_outbox.runtime.limits import Call, Interrupted, is_worker_process, running_in
 
 T = TypeVar("T")
 

@@ -26,7 +26,7 @@ from django_outbox.deliveries.lookout import Lookout
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.policies import listening_interval
-from django_outbox.progress import Progress
+from django_outbox.runtime.liveness import Progress
 
 #: The name of the consumer that runs Django tasks.
 TASK_CONSUMER: Final = "django-tasks"

@@ -23,17 +23,17 @@ from django.db import connections
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import retry_policy, waiting_for_new_code
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
-from django_outbox.consumers.time_limits import Call, running_in
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.runners import start_thread
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
+from django_outbox.runtime.limits import Call, running_in
+from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import claiming
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import TAKEN_OVER

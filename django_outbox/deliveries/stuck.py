@@ -18,12 +18,12 @@ from time import monotonic
 from typing import TYPE_CHECKING, Final
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.time_limits import Call, exiting_when_frozen, running_in
-from django_outbox.deliveries.runners import give_up_on, join_workers, start_thread
 from django_outbox.exceptions import OutboxError, PostponeMessage
+from django_outbox.runtime.limits import Call, exiting_when_frozen, running_in
+from django_outbox.runtime.threads import give_up_on, join_workers, start_thread
 
 if TYPE_CHECKING:
-    from django_outbox.relay.process import Stop
+    from django_outbox.runtime.stop import Stop
     from django_outbox.transports import Worker
 
 logger = logging.getLogger("django_outbox.consumers")

@@ -12,16 +12,16 @@ from django.db import Error as DatabaseError
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import serving
 from django_outbox.deliveries.dispatch import Dispatcher
-from django_outbox.deliveries.recycling import Overtime, Quota, Until
-from django_outbox.deliveries.runners import in_parallel
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.stuck import Warden
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.runtime.recycling import Overtime, Quota, Until
+from django_outbox.runtime.threads import in_parallel
 from django_outbox.transports import Worker
 from django_outbox.transports.turns import Turns
 
 if TYPE_CHECKING:
-    from django_outbox.relay.process import Stop
+    from django_outbox.runtime.stop import Stop
 
 #: A thread counts as stuck once its handler has run for this many seconds. If all threads are
 #: stuck, a spare thread serves the other consumers.

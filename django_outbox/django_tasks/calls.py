@@ -46,7 +46,6 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
-from django_outbox.consumers.time_limits import running_in
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
@@ -93,6 +92,7 @@ from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
 from django_outbox.producer import enqueue, uuid7
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.runtime.limits import running_in
 from django_outbox.signals import notify
 from django_outbox.tenants import (
     TENANT_HEADER,

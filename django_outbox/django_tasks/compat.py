@@ -26,7 +26,7 @@ import django
 from asgiref.sync import AsyncToSync, async_to_sync, iscoroutinefunction
 from django.utils.module_loading import import_string
 
-from django_outbox.consumers.time_limits import running_in
+from django_outbox.runtime.limits import running_in
 
 if TYPE_CHECKING:
     from django.tasks.base import Task, TaskResult

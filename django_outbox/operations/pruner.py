@@ -14,7 +14,7 @@ from django_outbox.logs import class_name
 from django_outbox.operations.prune import prune
 
 if TYPE_CHECKING:
-    from django_outbox.relay.process import Stop
+    from django_outbox.runtime.stop import Stop
 
 logger = logging.getLogger("django_outbox.operations.prune")
 

@@ -29,13 +29,11 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.fan_out import relaying
-from django_outbox.deliveries.runners import start_thread
 from django_outbox.history.figures import RELAYS
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import Delivery
 from django_outbox.policies import UnroutablePolicy, retry_delay
-from django_outbox.progress import Progress
 from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
@@ -50,11 +48,14 @@ from django_outbox.relay.policy import (
     Postponements,
     settlements,
 )
-from django_outbox.relay.process import Stop, Wakeup, wakeup_for
+from django_outbox.relay.process import Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
+from django_outbox.runtime.liveness import Progress
+from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.threads import start_thread
 from django_outbox.schedules.registry import all_schedules
 from django_outbox.schedules.scheduler import Scheduler
 from django_outbox.tenants import claiming

@@ -61,9 +61,9 @@ def _publish(alias: str, ids: tuple[int, int]) -> None:
     from django_outbox.deliveries.destinations import routed_consumers
     from django_outbox.deliveries.runners import drain_together, registered_runners
     from django_outbox.deliveries.workers import DeliveryWorkers
-    from django_outbox.relay.process import Stop
     from django_outbox.relay.runner import RelayRunner
     from django_outbox.relay.threads import RelayWithMail
+    from django_outbox.runtime.stop import Stop
 
     _thread.is_publishing = True
     try:

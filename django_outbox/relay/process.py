@@ -1,20 +1,14 @@
-"""Stop a relay on request, and wake an idle relay when there is work."""
+"""Wake an idle relay when there is work."""
 
 from __future__ import annotations
 
 import logging
-import os
 import random
-import selectors
-import signal
-import threading
 from collections import deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from collections.abc import Callable
 from datetime import timedelta
 from math import inf
 from time import monotonic
-from typing import Any
 
 from django.db import NotSupportedError
 
@@ -23,165 +17,9 @@ from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.policies import listening_interval
+from django_outbox.runtime.stop import Stop
 
 logger = logging.getLogger(__name__)
-
-#: The exit code after a second signal.
-EXIT_AT_ONCE = 130
-#: Seconds between two checks of whether the parent process is still running.
-_PARENT_INTERVAL = 1.0
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
-
-
-class Stop:
-    """A flag that asks a relay or a worker to stop. Threads can sleep until it is set.
-
-    ``set()`` takes no lock, because it may run in a signal handler that has interrupted ``wait()``.
-    """
-
-    def __init__(self) -> None:
-        self.reason = ""
-        """Why the stop was requested. It is empty until ``set()`` is called."""
-        self.asked_at = inf
-        """The monotonic time at which the stop was requested."""
-        self.is_error = False
-        """Whether the stop was requested because a part of the process has failed."""
-        self._read_fd, self._write_fd = os.pipe()
-
-    @property
-    def is_set(self) -> bool:
-        """Return whether a stop has been requested."""
-        return self.reason != ""
-
-    def set(self, reason: str = "stop") -> None:
-        """Request a stop. It is safe to call this in a signal handler and from any thread.
-
-        :param reason: A non-empty description of the request, for the log.
-        """
-        if not self.reason:
-            self.asked_at = monotonic()
-            self.reason = reason
-            os.write(self._write_fd, b"x")
-
-    def fail(self, reason: str) -> None:
-        """Request a stop because of an error, unless one has been requested already."""
-        self.is_error |= not self.reason
-        self.set(reason)
-
-    def wait(self, seconds: float) -> bool:
-        """Sleep until a stop is requested or the timeout has passed.
-
-        :param seconds: The timeout.
-        :returns: Whether a stop has been requested.
-        """
-        with selectors.DefaultSelector() as selector:
-            selector.register(self._read_fd, selectors.EVENT_READ)
-            return bool(selector.select(max(seconds, 0.0)))
-
-    def fileno(self) -> int:
-        """Return a file descriptor that becomes readable when a stop is requested."""
-        return self._read_fd
-
-    def close(self) -> None:
-        """Close the file descriptors."""
-        os.close(self._read_fd)
-        os.close(self._write_fd)
-
-
-@contextmanager
-def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterator[Stop]:
-    """Yield a ``Stop`` that SIGTERM and SIGINT set. A second signal ends the process immediately.
-
-    ``before_exit`` is called just before that. Only the main thread can handle signals, so in other
-    threads no signal sets the ``Stop``.
-    """
-    stop, is_first = Stop(), True
-
-    def handle(number: int, frame: object) -> None:
-        nonlocal is_first
-        if not is_first:  # The Stop may also be set for other reasons, such as recycling.
-            before_exit()
-            os._exit(EXIT_AT_ONCE)
-        is_first = False
-        stop.set(signal.Signals(number).name)
-
-    is_main = threading.current_thread() is threading.main_thread()
-    handlers = dict.fromkeys(STOP_SIGNALS, handle) if is_main else {}
-    with closing(stop), signal_handlers(handlers):
-        yield stop
-
-
-@contextmanager
-def stop_with_parent(pid: int) -> Iterator[Stop]:
-    """Yield a ``Stop`` that is set on SIGTERM or when the parent process ``pid`` ends.
-
-    A second SIGTERM is ignored, because both the process manager and the parent may send one.
-    SIGINT is ignored too: a terminal sends it to the whole process group, and the parent handles
-    it. Call this function in the main thread.
-    """
-    stop = Stop()
-
-    def watch() -> None:
-        while not stop.wait(_PARENT_INTERVAL):
-            if os.getppid() != pid:
-                stop.set("the parent process has ended")
-
-    handlers = {
-        signal.SIGTERM: lambda number, frame: stop.set("SIGTERM"),
-        signal.SIGINT: signal.SIG_IGN,
-    }
-    with closing(stop), signal_handlers(handlers):
-        watching = threading.Thread(target=watch, name="django_outbox parent", daemon=True)
-        watching.start()
-        try:
-            yield stop
-        finally:
-            stop.set()
-            watching.join()
-
-
-#: The handlers that each open ``signal_handlers()`` block has replaced, outermost first.
-_replaced: list[dict[signal.Signals, Any]] = []
-_forking = threading.local()
-
-
-@contextmanager
-def signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
-    """Use these signal handlers in the block. A process that is forked meanwhile does not inherit them."""
-    previous = {number: signal.signal(number, handler) for number, handler in handlers.items()}
-    if previous:
-        _replaced.append(previous)
-    try:
-        yield
-    finally:
-        if previous and _replaced:
-            _restore(_replaced.pop())
-
-
-def _restore(handlers: Mapping[signal.Signals, Any]) -> None:
-    for number, handler in handlers.items():
-        signal.signal(number, signal.SIG_DFL if handler is None else handler)
-
-
-def _before_fork() -> None:
-    # Python discards a signal that reaches the child before _in_child() has run.
-    _forking.mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS) if _replaced else None
-
-
-def _after_fork() -> None:
-    if (mask := getattr(_forking, "mask", None)) is not None:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-
-
-def _in_child() -> None:
-    while _replaced:
-        _restore(_replaced.pop())
-    _after_fork()
-
-
-if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(before=_before_fork, after_in_parent=_after_fork, after_in_child=_in_child)
-
 
 _random = random.SystemRandom()
 #: Before a sleep longer than this many seconds, ask the database when the next row is due.

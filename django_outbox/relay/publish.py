@@ -39,8 +39,8 @@ from django_outbox.publishers.base import (
     unexpected_error,
 )
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
-from django_outbox.relay.process import Stop
 from django_outbox.routing import Ordering
+from django_outbox.runtime.stop import Stop
 from django_outbox.tenants import refusals
 
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 
 
 @dataclass(frozen=True, slots=True)

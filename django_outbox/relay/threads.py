@@ -14,11 +14,11 @@ from typing import Any
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import Database
-from django_outbox.deliveries.runners import start_thread
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.relay.settle import Totals
 from django_outbox.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
+from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.threads import start_thread
 
 
 def without_mail(settings: OutboxSettings) -> OutboxSettings:

@@ -26,7 +26,7 @@ from django_outbox.tenants import claiming
 from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
-    from django_outbox.relay.process import Stop
+    from django_outbox.runtime.stop import Stop
 
 logger = logging.getLogger(__name__)
 

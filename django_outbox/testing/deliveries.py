@@ -16,8 +16,8 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.messages import Message
-from django_outbox.relay.process import Stop
 from django_outbox.routing import Route, Routes
+from django_outbox.runtime.stop import Stop
 from django_outbox.signals import consumer_failed
 
 #: The retry delay that consumers get during ``Outbox.drain()``, so that no retry becomes due in a

@@ -48,11 +48,11 @@ from django_outbox.consumers.policy import (
     combined,
 )
 from django_outbox.consumers.registry import Consumer, all_consumers
-from django_outbox.consumers.time_limits import Call, running_calls
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
 from django_outbox.routing import overlap
+from django_outbox.runtime.limits import Call, running_calls
 from django_outbox.signals import message_unwanted, notify
 from django_outbox.tenants import tenant_of
 from django_outbox.transports.base import (

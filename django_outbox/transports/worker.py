@@ -17,12 +17,12 @@ from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
 from django_outbox.consumers.registry import Consumer, all_consumers
-from django_outbox.consumers.time_limits import Call
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.history.recorder import recording
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.policies import retry_delay
+from django_outbox.runtime.limits import Call
 from django_outbox.transports.base import (
     Incoming,
     KeptAlive,

@@ -39,8 +39,8 @@ from django_outbox.databases import Database, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.routing import EVERY_TOPIC, NO_TOPIC
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
 from tests.support.threads import Worker

@@ -7,7 +7,7 @@ from django.conf import settings
 from django.db import connection
 
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.support.children import Say
 from tests.support.rabbitmq import blocking_connection
 from tests.support.relay_children import rabbitmq_outbox

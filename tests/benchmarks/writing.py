@@ -62,7 +62,7 @@ def issue() -> None:
 def relay(say: Say, wakeup: str) -> None:
     """A relay, until it is killed."""
     from django_outbox.relay.loop import Relay
-    from django_outbox.relay.process import Stop
+    from django_outbox.runtime.stop import Stop
 
     settings.OUTBOX = {**settings.OUTBOX, "WAKEUP": wakeup}
     say("started")

@@ -20,8 +20,8 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.pauses import active_pauses, pause, resume
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.routing import TopicSelection
+from django_outbox.runtime.stop import Stop
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, wait_until

@@ -19,7 +19,7 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
 from tests.support.threads import Worker, elsewhere, wait_until

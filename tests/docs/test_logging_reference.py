@@ -20,7 +20,7 @@ from django_outbox.consumers.delivery import deliver
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.messages import received
 from tests.support.threads import Worker, wait_until

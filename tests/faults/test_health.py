@@ -15,7 +15,7 @@ from django_outbox.models import OutboxMessage
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.health import BrokerProbes, Condition, ReadinessFile
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.support.plants import plant

@@ -17,7 +17,7 @@ from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.prune import Pruned, prune
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
 from tests.support.isolation import isolation

@@ -14,8 +14,8 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import EXIT_AT_ONCE, Stop
 from django_outbox.relay.settle import Totals
+from django_outbox.runtime.stop import EXIT_AT_ONCE, Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
 from tests.support.relay_children import rabbitmq_outbox, relay_process

@@ -13,8 +13,8 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.relay.settle import Totals
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.aliases import set_up
 from tests.support.outages import database_away

@@ -12,7 +12,7 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.models import Delivery
-from django_outbox.relay.process import stop_on_signals
+from django_outbox.runtime.stop import stop_on_signals
 from tests.support.deliveries import SETTINGS, states
 from tests.support.threads import PATIENCE, wait_until
 from tests.support.workers import workers

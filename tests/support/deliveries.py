@@ -14,7 +14,7 @@ from django_outbox import enqueue
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.models import Delivery
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.support.threads import Worker
 from tests.testapp.models import LedgerEntry
 

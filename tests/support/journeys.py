@@ -14,8 +14,8 @@ from django_outbox.consumers.registry import Handler
 from django_outbox.models import OutboxMessage
 from django_outbox.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.relay.settle import Totals
+from django_outbox.runtime.stop import Stop
 from tests.support.plants import Plant
 
 

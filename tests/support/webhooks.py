@@ -10,7 +10,7 @@ from django_outbox import enqueue
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.webhooks import TENANT, webhook_event
 from django_outbox.webhooks.outgoing.declarations import forget_webhook_event
 from django_outbox.webhooks.outgoing.health_events import TOPICS

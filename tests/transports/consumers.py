@@ -8,15 +8,16 @@ from collections import Counter
 from django.db import connection
 
 from django_outbox import Message
-from django_outbox.consumers import consumer, heartbeat, time_limits
+from django_outbox.consumers import consumer, heartbeat
 from django_outbox.relay import health
+from django_outbox.runtime import limits
 from tests.testapp.models import LedgerEntry
 from tests.transports.behaviour import act, never_return, note
 
 if seconds := os.environ.get("CHILD_HEARTBEAT"):
     heartbeat.INTERVAL = health.HEARTBEAT_INTERVAL = health.PROBE_INTERVAL = float(seconds)
 if seconds := os.environ.get("CHILD_GRACE"):
-    time_limits.GRACE = float(seconds)
+    limits.GRACE = float(seconds)
     consumer("patient.*", name="patient", timeout=600)(act)
 
 

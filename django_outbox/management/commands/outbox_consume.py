@@ -24,7 +24,6 @@ from django_outbox.deliveries.destinations import (
     delivering_publishers,
 )
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.deliveries.recycling import Quota
 from django_outbox.deliveries.runners import (
     Runner,
     drain_together,
@@ -50,12 +49,13 @@ from django_outbox.management.process import (
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop, stop_on_signals, stop_with_parent
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail
-from django_outbox.supervisor.child import Parent
-from django_outbox.supervisor.parent import Supervisor
-from django_outbox.supervisor.reloading import reloader_pid, run_with_reloader
+from django_outbox.runtime.child import Parent
+from django_outbox.runtime.recycling import Quota
+from django_outbox.runtime.reloading import reloader_pid, run_with_reloader
+from django_outbox.runtime.stop import Stop, stop_on_signals, stop_with_parent
+from django_outbox.runtime.supervisor import Supervisor
 from django_outbox.transports.worker import Worker, share_pass, share_process
 
 #: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.

@@ -48,7 +48,6 @@ from django_outbox.relay.health import (
     Watcher,
 )
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop, stop_on_signals
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail, without_mail
 from django_outbox.routing import (
@@ -59,6 +58,7 @@ from django_outbox.routing import (
     fitting_topic,
     pattern_regex,
 )
+from django_outbox.runtime.stop import Stop, stop_on_signals
 
 
 class Command(ProcessCommand):

@@ -22,7 +22,6 @@ from django_outbox.consumers.headers import dead_letter_headers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
-from django_outbox.deliveries.runners import start_thread
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import UnknownTenant, configured
@@ -40,13 +39,14 @@ from django_outbox.operations.dead_letters.queues import (
     own_stores,
 )
 from django_outbox.publishers.registry import all_brokers
+from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import TENANT_HEADER, tenant_of
 from django_outbox.text import printable, shortened
 from django_outbox.transports import Incoming, SourceMisconfigured, SourceUnavailable
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import QueueMonitor
-    from django_outbox.relay.process import Stop
+    from django_outbox.runtime.stop import Stop
 
 __all__ = ["store_dead_letter"]
 

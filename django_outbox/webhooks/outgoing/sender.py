@@ -32,7 +32,7 @@ from django_outbox.history.figures import TOTAL
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs import class_name
 from django_outbox.pauses.state import INTERVAL, PauseWatch
-from django_outbox.progress import Progress
+from django_outbox.runtime.liveness import Progress
 from django_outbox.signals import notify, webhooks_attempted
 from django_outbox.tenants import claiming
 from django_outbox.transports.base import Stop

@@ -19,7 +19,7 @@ from django_outbox.deliveries.table import Statement
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.deliveries import _statement
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.benchmarks.workers_project.tasks import insert
 
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")

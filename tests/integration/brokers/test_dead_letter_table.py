@@ -26,7 +26,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.rabbitmq.subscription import Delivery
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.conftest import WITH_MONGODB
 from tests.integration.brokers.test_dead_letters import give_up
 from tests.integration.encryption.conftest import entry, rings

@@ -19,9 +19,9 @@ from django_outbox.consumers import Consumer, Processed, consumer, lost_connecti
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode
-from django_outbox.consumers.time_limits import running_calls
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.relay.process import stop_on_signals
+from django_outbox.runtime.limits import running_calls
+from django_outbox.runtime.stop import stop_on_signals
 from django_outbox.transports.memory import InMemorySource
 from django_outbox.transports.worker import Worker, share_process
 from tests.support.messages import received

@@ -11,7 +11,6 @@ from django.core.management import call_command
 from django.db import Error as DatabaseError
 from django.db import InterfaceError, connection, connections, transaction
 
-from django_outbox import progress
 from django_outbox.consumers import consumer
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.registry import isolated_registry
@@ -23,6 +22,7 @@ from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
+from django_outbox.runtime import liveness
 from tests.support.aliases import set_up
 from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
 from tests.support.pgbouncer import pgbouncer
@@ -441,14 +441,14 @@ def test_a_process_is_not_alive_while_one_of_its_loops_hangs(
     database, outbox_settings, monkeypatch, tmp_path, loop, method
 ):
     outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.2, BREAKER_CAP=1)
-    monkeypatch.setattr(progress, "_SHORTEST", 1)
+    monkeypatch.setattr(liveness, "_SHORTEST", 1)
     consumer("order.placed", name="ledger")(book)
     alive, goes_on, call = tmp_path / "alive", threading.Event(), getattr(loop, method)
     monkeypatch.setattr(loop, method, lambda *args: goes_on.wait(PATIENCE) and call(*args))
 
     with running("--relay", "--concurrency=2", f"--liveness-file={alive}"), ExitStack() as cleanup:
         cleanup.callback(goes_on.set)
-        wait_until(progress.is_hanging, "the loop has missed its deadline")
+        wait_until(liveness.is_hanging, "the loop has missed its deadline")
         time.sleep(0.2)
         alive.unlink(missing_ok=True)
         time.sleep(2)

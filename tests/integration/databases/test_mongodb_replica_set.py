@@ -20,7 +20,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.support.mongodb import failing, with_options
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, wait_until

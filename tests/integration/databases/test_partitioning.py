@@ -25,7 +25,7 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.partitioned import database, migrate, partitioned
 from tests.support.services import session_name

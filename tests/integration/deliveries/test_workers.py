@@ -15,12 +15,13 @@ from django.test import override_settings
 from django_outbox import Unique
 from django_outbox.consumers import consumer
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import recycling, source, workers
+from django_outbox.deliveries import source, workers
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.vendors import PostgreSQLStore
 from django_outbox.models import Delivery, ProcessedMessage
 from django_outbox.relay.loop import Relay
+from django_outbox.runtime import recycling
 from tests.conftest import EVERY_DATABASE, point_default_at
 from tests.support.children import Child
 from tests.support.deliveries import (

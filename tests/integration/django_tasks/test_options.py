@@ -14,12 +14,12 @@ from django.core.checks import run_checks
 from django.utils import timezone
 
 from django_outbox.consumers.registry import consumer_named
-from django_outbox.consumers.time_limits import Call
 from django_outbox.deliveries.destinations import database_publishers, store_consumers
 from django_outbox.django_tasks import non_atomic, task_options
 from django_outbox.django_tasks.compat import framework_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, TimeLimitExceeded
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.runtime.limits import Call
 from django_outbox.testing import Outbox
 from tests.conftest import EVERY_DATABASE
 from tests.support import journeys

@@ -33,9 +33,9 @@ from django_outbox.mail import EmailBackend
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.routing import EVENT_KINDS
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND

@@ -19,7 +19,7 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.models import Attempt, Endpoint
 from django_outbox.webhooks.outgoing.sender import Sender

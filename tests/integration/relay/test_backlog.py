@@ -12,7 +12,7 @@ from django_outbox.databases import postgresql
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import loop, policy
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.integration.relay.test_relay import enqueued, relay_to, rows
 from tests.support.bulk_rows import fill, text

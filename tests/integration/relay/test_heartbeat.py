@@ -14,8 +14,8 @@ from django_outbox.operations.prune import prune
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.routing import TopicSelection
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
 from tests.support.threads import Worker, wait_until

@@ -25,9 +25,9 @@ from django_outbox.operations.requeue import requeue
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health, loop, publish
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
 from django_outbox.relay.settle import Totals
 from django_outbox.routing import TopicSelection
+from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up

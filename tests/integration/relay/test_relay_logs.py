@@ -14,7 +14,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.management.process import console_log
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop
+from django_outbox.runtime.stop import Stop
 from tests.support.rabbitmq import Node
 from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import Worker, wait_until

@@ -20,7 +20,6 @@ from django_outbox.consumers.policy import GiveUp, Processed
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import read_clock
-from django_outbox.deliveries.runners import in_parallel, start_thread
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import Delivery, OutboxMessage
@@ -28,7 +27,8 @@ from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.messages.changes import requeue
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.process import Stop, stop_on_signals
+from django_outbox.runtime.stop import Stop, stop_on_signals
+from django_outbox.runtime.threads import in_parallel, start_thread
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.support.messages import received

@@ -6,7 +6,8 @@ from datetime import timedelta
 
 import pytest
 
-from django_outbox.relay.process import Stop, Wakeup
+from django_outbox.relay.process import Wakeup
+from django_outbox.runtime.stop import Stop
 
 
 class Listener:

@@ -18,7 +18,7 @@ from django_outbox.management.process import (
     recording_history,
 )
 from django_outbox.relay.health import LivenessFile
-from django_outbox.relay.process import stop_on_signals
+from django_outbox.runtime.stop import stop_on_signals
 
 
 class Command(ProcessCommand):

@@ -20,7 +20,7 @@ from django.apps import apps
 from django.utils import autoreload
 
 from django_outbox.conf import outbox_settings
-from django_outbox.relay.process import stop_on_signals
+from django_outbox.runtime.stop import stop_on_signals
 
 logger = logging.getLogger("django_outbox.consumers")
 

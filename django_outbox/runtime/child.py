@@ -19,7 +19,7 @@ from django.db import connections
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.relay.process import STOP_SIGNALS, Stop, signal_handlers
+from django_outbox.runtime.stop import STOP_SIGNALS, Stop, signal_handlers
 
 #: The seconds between two reports to the supervisor.
 _INTERVAL: Final = 0.5

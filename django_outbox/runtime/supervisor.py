@@ -21,8 +21,8 @@ from typing import Any, Final, Protocol
 
 from django.core.management.base import CommandError
 
-from django_outbox.relay.process import Stop
-from django_outbox.supervisor.child import Parent, fork
+from django_outbox.runtime.child import Parent, fork
+from django_outbox.runtime.stop import Stop
 
 logger = logging.getLogger("django_outbox.consumers")
 

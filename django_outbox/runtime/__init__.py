@@ -1,0 +1,4 @@
+"""The owner of a process: signals, threads, time limits and child processes.
+
+See docs/decisions/supervisor.md.
+"""
