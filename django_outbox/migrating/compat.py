@@ -27,6 +27,21 @@ def wrap(
     setattr(migration, name, partial(around, getattr(migration, name)))
 
 
+def declines_transactions(connection: Any) -> bool:
+    """Return whether the backend runs atomic migrations without a transaction, although it could use one."""
+    return bool(
+        connection.features.can_rollback_ddl
+        and not connection.schema_editor(atomic=True).atomic_migration
+    )
+
+
+def postgresql_editor(connection: Any, atomic: bool) -> Any:
+    """Return Django's own schema editor for PostgreSQL, whichever one the backend prefers."""
+    from django.db.backends.postgresql.schema import DatabaseSchemaEditor  # It imports psycopg.
+
+    return DatabaseSchemaEditor(connection, atomic=atomic)
+
+
 def run_deferred_sql(editor: Any) -> None:
     """Run the statements that the editor has saved for the end, such as those for new indexes."""
     for statement in editor.deferred_sql:

@@ -11,7 +11,7 @@ from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from time import sleep
-from typing import Any, Final, TextIO, TypeVar
+from typing import Any, Final, Literal, TextIO, TypeVar
 
 from django.db import DatabaseError, connections, router, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -45,7 +45,10 @@ def limit_waits(plan: compat.Plan, alias: str, stdout: TextIO | None) -> None:
             patience = _Patience(migration, connection, stdout)
             is_atomic = migration.atomic and connection.vendor == "postgresql"
             around = patience.as_a_whole if is_atomic else patience.by_statement
-            compat.wrap(migration, "unapply" if backwards else "apply", around)
+            name: Literal["apply", "unapply"] = "unapply" if backwards else "apply"
+            compat.wrap(migration, name, around)
+            if compat.declines_transactions(connection):
+                compat.wrap(migration, name, patience.with_djangos_editor)
 
 
 def _is_ours(migration: Migration) -> bool:
@@ -61,6 +64,15 @@ class _Patience:
     migration: Migration
     connection: BaseDatabaseWrapper
     stdout: TextIO | None
+
+    def with_djangos_editor(self, step: compat.Step, state: Any, editor: Any) -> Any:
+        """Run the migration as Django's own PostgreSQL backend would, so that it is never half applied.
+
+        The editor of django-pg-zero-downtime-migrations commits each statement, and builds every
+        index concurrently, which a transaction or a partitioned table does not allow.
+        """
+        with compat.postgresql_editor(self.connection, self.migration.atomic) as djangos:
+            return step(state, djangos)
 
     def as_a_whole(self, step: compat.Step, state: Any, editor: Any) -> Any:
         """Repeat the whole migration. Rolling back to a savepoint releases the locks it already has."""

@@ -309,6 +309,59 @@ def test_a_projects_migration_that_partitions_the_outbox_waits_in_the_same_way(
     assert OutboxMessage.objects.count() == 2
 
 
+@pytest.fixture
+def zero_downtime_backend(database, monkeypatch, settings):
+    """That backend differs from Django's only in its schema editor."""
+    from django_zero_downtime_migrations.backends.postgres.base import DatabaseWrapper
+
+    settings.ZERO_DOWNTIME_MIGRATIONS_RAISE_FOR_UNSAFE = True
+    settings.ZERO_DOWNTIME_MIGRATIONS_LOCK_TIMEOUT = "100ms"
+    settings.ZERO_DOWNTIME_MIGRATIONS_STATEMENT_TIMEOUT = "100ms"
+    backend = type(connections["default"])
+    monkeypatch.setattr(backend, "SchemaEditorClass", DatabaseWrapper.SchemaEditorClass)
+    monkeypatch.setattr(connection.features, "supports_combined_alters", False)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
+    zero_downtime_backend, monkeypatch
+):
+    before = schema()
+
+    def meanwhile():
+        assert "django_outbox_consumerprocess" not in in_another_session(insert())
+
+    try:
+        migrate("django_outbox", "zero")
+        migrate("django_outbox", "0013")
+        with backup(monkeypatch, meanwhile):
+            migrate()
+    finally:
+        migrate()
+    assert schema() == before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_migration_that_is_stopped_on_the_zero_downtime_backend_can_be_finished(
+    zero_downtime_backend,
+):
+    def stop_at_the_first_index(execute, sql, params, many, context):
+        if sql.startswith("CREATE INDEX"):
+            raise KeyboardInterrupt
+        return execute(sql, params, many, context)
+
+    before = schema()
+    try:
+        migrate("django_outbox", "0019")
+        with connection.execute_wrapper(stop_at_the_first_index), pytest.raises(KeyboardInterrupt):
+            migrate()
+    finally:
+        migrate()
+    assert schema() == before
+
+
 @pytest.mark.parametrize("database", ["mongodb"], indirect=True)
 def test_a_rollback_on_mongodb_is_not_refused_because_it_keeps_the_documents(database):
     write(database, new_message())
