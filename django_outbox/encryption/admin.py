@@ -21,25 +21,41 @@ from django_outbox.encryption.normalisers import normalise
 __all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 
 
+class _NoPlaintextFields(tuple[str, ...]):
+    """An empty ``search_fields`` that is true, as Django's check of ``autocomplete_fields`` demands."""
+
+    def __bool__(self) -> bool:
+        return True
+
+
 class BlindSearchMixin:
     """A ``ModelAdmin`` mixin that lets the search box find exact values of encrypted fields.
 
     List the fields in ``blind_search_fields``, for example ``["tax_id"]``. A row matches if one of
     these fields equals the search term after normalising, or if ``search_fields`` match. A field is
     skipped if the search term is not a possible value for it.
+
+    Other admins can name the model in ``autocomplete_fields`` even if it has no ``search_fields``.
     """
 
     blind_search_fields: tuple[str, ...] | list[str] = ()
 
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if self.blind_search_fields and not getattr(self, "search_fields", ()):
+            vars(self)["search_fields"] = _NoPlaintextFields()
+
     def get_search_fields(self, request: Any) -> Any:
         """Return the searched fields. Django hides the search box if there are none."""
-        return super().get_search_fields(request) or self.blind_search_fields  # type: ignore[misc]  # a mixin
+        fields = super().get_search_fields(request)  # type: ignore[misc]  # a mixin
+        is_empty = not fields or isinstance(fields, _NoPlaintextFields)
+        return self.blind_search_fields if is_empty else fields
 
     def get_search_results(
         self, request: Any, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
         """Return the rows that match ``search_fields`` or have exactly this encrypted value."""
-        clear_fields = getattr(self, "search_fields", ())
+        clear_fields = list(getattr(self, "search_fields", None) or ())
         found, may_repeat = queryset.none(), False
         if clear_fields:
             found, may_repeat = super().get_search_results(request, queryset, search_term)  # type: ignore[misc]  # a mixin

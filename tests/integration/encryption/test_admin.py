@@ -11,13 +11,15 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import User
+from django.db import connection
 from django.http import HttpRequest, HttpResponse
 from django.test import Client, RequestFactory
+from django.test.utils import CaptureQueriesContext
 from django.urls import path
 from django.views.debug import get_default_exception_reporter_filter, technical_500_response
 
 from django_outbox.encryption.admin import BlindSearchMixin
-from tests.encryptionapp.models import Customer, Everything
+from tests.encryptionapp.models import Customer, Everything, Order
 from tests.integration.encryption.conftest import put_stored, stored
 
 pytestmark = pytest.mark.usefixtures("closed_cursors")
@@ -40,13 +42,23 @@ class EverythingAdmin(BlindSearchMixin, admin.ModelAdmin):  # type: ignore[type-
     blind_search_fields = ["email", "integer"]
 
 
+blind_site = admin.AdminSite("blind")
+blind_site.register(Order, autocomplete_fields=["customer"])
+
+
+@admin.register(Customer, site=blind_site)
+class BlindCustomerAdmin(BlindSearchMixin, admin.ModelAdmin):  # type: ignore[type-arg]
+    ordering = ["pk"]
+    blind_search_fields = ["tax_id"]
+
+
 def fails(request: HttpRequest) -> HttpResponse:
     row = Customer.objects.only("name").get(name="n")
     Customer.objects.filter(pk=row.pk).values_list("tax_id", "notes")[0]
     raise AssertionError
 
 
-urlpatterns = [path("admin/", site.urls), path("fails/", fails)]
+urlpatterns = [path("admin/", site.urls), path("blind/", blind_site.urls), path("fails/", fails)]
 
 
 @pytest.fixture
@@ -99,6 +111,24 @@ def test_the_search_box_finds_whole_sealed_values(asked: str, found: set[str], c
     page = client.get("/admin/encryptionapp/customer/", {"q": asked})
     assert {row.name for row in page.context["cl"].result_list} == found
     assert 'name="q"' in page.content.decode()
+
+
+def test_autocomplete_needs_no_search_fields_and_keeps_the_term_from_the_database(client: Client):
+    assert blind_site.check(None) == []
+    row = Customer.objects.create(name="n", tax_id=SECRET)
+    other = Customer.objects.create(name="other")
+
+    def found(term):
+        field = {"app_label": "encryptionapp", "model_name": "order", "field_name": "customer"}
+        results = client.get("/blind/autocomplete/", {**field, "term": term}).json()["results"]
+        return [int(each["id"]) for each in results]
+
+    with CaptureQueriesContext(connection) as queries:
+        assert found(SECRET) == [row.pk]
+        assert "encryptionapp_customer" in str(queries.captured_queries)
+        assert SECRET not in str(queries.captured_queries)
+    assert found("other") == []
+    assert found("") == [row.pk, other.pk]
 
 
 def test_the_search_box_is_there_for_sealed_fields_alone(client: Client):
