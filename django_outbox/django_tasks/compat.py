@@ -83,13 +83,12 @@ class Framework:
         values["status"] = self._statuses[status]
         if "metadata" in self._fields:  # Only version 0.11.
             values["metadata"] = {}
-        result: TaskResult[..., Any]
+        build: Callable[..., TaskResult[..., Any]] = self._classes.TaskResult
         if "errors" in self._fields:
             values["errors"] = [self._classes.TaskError(**each) for each in errors]
-            result = self._classes.TaskResult(**values)
-            return result
+            return build(**values)
         # Before version 0.8, a result has only the last error, and no list of attempts.
-        result = self._classes.TaskResult(**{name: values[name] for name in self._fields})
+        result = build(**{name: values[name] for name in self._fields})
         if errors and status == FAILED:
             self.update(
                 result,

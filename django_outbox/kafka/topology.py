@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Final
+from typing import Any, Final
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are exported, but not typed so
@@ -72,7 +72,8 @@ def _admin(options: KafkaOptions) -> Iterator[AdminClient]:
     """
     handshakes = Handshakes()
     try:
-        admin = AdminClient(options.admin_config() | {"error_cb": handshakes.note})
+        config: dict[str, Any] = options.admin_config() | {"error_cb": handshakes.note}
+        admin = AdminClient(config)
     except (KafkaException, TypeError, ValueError) as error:
         raise refused_config(error, options) from None
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import smtplib
+from collections.abc import Callable
 from contextlib import suppress
 from time import monotonic
 from typing import Any, Final
@@ -79,7 +80,7 @@ class Connection:
 
     def _record_refusals(self, client: Any) -> None:
         """Keep the result of ``sendmail()``, which names the refused recipients. Django discards it."""
-        sendmail = client.sendmail
+        sendmail: Callable[..., dict[str, Answer]] = client.sendmail
 
         def recording(*args: Any, **kwargs: Any) -> dict[str, Answer]:
             __traceback_hide__ = True

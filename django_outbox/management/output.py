@@ -31,7 +31,7 @@ def _escaped(text: str) -> str:
 
 
 class _EscapingOutput(OutputWrapper):
-    def write(
+    def write(  # type: ignore[override]  # OutputWrapper has this signature, its base class has not
         self,
         msg: str = "",
         style_func: Callable[[str], str] | None = None,

@@ -195,7 +195,7 @@ def rotate_secret(
     now = time.time()
     ends = now + overlap.total_seconds()
     with _locked(endpoint) as (row, save):
-        old = [[row.secret, ends], *row.old_secrets] if overlap else []
+        old: list[list[Any]] = [[row.secret, ends], *row.old_secrets] if overlap else []
         kept = [[each, min(until, ends)] for each, until in old if until > now]
         save(secret=new["secret"], old_secrets=kept[:_MOST_OLD_SECRETS])
     return str(new["secret"])
