@@ -268,6 +268,7 @@ class EffectUndone(OutboxError):
 class TransactionMisused(EffectUndone):
     """A handler left a transaction open, closed the connection inside one, or let one time out.
 
+    It is also raised if a handler's ``SubjectErased`` has undone the handler's own ``erase()``.
     The transaction was rolled back, and the attempt counts as a failure.
     """
 

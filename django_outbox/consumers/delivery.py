@@ -30,6 +30,7 @@ from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.failures import NO_CONSUMER, store_failure
 from django_outbox.consumers.inbox import (
     InboxTable,
+    RefusingUndoneErasure,
     advance_all,
     call,
     failure_of,
@@ -611,7 +612,8 @@ class _Batch:
     def _commit(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
         run = partial(self._in_one_transaction, received)
         try:
-            return self.database.retrying(run)
+            with RefusingUndoneErasure():
+                return self.database.retrying(run)
         except Exception as error:
             # A larger batch is split first, to find the message about the erased person.
             if len(received) > 1 or not is_about_erased(error):

@@ -59,6 +59,7 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
     UnknownKey,
     WrongKey,
+    erasures_made,
     is_about_erased,
     provider_outage,
 )
@@ -166,11 +167,38 @@ def apply_once(declared: Consumer, message: Message, effect: Callable[[], object
         return Processed.DUPLICATE
     run = partial(_process_in_transaction, declared, message, row, database)
     try:
-        return database.retrying(partial(run, effect))
+        with RefusingUndoneErasure():
+            return database.retrying(partial(run, effect))
     except Exception as error:
         if not is_about_erased(error):
             raise
     return database.retrying(partial(run, None))
+
+
+class RefusingUndoneErasure:
+    """Replaces a ``SubjectErased`` that has rolled back an erasure with ``TransactionMisused``.
+
+    The message would otherwise be skipped as erased, although the person's data is still readable.
+    The block must contain the handler's whole transaction.
+    """
+
+    __slots__ = ("_made", "_token")
+
+    def __enter__(self) -> None:
+        self._made: list[Callable[[], bool]] = []
+        self._token = erasures_made.set(self._made)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        erasures_made.reset(self._token)
+        if not self._made:
+            return
+        if (outer := erasures_made.get()) is not None:  # A handler may process messages itself.
+            outer += self._made
+        if error is not None and is_about_erased(error) and not all(each() for each in self._made):
+            raise TransactionMisused(
+                "the handler called erase() and then raised SubjectErased, which rolled the erasure"
+                " back. Save the person's rows before erase(), or use save(update_fields=[...])"
+            ).with_traceback(error.__traceback__)
 
 
 def _process_in_transaction(
@@ -311,7 +339,8 @@ def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object
         return Processed.DUPLICATE
     processed = Processed.HANDLED
     try:
-        handle(declared, message)
+        with RefusingUndoneErasure():
+            handle(declared, message)
     except Exception as error:
         if not is_about_erased(error):
             raise

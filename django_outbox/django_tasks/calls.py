@@ -29,6 +29,7 @@ from django.utils.module_loading import import_string
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import (
     InboxCache,
+    RefusingUndoneErasure,
     apply_once,
     call_for,
     caused_by,
@@ -628,7 +629,7 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
 
 def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[..., Any]) -> None:
     __traceback_hide__ = True
-    with bound_to_tenant():
+    with RefusingUndoneErasure(), bound_to_tenant():
         returned = call_for(_IN_TRANSACTION, [message], partial(_call, message), result)
     try:
         record_success(_alias(), lambda: _succeed(message, run, returned))

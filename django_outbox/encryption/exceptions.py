@@ -6,6 +6,8 @@ message, and the key id, and they say what to do.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextvars import ContextVar
 from typing import Any
 
 
@@ -135,7 +137,8 @@ class SubjectErased(EncryptionError):
     """The person has been erased, so no data can be stored for them. The value was not written.
 
     If a consumer's handler raises this error, its changes are rolled back and the message is
-    acknowledged. To store data for a person who has come back, call ``begin_anew()`` first.
+    acknowledged, unless that rolls an erasure back. To store data for a person who has come back,
+    call ``begin_anew()`` first.
     """
 
 
@@ -146,6 +149,11 @@ class ErasureRefused(EncryptionError):
 def is_about_erased(error: BaseException) -> bool:
     """Return whether the error is ``SubjectErased``, or has one as its direct cause."""
     return isinstance(error, SubjectErased) or isinstance(error.__cause__, SubjectErased)
+
+
+#: Code that handles ``SubjectErased`` sets this to a list. Each erasure then adds a function that
+#: returns whether the erasure is still in effect, which it is not after a rollback.
+erasures_made: ContextVar[list[Callable[[], bool]] | None] = ContextVar("erasures", default=None)
 
 
 class JournalError(EncryptionError):

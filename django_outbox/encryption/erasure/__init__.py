@@ -26,7 +26,7 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 from django_outbox.encryption import compat, conf
 from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.erasure.places import Erasure, Person, Place
-from django_outbox.encryption.exceptions import InvalidSubject, JournalError
+from django_outbox.encryption.exceptions import InvalidSubject, JournalError, erasures_made
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
@@ -182,6 +182,8 @@ def destroy(rows: list[SubjectKey], using: str, *, announce: bool = True) -> Non
     for row in rows:
         row.wrapped, row.erased_at = "", row.erased_at or timezone.now()
         row.save(using=using, update_fields=["wrapped", "wrapped_by", "erased_at"])
+        if (made := erasures_made.get()) is not None:
+            made.append(subject_keys.key_rows(using).filter(pk=row.pk, wrapped="").exists)
     subject_keys.forget_last_key()
     if rows and announce:
         subject = Subject.of(rows[0].subject)

@@ -1,0 +1,126 @@
+"""A message is skipped as erased only if the handler's own erasures are still in effect."""
+
+import pytest
+from celery import Celery
+from django.db import transaction
+
+from django_outbox.consumers import consumer, process_once
+from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.policy import Ack, Processed, RetryLater
+from django_outbox.consumers.registry import consumer_named
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.django_tasks import non_atomic
+from django_outbox.django_tasks.calls import register_consumer
+from django_outbox.encryption import erase, is_erased
+from django_outbox.exceptions import TransactionMisused
+from django_outbox.models import ProcessedMessage
+from tests.integration.erasure.conftest import on_every_database, patient, subject
+from tests.integration.erasure.models import Patient
+from tests.support import deliveries
+from tests.support.messages import received
+from tests.support.tasks import task
+
+pytestmark = pytest.mark.usefixtures("clinic", "topics")
+
+
+def erase_and_save(_message=None):
+    ada = Patient.objects.earliest("pk")
+    erase(subject(ada))
+    ada.save()
+
+
+def erase_and_copy(_message):
+    erase(subject(Patient.objects.get()))
+    Patient.objects.update(ward=Patient.objects.get().name)
+
+
+def erase_in_another_consumer(message):
+    ada = Patient.objects.get()
+    process_once("inner", message, lambda _: erase(subject(ada)))
+    ada.save()
+
+
+def delivered(handler, **options):
+    consumer("#", name="close", **options)(handler)
+    return deliver(consumer_named("close"), received())
+
+
+@on_every_database
+@pytest.mark.parametrize("handler", [erase_and_save, erase_and_copy, erase_in_another_consumer])
+def test_an_erasure_that_is_rolled_back_fails_the_attempt(handler):
+    ada = patient()
+    disposition = delivered(handler)
+    assert isinstance(disposition, RetryLater)
+    assert "erase()" in disposition.reason
+    assert not is_erased(subject(ada))
+    assert not ProcessedMessage.objects.exists()
+
+
+def test_it_fails_too_if_the_error_is_about_somebody_else():
+    ada, bob = patient(), patient("Bob")
+    erase(subject(bob))
+    assert isinstance(delivered(lambda _: (erase(subject(ada)), bob.save())), RetryLater)
+
+
+def test_without_a_transaction_the_erasure_stays_and_the_message_is_skipped():
+    ada = patient()
+    assert delivered(erase_and_save, mode="seen") == Ack(Processed.ERASED)
+    assert is_erased(subject(ada))
+
+
+def test_the_handlers_own_transaction_counts_too():
+    patient()
+    assert isinstance(delivered(transaction.atomic(erase_and_save), mode="seen"), RetryLater)
+
+
+def test_in_a_batch_only_that_message_fails():
+    patient()
+    messages = [received() for _ in range(3)]
+
+    @consumer("#", name="close", batch=10)
+    def close(batch):
+        if messages[1].id in {each.id for each in batch}:
+            erase_and_save()
+
+    dispositions = deliver_batch(consumer_named("close"), messages)
+    assert [type(each) for each in dispositions] == [Ack, RetryLater, Ack]
+
+
+@task
+def close_account():
+    erase_and_save()
+
+
+@task
+@non_atomic
+def close_account_in_own_transaction():
+    with transaction.atomic():
+        erase_and_save()
+
+
+@pytest.mark.parametrize("close", [close_account, close_account_in_own_transaction])
+def test_a_django_task_is_retried(close, settings, outbox_settings):
+    settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+    outbox_settings(**deliveries.SETTINGS, CONSUMERS={"BACKOFF_BASE": 10**6, "BACKOFF_CAP": 10**6})
+    register_consumer()
+    store_consumers()
+    patient()
+    result = close.enqueue()
+    deliveries.consume("--skip-checks")
+    result.refresh()
+    assert deliveries.states("django-tasks") == [("pending", 1)]
+    assert (result.status, result.errors[0].exception_class) == ("READY", TransactionMisused)
+
+
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}])
+def test_a_celery_task_fails(options):
+    patient()
+    app = Celery("project", broker="memory://", set_as_current=False)
+
+    @app.task(base=ConsumerTask, name="close", shared=False, max_retries=1, **options)
+    def close(message):
+        erase_and_save()
+
+    assert isinstance(close.apply(({},)).result, TransactionMisused)
+    assert not ProcessedMessage.objects.exists()
