@@ -26,6 +26,7 @@ from django.utils.translation import gettext, gettext_lazy, gettext_noop
 from django_outbox.encryption import compat, conf
 from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.erasure.places import Erasure, Person, Place
+from django_outbox.encryption.erasure.uncovered import report_uncovered, uncovered
 from django_outbox.encryption.exceptions import InvalidSubject, JournalError, erasures_made
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
@@ -34,6 +35,11 @@ from django_outbox.encryption.subjects.columns import Columns, refuse_impossible
 
 logger = logging.getLogger("django_outbox.encryption")
 
+#: Sent inside the transaction of an erasure before anything is erased, so receivers can still read
+#: the person's values. An exception in a receiver cancels the erasure. Arguments: ``subject``
+#: (Subject), ``using`` (alias), and ``is_repeat``, which is true if the erasure is repeated after a
+#: restore. The values may then be ``Erased`` already.
+subject_erasing = Signal()
 #: Sent inside the transaction of an erasure, so an exception in a receiver rolls the erasure back.
 #: Arguments: ``subject`` (Subject), ``key_id`` (the id of the erased key), ``using`` (alias).
 subject_erased = Signal()
@@ -111,6 +117,14 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     report = Erasure(subject, dry_run)
     with transaction.atomic(using=using):
         rows = _rows_of(subject, using, lock=not dry_run)
+        is_erased = _person(subject, rows, using).is_erased
+        if not dry_run and subject_erasing.has_listeners(SubjectKey):
+            # Receivers must not act on an erasure that is then refused.
+            plan = Erasure(subject, dry_run=True, had_key=any(row.wrapped for row in rows))
+            _clean_if_possible(_person(subject, rows, using), rows, plan)
+            if plan.erased or not is_erased:
+                subject_erasing.send(SubjectKey, subject=subject, using=using, is_repeat=is_erased)
+                rows = _rows_of(subject, using, lock=True)  # A receiver may have created a key.
         is_new = not rows and not dry_run
         if is_new:
             row = subject_keys.new_row(subject)
@@ -120,15 +134,20 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         living = [row for row in rows if row.wrapped]
         report.had_key = bool(living)
         # An unknown person's row is inserted as erased, but this is their first erasure.
-        person = _person(subject, rows, using)
-        clean(replace(person, is_erased=person.is_erased and not is_new), report)
-        if not (report.erased or any(row.wrapped_by for row in rows)):
-            refuse_impossible_id(subject)
+        person = replace(_person(subject, rows, using), is_erased=is_erased)
+        _clean_if_possible(person, rows, report)
         if not dry_run:
             record_on_commit(rows, using, report)
             destroy(rows if is_new else living, using)
+        report_uncovered(person, report)
     report.not_reached |= never_reached(rows)
     return report
+
+
+def _clean_if_possible(person: Person, rows: list[SubjectKey], report: Erasure) -> None:
+    clean(person, report)
+    if not (report.erased or any(row.wrapped_by for row in rows)):
+        refuse_impossible_id(person.subject)
 
 
 def begin_anew(subject: SubjectLike) -> bool:
@@ -249,8 +268,8 @@ def export_subject(subject: SubjectLike) -> dict[str, Any]:
     :returns: A dict with the keys ``subject``, ``tenant``, ``exported_at``, ``erased`` (whether the
         person is erased), ``data`` (lists of records by the name of their model) and
         ``not_searched`` (the names of the stores that the export does not cover).
-    :raises InvalidSubject: If no field or event type names this kind of subject, or if the id may
-        stand for several persons.
+    :raises InvalidSubject: If no field or event type names this kind of subject, if no column can
+        hold the id, or if the id may stand for several persons.
     :raises EncryptionError: If a value cannot be decrypted.
     """
     __traceback_hide__ = True
@@ -261,13 +280,16 @@ def export_subject(subject: SubjectLike) -> dict[str, Any]:
     data: dict[str, list[Any]] = {}
     for place in _places.values():
         data |= {name: records for name, records in place.export(person).items() if records}
+    if not (data or any(row.wrapped_by for row in rows)):
+        refuse_impossible_id(subject)
+    others = [label for label in uncovered(person) if label not in data]
     document = {
         "subject": str(subject),
         "tenant": person.tenant or None,
         "exported_at": timezone.now(),
         "erased": bool(rows) and not rows[-1].wrapped,
         "data": data,
-        "not_searched": ["models without a field that names this subject", *_unreached],
+        "not_searched": ["models without a field that names this subject", *others, *_unreached],
     }
     exported: dict[str, Any] = json.loads(json.dumps(document, cls=_Encoder))
     return exported

@@ -47,6 +47,10 @@ class Erasure:
     #: Whether the erasure was written to the erasure journal, so that it survives a restore. This
     #: becomes true only after the commit.
     is_journalled: bool = False
+    #: The fields that hold text and are not encrypted with the person's key, in rows that refer to
+    #: the person, such as ``{"account.EmailAddress": ["email"]}``. ``not_reached`` names these
+    #: models too. A dry run includes the fields that your receivers would clear.
+    uncovered: dict[str, list[str]] = field(default_factory=dict)
 
 
 class Place(Protocol):

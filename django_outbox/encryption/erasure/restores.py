@@ -13,10 +13,17 @@ from dataclasses import dataclass
 from django.db import transaction
 from django.utils.translation import gettext, gettext_noop
 
-from django_outbox.encryption.erasure import addresses, clean, destroy, erase, journal
+from django_outbox.encryption.erasure import (
+    addresses,
+    clean,
+    destroy,
+    erase,
+    journal,
+    subject_erasing,
+)
 from django_outbox.encryption.erasure.journal import Entry, in_tenant_if_known
 from django_outbox.encryption.erasure.places import Erasure, Person
-from django_outbox.encryption.exceptions import ErasureRefused
+from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed, SubjectErased
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.scanning.survey import locations_of
@@ -159,17 +166,20 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
         is_current = all(row.generation < start for row in others)
         report.had_key = any(row.wrapped for row in family.values())
         key_ids = frozenset([*family, *(row.id for row in recorded)])
-        clean(Person(subject, tenant, using, key_ids, is_current, is_erased=True), report)
+        person = Person(subject, tenant, using, key_ids, is_current, is_erased=True)
         # If the tenant is deleted, receivers would take the subject for a person of no tenant.
         is_in_tenant = tenant == subject_keys.active_tenant()
+        announce = is_current and is_in_tenant and (report.had_key or not family)
+        if announce and not dry_run:
+            _send_erasing(person, family.values())
+        clean(person, report)
         if not dry_run:
-            is_news = report.had_key or not family
             for row in recorded:
                 if row.id not in family:
                     _insert(row, others, start, using)
                 _take_over(family.setdefault(row.id, row), row)
             ordered = sorted(family.values(), key=lambda row: row.generation)
-            destroy(ordered, using, announce=is_current and is_news and is_in_tenant)
+            destroy(ordered, using, announce=announce)
         # A key from begin_anew() has a higher generation, so this one was created after the restore.
         if any(row.wrapped and row.generation <= start for row in others):
             if has_uuid(subject) and is_in_tenant:
@@ -180,6 +190,19 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
                 " again."
             )
     return report
+
+
+def _send_erasing(person: Person, family: Collection[SubjectKey]) -> None:
+    if not subject_erasing.has_listeners(SubjectKey):
+        return
+    clean(person, Erasure(person.subject, dry_run=True))  # Raises if the erasure is refused.
+    for row in family:
+        try:
+            subject_keys.secret_of(row)
+        except (KeyDestroyed, SubjectErased):
+            # Receivers then read the values as erased, instead of failing on them.
+            destroy([row], person.using, announce=False)
+    subject_erasing.send(SubjectKey, subject=person.subject, using=person.using, is_repeat=True)
 
 
 def _insert(row: SubjectKey, others: list[SubjectKey], start: int, using: str) -> None:

@@ -154,6 +154,12 @@ class Columns:
         return {model._meta.label: list(_rows(model, own, person)) for model, own in rows.items()}
 
 
+def is_password(model: type[Model], field: Any) -> bool:
+    """Return whether the model's field holds the hash of a user's password."""
+    is_user = apps.is_installed("django.contrib.auth") and issubclass(model, get_user_model())
+    return is_user and field.name == "password"
+
+
 def refuse_impossible_id(subject: Subject) -> None:
     """Raise ``InvalidSubject`` if fields name this kind of person, but none can have this id."""
     fields = sorted(subject_fields(), key=lambda each: each.original_model is not None)
@@ -161,7 +167,7 @@ def refuse_impossible_id(subject: Subject) -> None:
     if columns and not any(ids.can_hold(each, subject) for each in columns):
         origin = ids.origin_of(columns[0])
         raise InvalidSubject(
-            f"No {subject.kind} can have this id, so nothing was erased. Pass the value of"
+            f"No {subject.kind} can have this id. Pass the value of"
             f" {label_of(origin)}, which is a {type(origin).__name__}."
         )
 
@@ -404,13 +410,12 @@ def _other_keys(person: Person, found: _Found) -> dict[str, str]:
 
 def _rows(model: type[Model], own: dict[Any, set[Any]], person: Person) -> Iterator[dict[str, Any]]:
     __traceback_hide__ = True
-    is_user = apps.is_installed("django.contrib.auth") and issubclass(model, get_user_model())
     general = [
         each.attname
         for each in model._meta.concrete_fields
         if not isinstance(each, BlindIndexField)
         and not (hasattr(each, "is_encrypted") and getattr(each, "subject", None))
-        and not (is_user and each.name == "password")
+        and not is_password(model, each)
     ]
     by_fields: dict[frozenset[Any], list[Any]] = defaultdict(list)
     for pk, fields in own.items():

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+from contextlib import ExitStack
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from functools import partial
 from io import StringIO
 
 import pytest
@@ -101,6 +103,18 @@ def define(clinic, clinic_app):
             editor.delete_model(model)
         del clinic_app.models[model._meta.model_name]
     clinic_app.apps.clear_cache()
+
+
+@pytest.fixture
+def connect():
+    """Return a decorator like ``receiver``, whose receivers are disconnected after the test."""
+    with ExitStack() as stack:
+
+        def add(signal, function):
+            signal.connect(function, weak=False)
+            stack.callback(signal.disconnect, function)
+
+        yield lambda signal: partial(add, signal)
 
 
 def patient(name="Ada", **values):

@@ -6,6 +6,7 @@ import pytest
 from django.contrib import admin
 from django.contrib.admin.models import LogEntry
 from django.contrib.auth.models import Permission, User
+from django.db import models
 from django.forms import modelform_factory
 from django.test import Client
 from django.urls import path
@@ -150,6 +151,14 @@ def test_the_action_needs_its_own_permission_and_a_confirmation(browse):
     assert client.post(LIST, {**data, "erase": "yes"}).status_code == 200
     assert (is_erased("nurse:7"), is_erased("nurse:8")) == (True, False)
     assert LogEntry.objects.get().object_id == str(chosen.pk)
+
+
+def test_the_confirmation_names_the_models_with_unencrypted_text(browse, define):
+    chosen = nurse()
+    key = models.ForeignKey(Nurse, models.CASCADE, related_name="+")
+    define("Badge", nurse=key, name=models.TextField()).objects.create(nurse=chosen, name="Ada")
+    data = {"action": "erase_persons", "_selected_action": [chosen.pk]}
+    assert "clinic.Badge" in browse("erase_subject").post(LIST, data).content.decode()
 
 
 def test_a_confirmation_covers_only_the_persons_that_it_named(browse):
