@@ -48,6 +48,8 @@ def write_document(
     message_id: UUID | None = None,
     correlation_id: str = "",
     delay: timedelta = timedelta(0),
+    index_tag: str = "",
+    own_headers: Mapping[str, str] | None = None,
 ) -> UUID:
     """Write an e-mail or an incoming webhook to the outbox, and return its message id.
 
@@ -56,6 +58,7 @@ def write_document(
     :param content: The e-mail or webhook, as a value that can be stored as JSON.
     :param ring: The keyring that encrypts the content, or None to store it in plaintext.
     :param public: Other fields of the payload, which are always stored in plaintext.
+    :param own_headers: Headers that never reach a broker, so their size is not limited.
 
     :raises MessageTooLarge: If the database cannot store a row of this size. Nothing is written.
     """
@@ -73,6 +76,9 @@ def write_document(
     tenant = enqueuing_tenant()
     given: dict[str, HeaderValue] = {} if tenant is None else {TENANT_HEADER: tenant}
     headers, headers_text = headers_of(topic, carried_headers(topic, identity, given))
+    if own_headers:
+        headers |= own_headers
+        headers_text = json.dumps(headers, ensure_ascii=False)
     context = current_context()
     row = NewMessage(
         identity,
@@ -86,6 +92,7 @@ def write_document(
         correlation_id=correlation_id or context.correlation_id,
         causation_id=context.causation_id,
         size=len(text) + byte_length(headers_text),
+        index_tag=index_tag,
         kind=kind.value,
         delay=delay,
         is_fresh=message_id is None,

@@ -32,6 +32,8 @@ INCOMING_WEBHOOKS = "incoming-webhook"
 #: The topic prefixes of e-mail and incoming webhooks. Any part of their payload may be personal
 #: data.
 DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")
+#: The header of a stored e-mail that holds the blind index tags of several recipients.
+RECIPIENTS_HEADER = "outbox-recipients"
 
 
 def form_problem(topic: str) -> str | None:

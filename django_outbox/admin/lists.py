@@ -62,6 +62,7 @@ class FilterForm(forms.Form):
     aggregate = forms.CharField(required=False, max_length=360)
     correlation = forms.CharField(required=False, max_length=255)
     tag = forms.CharField(required=False, max_length=2000)
+    unmatched = forms.BooleanField(required=False)
     after = _row_field()
     before = _row_field()
 
@@ -75,8 +76,11 @@ class FilterForm(forms.Form):
         return pattern
 
     def selection(self) -> Selection | None:
-        """Return the ``Selection`` that the filters describe, or None if the form is invalid."""
-        if not self.is_valid():
+        """Return the ``Selection`` that the filters describe.
+
+        Return None if the form is invalid, or if the list is the result of a search that found nothing.
+        """
+        if not self.is_valid() or self.cleaned_data["unmatched"]:
             return None
         clean = self.cleaned_data
         aggregate_type, aggregate_id = split_aggregate(clean["aggregate"])

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import re
 from uuid import UUID
 
 from django.apps import apps
@@ -14,13 +15,20 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
+from django_outbox.encryption.conf import INDEX, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.personal_data.index_tags import tags_to_search
+from django_outbox.parts import outbox_mailers
 
 logger = logging.getLogger("django_outbox.admin.messages")
+
+#: The query string of an empty list.
+_NOTHING = "?unmatched=1"
+#: An e-mail address, with or without a display name. An aggregate as ``type:id`` does not match.
+_ADDRESS = re.compile(r"(?:[^<]*<|mailto:)?[^:<@]*@.*", re.DOTALL)
 
 # The search uses POST, so that the search term does not appear in URLs, logs or the browser
 # history. The browser is then redirected to the list of matches. That URL contains only values that
@@ -30,10 +38,12 @@ logger = logging.getLogger("django_outbox.admin.messages")
 def people_can_be_searched() -> bool:
     """Return whether messages can be searched by a personal value, such as an email address.
 
-    This requires the encryption app and at least one event type that defines ``index_by``.
+    This requires the encryption app, and either an event type that defines ``index_by``, or mail
+    in the outbox and the keyring ``index``.
     """
-    return apps.is_installed("django_outbox.encryption") and any(
-        each.index_by for each in all_event_types()
+    return apps.is_installed("django_outbox.encryption") and (
+        any(each.index_by for each in all_event_types())
+        or bool(outbox_mailers() and INDEX in encryption_settings().providers)
     )
 
 
@@ -46,11 +56,16 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
     among = admin.get_queryset(request)
+    is_address = bool(_ADDRESS.fullmatch(text))
     try:
         pk = _by_message_id(among, text)
         if pk is not None:
             return HttpResponseRedirect(admin.page_address(pk))
-        selection = _by_aggregate_or_correlation(admin, request, among, text)
+        # The search by aggregate sends the text to the database, which may log it.
+        is_withheld = is_address and people_can_be_searched()
+        selection = (
+            None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
+        )
         selection = selection or _by_person(admin, request, among, text)
     except DatabaseError as error:
         # Do not re-raise, because an error report would show the search term in Django's frames.
@@ -62,11 +77,28 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         )
         words = _("The database could not be searched (%(error)s). Try again in a moment.")
         admin.message_user(request, words % {"error": kind}, messages.ERROR)
-        return HttpResponseRedirect(admin.list_address())
+        return HttpResponseRedirect(admin.list_address(_NOTHING))
     if selection is None:
-        admin.message_user(request, _("No message was found."), messages.WARNING)
-        return HttpResponseRedirect(admin.list_address())
+        admin.message_user(request, _not_found(is_address=is_address), messages.WARNING)
+        return HttpResponseRedirect(admin.list_address(_NOTHING))
     return HttpResponseRedirect(admin.list_address(query_string(selection)))
+
+
+def _not_found(*, is_address: bool) -> str:
+    """Return the text for a search without a result, with the reasons why an address may be missed."""
+    sentences = [_("No message was found.")]
+    if is_address and outbox_mailers():
+        sentences.append(
+            _(
+                "Mail is not found if it was pruned, if it was stored without a blind index, or if"
+                " its recipient's account was closed."
+            )
+            if people_can_be_searched()
+            else _('To find mail by its recipient, configure the keyring "index".')
+        )
+    if is_address and people_can_be_searched():
+        sentences.append(_("To search for an aggregate id with an @, put a colon before it."))
+    return " ".join(sentences)
 
 
 def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
@@ -74,7 +106,8 @@ def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse
     pk = _by_message_id(admin.get_queryset(request), str(key))
     if pk is None:
         admin.message_user(request, _("There is no such message."), messages.WARNING)
-    return HttpResponseRedirect(admin.list_address() if pk is None else admin.page_address(pk))
+        return HttpResponseRedirect(admin.list_address(_NOTHING))
+    return HttpResponseRedirect(admin.page_address(pk))
 
 
 def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:

@@ -2,10 +2,11 @@
 
 ``backend`` stores a mail in the form that ``content`` defines. A relay passes it to ``publisher``, which sends
 it through the project's real backend (``mailers``), and ``failures`` and ``refusals`` decide what an
-error means.
+error means. ``recipients`` finds mail by an address.
 """
 
 from django_outbox.mail.backend import EmailBackend
 from django_outbox.mail.options import UnstorableOption
+from django_outbox.mail.recipients import find_mail, forget_recipient
 
-__all__ = ["EmailBackend", "UnstorableOption"]
+__all__ = ["EmailBackend", "UnstorableOption", "find_mail", "forget_recipient"]

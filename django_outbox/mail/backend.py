@@ -21,6 +21,7 @@ from django_outbox.logs import class_name
 from django_outbox.mail.content import Content, content_size, to_content
 from django_outbox.mail.mailers import real_backend, real_backend_class, topic_of
 from django_outbox.mail.options import UnstorableOption
+from django_outbox.mail.recipients import stored_form, tags_to_store
 from django_outbox.packed_messages import write_document
 from django_outbox.parts import DEFAULT_MAILER
 from django_outbox.routing import Kind
@@ -113,7 +114,8 @@ class EmailBackend(BaseEmailBackend):
                     raise MessageTooLarge(topic, size, config.mail.max_bytes, setting=setting)
             with database.savepoint() if is_joining else database.atomic():
                 for message in messages:
-                    store_mail(database, self._mailer, to_content(message, backend))
+                    content = to_content(message, backend)
+                    store_mail(database, self._mailer, content, content["recipients"])
         except (MessageTooLarge, UnstorableOption, DatabaseError) as error:
             if not self.fail_silently or (is_joining and isinstance(error, DatabaseError)):
                 raise
@@ -127,18 +129,31 @@ class EmailBackend(BaseEmailBackend):
 
 
 def store_mail(
-    database: Database, mailer: str, content: Content, delay: timedelta = timedelta(0)
+    database: Database,
+    mailer: str,
+    content: Content,
+    findable_by: Sequence[str],
+    delay: timedelta = timedelta(0),
 ) -> None:
     """Write one mail to the outbox in the open transaction, to be sent after ``delay``.
 
     ``mailer`` is the alias in ``MAILERS``, or ``"default"``. The mail is encrypted if
-    ``django_outbox.encryption`` is installed and has a keyring.
+    ``django_outbox.encryption`` is installed and has a keyring. ``findable_by`` are the addresses that
+    get a blind index tag.
     """
     __traceback_hide__ = True
     ring = keyring_if_configured() if apps.is_installed("django_outbox.encryption") else None
-    public = {"mailer": mailer}
+    index_tag, headers = stored_form(tags_to_store(findable_by, database.alias))
     write_document(
-        database, Kind.MAIL, topic_of(mailer), content, ring=ring, public=public, delay=delay
+        database,
+        Kind.MAIL,
+        topic_of(mailer),
+        content,
+        ring=ring,
+        public={"mailer": mailer},
+        delay=delay,
+        index_tag=index_tag,
+        own_headers=headers,
     )
 
 

@@ -84,7 +84,8 @@ class Connection:
 
         def recording(*args: Any, **kwargs: Any) -> dict[str, Answer]:
             __traceback_hide__ = True
-            self._refused = sendmail(*args, **kwargs)
-            return self._refused
+            refused: dict[str, Answer] = sendmail(*args, **kwargs)
+            self._refused = refused
+            return refused
 
         client.sendmail = recording

@@ -38,6 +38,7 @@ from django_outbox.mail.failures import (
     receipt_for_status,
 )
 from django_outbox.mail.mailers import real_backend
+from django_outbox.mail.recipients import take_tags
 from django_outbox.mail.refusals import Refusals
 from django_outbox.messages import Message
 from django_outbox.packed_messages import read_document
@@ -270,7 +271,9 @@ def _store_for_refused(message: Message, content: Content, refused: Mapping[str,
             for addresses, delay in copies:
                 if addresses:
                     copy = for_recipients(content, addresses)
-                    store_mail(database, message.payload["mailer"], copy, delay)
+                    # A search for them must find the copy, and not a mail that seems to be sent.
+                    tagged = take_tags(message.id, addresses, database.alias)
+                    store_mail(database, message.payload["mailer"], copy, tagged, delay)
 
     outcome = "A copy for them was stored"
     try:

@@ -26,6 +26,7 @@ from django_outbox.databases.clock import as_utc
 from django_outbox.error_details import error_message
 from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
+from django_outbox.routing import MAIL, RECIPIENTS_HEADER
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -179,6 +180,8 @@ _TIMES = ("created_at", "available_at", "published_at")
 def _archived(row: dict[str, Any]) -> ArchivedMessage:
     row["payload"] = row.pop("stored_payload")
     row["message_id"] = str(row["message_id"])
+    if row["topic"].startswith(f"{MAIL}."):
+        row["headers"].pop(RECIPIENTS_HEADER, None)  # A tag in an archive could never be removed.
     for name in _TIMES:
         row[name] = None if row[name] is None else as_utc(row[name])
     return ArchivedMessage(**row)

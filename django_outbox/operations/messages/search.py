@@ -103,6 +103,8 @@ class Search:
     """Search only rows whose id is lower than this."""
     on_progress: Callable[[int], object] | None = None
     """Called with the number of rows scanned so far, after each query that leaves more to scan."""
+    reads_headers: bool = False
+    """Whether the conditions of ``wanted`` use the headers."""
 
     def batches(
         self, *, newest_first: bool = False, most: int | None = None, seconds: float | None = None
@@ -114,10 +116,11 @@ class Search:
         """
         until = None if seconds is None else monotonic() + seconds
         wanted = self.wanted.filter(_between(self.after, self.before))
+        columns = (*_COLUMNS, "headers") if self.reads_headers else _COLUMNS
         looked_through = 0
         known: set[int] = set()
         for query in self._queries(newest_first=newest_first):
-            found = _read(query, wanted, newest_first=newest_first, most=most)
+            found = _read(query, wanted, columns, newest_first=newest_first, most=most)
             matches = [match for match in found if match.id not in known]
             if most is not None and len(found) >= most:
                 yield QueryResult(matches, found[-1].id)
@@ -198,15 +201,20 @@ def _are_small(alias: str, parts: Sequence[OutboxMessageQuerySet]) -> list[bool]
 
 
 def _read(
-    query: _CappedQuery, wanted: OutboxMessageQuerySet, *, newest_first: bool, most: int | None
+    query: _CappedQuery,
+    wanted: OutboxMessageQuerySet,
+    columns: Sequence[str],
+    *,
+    newest_first: bool,
+    most: int | None,
 ) -> list[Match]:
     """Run one query of a search and return the rows that match ``wanted``."""
     if not query.parts:
         in_flight = Case(When(lease_expires_at__gt=DatabaseNow(), then=1), default=0)
-        columns = ("id", "status", "topic", Substr("last_error", 1, HEAD), in_flight)
+        shown = ("id", "status", "topic", Substr("last_error", 1, HEAD), in_flight)
         rows = wanted.filter(query.bounds).order_by("-id" if newest_first else "id")
-        return [Match(*row) for row in rows.values_list(*columns)[:most]]
-    parts = [part.values(*_COLUMNS) for part in query.parts]
+        return [Match(*row) for row in rows.values_list(*shown)[:most]]
+    parts = [part.values(*columns) for part in query.parts]
     found = database_for(wanted.db).search(
         parts, wanted, HEAD, newest_first=newest_first, most=most
     )

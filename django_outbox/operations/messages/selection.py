@@ -129,7 +129,8 @@ class Selection:
         among = every_message() if among is None else among
         wanted = self.messages(among).filter(*conditions)
         sources = self._sources(among, is_tried=is_tried)
-        return Search(wanted, sources, self.after, self.before or None, on_progress)
+        reads_headers = bool(self.index_tags)  # The tags of a mail can be in a header.
+        return Search(wanted, sources, self.after, self.before or None, on_progress, reads_headers)
 
     def find(
         self,

@@ -29,9 +29,12 @@ from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import indexed_text, sealed_members, tag_under
 from django_outbox.models import OutboxMessage
+from django_outbox.parts import outbox_mailers
 
 #: Separates a tag from the id of the normalisers that it is valid for.
 _SCOPE = "~"
+#: The suffix of a tag that finds the mail to an address.
+_OF_MAIL = f"{_SCOPE}mail"
 #: How many messages are decrypted to confirm a match, or to check the tags of one event type.
 _SAMPLE = 50
 #: How many entries of the index a check reads to find its samples.
@@ -41,8 +44,8 @@ _SCANNED = 10_000
 def tags_to_search(text: str, using: str) -> list[str]:
     """Return the blind index tags that find the messages whose ``index_by`` field equals ``text``.
 
-    The result is meant for ``Selection.index_tags``. A tag that applies to only some event types
-    has a suffix that identifies those types.
+    They also find the mail to the address ``text``. The result is meant for ``Selection.index_tags``.
+    A tag that applies only to mail or to some event types has a suffix that says so.
     """
     __traceback_hide__ = True
     keys = verify_for_searching(keyring(INDEX), using)
@@ -60,15 +63,29 @@ def tags_to_search(text: str, using: str) -> list[str]:
     for tag, scopes in sorted(scopes_of.items()):
         # If all normalisers agree, the tag also finds messages whose event type has been removed.
         found += [tag] if len(scopes) == len(groups) else [tag + _SCOPE + each for each in scopes]
+    if outbox_mailers():
+        from django_outbox.mail.recipients import tags_to_find
+
+        found += [tag + _OF_MAIL for tag in tags_to_find(text, using)]
     return found
 
 
 def stored_tags(tags: Sequence[str]) -> list[str]:
     """Convert tags from ``tags_to_search()`` to the form that the column ``index_tag`` stores.
 
-    This removes the suffix that limits a tag to certain event types.
+    This removes their suffixes, and adds the markers of mails with several recipients.
     """
-    return [tag.partition(_SCOPE)[0] for tag in tags]
+    stored = [tag.partition(_SCOPE)[0] for tag in tags]
+    if of_mail := mail_tags(tags):
+        from django_outbox.mail.recipients import marker_of
+
+        stored += map(marker_of, of_mail)
+    return stored
+
+
+def mail_tags(tags: Sequence[str]) -> list[str]:
+    """Return those tags from ``tags_to_search()`` that find mail, without their suffix."""
+    return [tag.removesuffix(_OF_MAIL) for tag in tags if tag.endswith(_OF_MAIL)]
 
 
 def has_one_of(tags: Sequence[str]) -> Q:
@@ -81,6 +98,10 @@ def has_one_of(tags: Sequence[str]) -> Q:
         Q(index_tag=tag) & (_is_of(groups.get(scope, ())) if scope else Q())
         for tag, _, scope in (each.partition(_SCOPE) for each in tags)
     ]
+    if of_mail := mail_tags(tags):
+        from django_outbox.mail.recipients import has_recipient
+
+        alternatives.append(has_recipient(of_mail))
     return condition & reduce(or_, alternatives)
 
 

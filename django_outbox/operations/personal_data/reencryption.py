@@ -42,11 +42,12 @@ from django_outbox.encryption.scanning.bulk_update import Change, in_statements,
 from django_outbox.encryption.scanning.locations import databases_with, has_table, is_configured
 from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
-from django_outbox.event_types.sealing import is_foreign, sealed_members, tag_of
+from django_outbox.event_types.sealing import CONTENT, is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
 from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.personal_data.index_tags import has_stale_tag
+from django_outbox.routing import MAIL
 from django_outbox.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
@@ -231,6 +232,12 @@ def _new_tag(message: OutboxMessage, task: Task) -> str:
     ``index_by``, return "" for a message without a tag, and raise ``EncryptionError`` for one with
     a tag.
     """
+    if message.index_tag and message.topic.startswith(f"{MAIL}."):
+        from django_outbox.mail.recipients import retag
+
+        content = message.payload[CONTENT]  # It is JSON text if it was stored without a keyring.
+        content = json.loads(content) if isinstance(content, str) else content
+        return retag(message, content["recipients"], task.using)
     event_type = find_event_type(message.topic, message.schema_version)
     if event_type is not None and event_type.index_by:
         return tag_of(event_type, message.payload, task.using)

@@ -242,8 +242,11 @@ def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
 
 @everywhere
 def test_what_is_not_found_is_not_repeated_in_an_address(browse):
-    answer = search(browse("view"), "Jane Doe")
-    assert answer["Location"] == LIST
+    make()
+    client = browse("view")
+    answer = search(client, "Jane Doe")
+    assert "Jane" not in answer["Location"]
+    assert shown(client, answer["Location"].removeprefix(LIST)) == set()
 
 
 @everywhere

@@ -1,0 +1,189 @@
+"""Find mail by the address of a recipient, through blind index tags that are stored in the mail's row.
+
+The column ``index_tag`` holds one tag. If a mail has several recipients, the column holds only a marker
+with the id of the index key, and the hashes are in a header. This is a stored format. See
+docs/decisions/mail-and-incoming-webhooks.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from email.utils import parseaddr
+from typing import Any, Final
+from uuid import UUID
+
+from django.apps import apps
+from django.db.models import Q, TextField
+from django.db.models.functions import Cast
+from django.db.models.lookups import Contains
+
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.encryption import normalisers
+from django_outbox.encryption.conf import INDEX, encryption_settings, keyring
+from django_outbox.encryption.exceptions import KeyDestroyed, UnknownKey
+from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
+from django_outbox.encryption.keys.keyrings import Key, blind_tag
+from django_outbox.encryption.tenancy import configured
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.routing import RECIPIENTS_HEADER
+from django_outbox.tenants import TENANT_HEADER, current_tenant
+
+#: Events have another context, so that equal tags do not link a mail to the events about its recipient.
+_CONTEXT: Final = "django_outbox.mail.recipient"
+_SEVERAL: Final = "several"
+
+
+def find_mail(address: str) -> OutboxMessageQuerySet:
+    """Return the stored mails to this address, newest first, whatever their status is.
+
+    Only the mail of the active tenant is found. The address is not sent to the database.
+
+    :param address: A complete address from ``to``, ``cc`` or ``bcc``. Letter case and a display name
+        are ignored.
+    :returns: A queryset of ``OutboxMessage``. It is empty if the project has no keyring ``index``.
+    :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
+    """
+    __traceback_hide__ = True
+    rows = OutboxMessage.objects.using(outbox_alias())
+    tags = tags_to_find(address, rows.db)
+    found = rows.filter(has_recipient(tags)).order_by("-id")
+    if configured() is None:
+        return found
+    # MongoDB cannot filter by the value of a header.
+    tenant, headers = current_tenant(), found.values_list("pk", "headers")
+    return found.filter(pk__in=[pk for pk, each in headers if each.get(TENANT_HEADER) == tenant])
+
+
+def forget_recipient(address: str) -> int:
+    """Remove an address from the blind index of the stored mail, so that no search finds its mail.
+
+    The mails themselves stay until they are pruned, and a waiting mail is still sent. Mail that is
+    stored later can be found again, so call this function after you have sent the last one. It joins
+    an open transaction, and changes only the mail of the active tenant.
+
+    :param address: The address, as for ``find_mail()``.
+    :returns: The number of mails that could be found by this address.
+    :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
+    """
+    __traceback_hide__ = True
+    rows = OutboxMessage.objects.using(outbox_alias())
+    # The ids are read first, so that MySQL locks no other rows.
+    ids = sorted(find_mail(address).values_list("pk", flat=True))
+    tags = set(tags_to_find(address, rows.db))
+    with database_for(rows.db).atomic():
+        for pk in ids:
+            _remove_tags(rows.filter(pk=pk), tags)
+    return len(ids)
+
+
+def is_indexed() -> bool:
+    """Return whether mail gets the tags of its recipients, which requires the keyring ``index``."""
+    return (
+        apps.is_installed("django_outbox.encryption") and INDEX in encryption_settings().providers
+    )
+
+
+def tags_to_store(addresses: Iterable[str], using: str) -> set[str]:
+    """Return the tags for a new mail to these addresses, computed with the primary index key."""
+    __traceback_hide__ = True
+    return _tags([verify_for_writing(keyring(INDEX), using)], addresses) if is_indexed() else set()
+
+
+def tags_to_find(address: str, using: str) -> list[str]:
+    """Return the address's tag for each index key that is in use."""
+    __traceback_hide__ = True
+    keys = verify_for_searching(keyring(INDEX), using) if is_indexed() else ()
+    return sorted(_tags(keys, [address]))
+
+
+def stored_form(tags: Collection[str]) -> tuple[str, dict[str, str]]:
+    """Return the value of ``index_tag`` and the headers that hold these tags, which are of one key."""
+    if len(tags) <= 1:
+        return "".join(tags), {}
+    hashes = " ".join(sorted(tag.partition(":")[2] for tag in tags))
+    return marker_of(min(tags)), {RECIPIENTS_HEADER: hashes}
+
+
+def marker_of(tag: str) -> str:
+    """Return the ``index_tag`` of the mails that have several tags of the same key as ``tag``."""
+    return f"{tag.partition(':')[0]}:{_SEVERAL}"
+
+
+def has_recipient(tags: Iterable[str]) -> Q:
+    """Return the condition for the mails that have one of these tags."""
+    condition = Q(pk__in=[])
+    for tag in tags:
+        is_listed = Q(Contains(Cast("headers", TextField()), tag.partition(":")[2]))
+        condition |= Q(index_tag=tag) | (Q(index_tag=marker_of(tag)) & is_listed)
+    return condition
+
+
+def take_tags(message_id: UUID, addresses: Iterable[str], using: str) -> list[str]:
+    """Remove the tags of these recipients from a mail, and return the addresses that had one.
+
+    A transaction must be open.
+    """
+    __traceback_hide__ = True
+    tags = {address: set(tags_to_find(address, using)) for address in addresses}
+    row = OutboxMessage.objects.using(using).filter(message_id=message_id)
+    removed = _remove_tags(row, set().union(*tags.values()))
+    return [address for address in tags if tags[address] & removed]
+
+
+def retag(message: OutboxMessage, recipients: Iterable[str], using: str) -> str:
+    """Compute the tags of a locked mail with the primary index key, and return its new ``index_tag``.
+
+    A forgotten recipient gets no tag. If the old key is gone, it is unknown who was forgotten, so
+    nobody gets one.
+    """
+    __traceback_hide__ = True
+    old, kept = _stored_tags(message.index_tag, message.headers), []
+    with suppress(UnknownKey, KeyDestroyed):
+        key = keyring(INDEX).opening(message.index_tag.partition(":")[0])
+        kept = [address for address in recipients if _tags([key], [address]) & old]
+    row = OutboxMessage.objects.using(using).filter(pk=message.pk)
+    return _write_tags(row, message.headers, tags_to_store(kept, using))
+
+
+def _remove_tags(row: OutboxMessageQuerySet, tags: set[str]) -> set[str]:
+    """Lock a mail and remove these tags from it. Return the tags that it had among them."""
+    for index_tag, headers in row.select_for_update().values_list("index_tag", "headers"):
+        stored = _stored_tags(index_tag, headers)
+        if stored & tags:
+            _write_tags(row, headers, stored - tags)
+        return stored & tags
+    return set()
+
+
+def _stored_tags(index_tag: str, headers: dict[str, Any]) -> set[str]:
+    kid, _, rest = index_tag.partition(":")
+    hashes = headers.get(RECIPIENTS_HEADER, "") if rest == _SEVERAL else rest
+    return {f"{kid}:{each}" for each in hashes.split()}
+
+
+def _write_tags(row: OutboxMessageQuerySet, headers: dict[str, Any], tags: set[str]) -> str:
+    index_tag, added = stored_form(tags)
+    others = {name: value for name, value in headers.items() if name != RECIPIENTS_HEADER}
+    row.update(index_tag=index_tag, headers=others | added)
+    return index_tag
+
+
+def _tags(keys: Iterable[Key], addresses: Iterable[str]) -> set[str]:
+    __traceback_hide__ = True
+    normalised = set(filter(None, map(_normalised, addresses)))
+    return {
+        f"{key.kid}:{blind_tag(key.secret, _CONTEXT, each)}" for key in keys for each in normalised
+    }
+
+
+def _normalised(address: str) -> str:
+    """Return the address without its display name, in lowercase and with its domain in ASCII."""
+    __traceback_hide__ = True
+    text = address.encode(errors="replace").decode().strip()
+    # The parser refuses a display name with an unquoted comma, which some mail services accept.
+    bare = parseaddr(text[max(text.rfind("<"), 0) :])[1] or text
+    name, at, domain = normalisers.email(bare).rpartition("@")
+    with suppress(UnicodeError):
+        domain = domain.encode("idna").decode()
+    return name + at + domain
