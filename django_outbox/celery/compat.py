@@ -79,6 +79,16 @@ def visibility_timeout(connection: Any) -> float:
     return next((each for each in candidates if isinstance(each, int | float) and each), 0)
 
 
+def redis_client(channel: Any) -> tuple[Any, str]:
+    """Return a Redis client that uses the channel's connections, and the prefix of the app's keys.
+
+    The channel's own client adds that prefix only for the commands that kombu uses.
+    """
+    from redis import Redis
+
+    return Redis(connection_pool=channel.pool), channel.global_keyprefix or ""
+
+
 def replace_retry_cause(retry: Any, text: str) -> None:
     """Make a ``Retry`` show and store ``text`` instead of the exception that caused it."""
     retry.exc, retry.excs, retry.args = None, text, ()

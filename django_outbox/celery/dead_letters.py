@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from typing import Any, Final
 
 from celery import bootsteps
 from django.utils.module_loading import import_string
+
+from django_outbox.celery.redis_dead_letters import RedisDeadLetters, keeps_dead_letters
 
 #: Imported by name, because it belongs to a higher layer of this package.
 _MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
@@ -29,7 +31,12 @@ class MovesDeadLetters(bootsteps.StartStopStep):
     def start(self, worker: Any) -> None:
         stop = import_string(_STOP)()
         self._running.callback(stop.close)
-        self._running.enter_context(import_string(_MOVING)(stop))
+        on_redis = None
+        if keeps_dead_letters(worker.app):
+            store = self._running.enter_context(closing(RedisDeadLetters([worker.app])))
+            # An operator can add queues while the worker runs.
+            on_redis = store, lambda: list(worker.app.amqp.queues.consume_from)
+        self._running.enter_context(import_string(_MOVING)(stop, on_redis))
 
     def stop(self, worker: Any) -> None:
         self._running.close()

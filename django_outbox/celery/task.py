@@ -28,6 +28,7 @@ from celery.utils.time import maybe_make_aware
 from kombu import Connection, Exchange, Queue, pools
 from kombu.exceptions import OperationalError
 
+from django_outbox.causes import Cause
 from django_outbox.celery import compat
 from django_outbox.celery.app import send_heartbeats
 from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
@@ -88,6 +89,18 @@ _NEVER_COPIED: Final = (311, 403, 406, 501, 502)
 
 class DeadLettered(RejectMessage):
     """Tells the worker to acknowledge a message that was copied to the dead-letter queue."""
+
+
+def _explained(error: Exception, reason: str, cause: str) -> Exception:
+    """Add the reason and the ``Cause`` for the dead letter to the exception that ends a task."""
+    vars(error)["outbox_failure"] = reason, str(cause)
+    return error
+
+
+def rejection_of(error: BaseException) -> tuple[str, str]:
+    """Return the reason and the ``Cause`` of a message whose task has ended with this exception."""
+    cause = Cause.HANDLER_REJECTED if isinstance(error, Reject | RejectMessage) else Cause.RAISED
+    return getattr(error, "outbox_failure", (class_name(error), cause))
 
 
 def is_delivery(request: Any) -> bool:
@@ -699,9 +712,8 @@ class ConsumerMixin:
         if details not in result:
             result += f": {details}"
         try:
-            return (
-                DeadLettered(result) if dead_letter(self, reason, cause) else RejectMessage(result)
-            )
+            if dead_letter(self, reason, cause):
+                return DeadLettered(result)
         except Exception as trouble:  # Each kombu transport raises its own errors.
             if _must_requeue(self.request, trouble):
                 return self._requeue(class_name(trouble))
@@ -713,7 +725,7 @@ class ConsumerMixin:
                 type(trouble).__name__,
                 extra=self._extra("delivery_rejected", reason),
             )
-            return RejectMessage(result)
+        return _explained(RejectMessage(result), reason, cause)
 
     def _requeue(self, reason: str) -> Reject:
         """Sleep briefly to avoid a busy loop, and return a ``Reject`` that requeues the message."""

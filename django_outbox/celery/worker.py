@@ -11,8 +11,15 @@ from celery import bootsteps, current_app
 from celery.exceptions import QueueNotFound
 from celery.worker.request import Request
 
+from django_outbox.causes import Cause
 from django_outbox.celery import compat
-from django_outbox.celery.task import ConsumerMixin, DeadLettered
+from django_outbox.celery.redis_dead_letters import (
+    KeptWhenRejected,
+    explain_rejection,
+    keeps_dead_letters,
+)
+from django_outbox.celery.task import ConsumerMixin, DeadLettered, rejection_of
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.headers import POISON
 from django_outbox.logs import class_name
 
@@ -32,28 +39,55 @@ _HIDDEN: Final = b"(not shown: it may hold personal values)"
 class LoseNoMessage(bootsteps.Step):
     """A Celery bootstep that rejects malformed messages for all tasks of the app.
 
-    It also makes the worker reconnect instead of exiting if Redis refuses writes.
+    On Redis, it also keeps the rejected messages of consumer tasks if ``DEAD_LETTERS_IN`` is
+    ``"table"``, and makes the worker reconnect instead of exiting if Redis refuses writes.
     """
 
     def __init__(self, consumer: Any, **kwargs: Any) -> None:
         super().__init__(consumer, **kwargs)
+        keeps = keeps_dead_letters(consumer.app)
         compat.guard_consumer(
-            consumer, partial(_on_message, consumer), partial(_on_decode_error, consumer)
+            consumer,
+            partial(_on_message, consumer, keeps=keeps),
+            partial(_on_decode_error, consumer, keeps=keeps),
         )
+        driver = consumer.conninfo.transport.driver_type
+        if (
+            outbox_settings().consumers.dead_letters_in == "table"
+            and not keeps
+            and driver != "amqp"
+        ):
+            logger.warning(
+                "DEAD_LETTERS_IN is 'table', but consumer tasks keep dead letters only on RabbitMQ and"
+                " Redis. On %s, a message is dropped after its last attempt.",
+                driver,
+                extra={"event": "dead_letters_unsupported", "transport": driver},
+            )
         # Consumer tasks read this setting, but Celery does not copy --prefetch-multiplier into it.
         consumer.app.conf.worker_prefetch_multiplier = consumer.prefetch_multiplier
-        if consumer.conninfo.transport.driver_type == "redis":
+        if driver == "redis":
             # A full or read-only Redis causes a channel error, which would otherwise stop the
             # worker.
             compat.reconnect_on_channel_errors(consumer)
 
 
-def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any) -> Any:
+def _keep_if_rejected(consumer: Any, message: Any) -> None:
+    """Keep the message as a dead letter if it is rejected, unless it is for an ordinary task."""
+    task = consumer.app.tasks.get(str(message.headers.get("task")))
+    is_ours = isinstance(task, ConsumerMixin) or "ce-id" in message.headers
+    if is_ours and not isinstance(message.reject, KeptWhenRejected):
+        message.reject = KeptWhenRejected(consumer.app, message)
+
+
+def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any, *, keeps: bool) -> Any:
     """Pass a received task message to Celery, or reject it if it is malformed."""
+    if keeps:
+        _keep_if_rejected(consumer, message)
     task, fault = _task_and_fault(message)
     if not fault:
         if not compat.knows_task(consumer, task):
             # Celery rejects the message, and logs its body and its headers, which show the arguments.
+            explain_rejection(message, "the worker does not know the task", Cause.UNHANDLED)
             message.body = _HIDDEN
             message.headers |= {"argsrepr": "(not shown)", "kwargsrepr": "(not shown)"}
         try:
@@ -99,7 +133,9 @@ def _fault_of_body(body: object) -> str:
     return ""
 
 
-def _on_decode_error(consumer: Any, message: Any, error: Exception) -> None:
+def _on_decode_error(consumer: Any, message: Any, error: Exception, *, keeps: bool) -> None:
+    if keeps:
+        _keep_if_rejected(consumer, message)
     fault = f"its body cannot be decoded: {class_name(error)}"
     _reject(consumer, message, str(message.headers.get("task")), fault)
 
@@ -112,6 +148,7 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
         fault,
         extra={"event": "delivery_rejected", "consumer": name, "reason": fault},
     )
+    explain_rejection(message, fault, Cause.MALFORMED)
     message.reject_log_error(logger, consumer.connection_errors)
 
 
@@ -139,6 +176,7 @@ class ConsumerRequest(compat.IgnoresStoredSuccess, Request):
         error = getattr(exc_info.exception, "exc", exc_info.exception)
         if isinstance(error, DeadLettered):
             self.acknowledge()  # A copy is already in the dead-letter queue.
+        explain_rejection(self.message, *rejection_of(error))
         return super().on_failure(exc_info, *args, **kwargs)
 
     def reject(self, requeue: bool = False) -> None:

@@ -20,11 +20,11 @@ def check_table(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """
     if outbox_settings().consumers.dead_letters_in != "table":
         return
-    from django_outbox.operations.dead_letters.queues import dead_letter_queues
+    from django_outbox.operations.dead_letters.queues import broker_queues
 
     try:
         has_broker = any(each.is_configured for each in all_brokers())
-        if not has_broker or dead_letter_queues():
+        if not has_broker or broker_queues():
             return
     except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report these.
         return

@@ -34,6 +34,8 @@ if seconds := os.environ.get("CHILD_VISIBILITY_TIMEOUT"):
     # Else kombu looks for what it is to deliver again every 100 seconds only.
     restoring = {"unacked_restore_interval": 1, "unacked_restore_throttle": 1}
     app.conf.broker_transport_options = {"visibility_timeout": int(seconds), **restoring}
+if prefix := os.environ.get("CHILD_KEY_PREFIX"):
+    app.conf.broker_transport_options = {"global_keyprefix": prefix}
 if tasks := os.environ.get("CHILD_DB_REUSE_MAX"):
     # For how many tasks Celery keeps a connection to the database: one, unless told.
     app.conf.CELERY_DB_REUSE_MAX = int(tasks)

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+from pathlib import Path
 from typing import Any
 
 from celery import Task, shared_task
+from celery.exceptions import Reject
 
 from django_outbox import Message
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
-from tests.transports.behaviour import act, note
+from tests.transports import behaviour
+from tests.transports.behaviour import act, misbehave, note
 from tests.transports.consumers import update_one
 
 
@@ -50,6 +53,37 @@ def book_with_own_retry(self: Any, message: Message) -> None:
 @shared_task(base=ConsumerTask, bind=True, name="ledger.picky", topics=["receipt.*"])
 def book_receipts_only(self: Any, message: Message) -> None:
     act(message)
+
+
+@shared_task(base=ConsumerTask, bind=True, name="ledger.fragile", max_attempts=2)
+def book_unless_broken(self: Any, message: Message) -> None:
+    """Fail as the payload says, for as long as the file that it names exists."""
+    note("handling", message)
+    if Path(message.payload["broken"]).exists():
+        match message.payload["do"]:
+            case "retry":
+                raise self.retry(countdown=0)
+            case "Reject":
+                raise Reject("no", requeue=False)
+            case other:
+                misbehave(other, message.payload, message)
+    behaviour.book(message, 1)
+
+
+class Unprepared(ConsumerTask):
+    def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
+        if Path(args[0]["data"]["broken"]).exists():
+            raise LookupError
+
+
+@shared_task(base=Unprepared, name="ledger.unprepared")
+def book_when_prepared(message: Message) -> None:
+    behaviour.book(message, 1)
+
+
+@shared_task(name="ledger.plain", acks_late=True)
+def plain() -> None:
+    raise Reject("no", requeue=False)
 
 
 @shared_task(base=ConsumerTask, bind=True, name="bench.update")

@@ -89,6 +89,12 @@ def test_the_visibility_timeout_of_redis_is_found():
     assert compat.visibility_timeout(connection) == 3600, changed("Channel.visibility_timeout")
 
 
+def test_a_redis_channel_has_a_pool_and_a_key_prefix():
+    channel = kombu.Connection("redis://").transport.Channel
+    assert isinstance(channel.pool, property), changed("Channel.pool")
+    assert channel.global_keyprefix == "", changed("Channel.global_keyprefix")
+
+
 def test_a_retry_forgets_its_cause():
     retry = Retry(exc=ValueError("Ada"), when=1)
     compat.replace_retry_cause(retry, "ValueError")

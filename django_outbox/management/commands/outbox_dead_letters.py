@@ -37,6 +37,7 @@ from django_outbox.operations.dead_letters.actions import (
 from django_outbox.operations.dead_letters.mover import move_queue, problem_of
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
+    broker_queues,
     dead_letter_queues,
     keeps_in_table,
 )
@@ -158,6 +159,8 @@ class Command(OutboxCommand):
             raise CommandError("--move requires OUTBOX['CONSUMERS']['DEAD_LETTERS_IN'] = 'table'.")
         if selection != Selection():
             raise CommandError("--move moves whole queues. Remove the filters except --queue.")
+        if not broker_queues() and dead_letter_queues():
+            raise CommandError("On Redis, only Celery workers move dead letters. Start a worker.")
         chosen = dead_letters().queues(names)
         for name in chosen:
             if name not in dead_letter_queues():

@@ -10,14 +10,16 @@ from typing import Final
 from uuid import UUID
 
 from django_outbox.consumers.dead_letters import Decision, Visit
+from django_outbox.databases import outbox_alias
+from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import OutboxError
-from django_outbox.models import ExternalCall
+from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import SearchableStore
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
 from django_outbox.operations.dead_letters.queues import IN_TABLE, ON_BROKER, dead_letter_queues
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
-from django_outbox.operations.dead_letters.table import DeadLetterTable
+from django_outbox.operations.dead_letters.table import DeadLetterTable, redis_queues
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.tenants import current_tenant, scoped_id, scopes_of
@@ -78,9 +80,11 @@ def _queues_of(consumer: str, shown: Sequence[str]) -> Iterator[str]:
         if broker.is_configured
         for queue in broker.queues()
     }
+    alias = outbox_alias()
+    stored = redis_queues(alias) if has_table(StoredDeadLetter, alias) else ()
     readers = {
         name: declared.get((each.alias, each.name), ())
-        for name, each in dead_letter_queues().items()
+        for name, each in dead_letter_queues(stored).items()
     }
     # A queue that names no consumers can be read by any.
     own = {name for name, names in readers.items() if consumer in names} or {

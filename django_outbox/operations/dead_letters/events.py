@@ -63,11 +63,12 @@ def stored_events(rows: Iterable[StoredDeadLetter], unread: list[int]) -> Iterat
     longer in the settings.
     """
     __traceback_hide__ = True
-    stores: dict[str, object] | None = None
+    stores: dict[str, object] = {}
     for row in rows:
-        if stores is None:
-            stores = {queue.key: queue.store for queue in dead_letter_queues().values()}
-        store, raw = stores.get(row.queue), None
+        if row.queue not in stores:
+            known = dead_letter_queues([row.queue]).values()
+            stores[row.queue] = next((each.store for each in known if each.key == row.queue), None)
+        store, raw = stores[row.queue], None
         with suppress(EncryptionError):
             raw = raw_in(row)
         if raw is None or not isinstance(store, MovableStore):

@@ -10,14 +10,20 @@ from datetime import UTC, datetime
 from functools import partial
 from hashlib import sha256
 from time import monotonic
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeAlias
 
 from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.models import F
 
 from django_outbox.causes import CAUSE_LENGTH
-from django_outbox.consumers.dead_letters import DeadLetter, MovableStore, TakenLetter, Visit
+from django_outbox.consumers.dead_letters import (
+    DeadLetter,
+    DeadLetterStore,
+    MovableStore,
+    TakenLetter,
+    Visit,
+)
 from django_outbox.consumers.headers import dead_letter_headers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
@@ -33,8 +39,9 @@ from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of, encrypts
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
 from django_outbox.operations.dead_letters.queues import (
+    ON_REDIS,
     DeadLetterQueue,
-    dead_letter_queues,
+    broker_queues,
     keeps_in_table,
     own_stores,
 )
@@ -60,6 +67,8 @@ _AFTER_FAILURE: Final = 30.0
 #: nearly doubles it, and MariaDB and MongoDB accept 16 MiB.
 LARGEST: Final = 8_000_000
 _REASON_LENGTH: Final = 1_000
+
+OnRedis: TypeAlias = tuple[DeadLetterStore, Callable[[], Sequence[str]]]
 
 
 def move_queue(queue: DeadLetterQueue, is_stopped: Callable[[], bool] = lambda: False) -> Visit:
@@ -123,10 +132,14 @@ class DeadLetterMover:
     """Watches the brokers' dead-letter queues, and moves their messages to the table of dead letters.
 
     Several processes may run one at the same time.
+
+    :param on_redis: In a Celery worker on Redis, the store of its dead letters and a function that
+        returns the names of the queues that it reads.
     """
 
-    def __init__(self) -> None:
-        self._queues = dead_letter_queues()
+    def __init__(self, on_redis: OnRedis | None = None) -> None:
+        self._queues = broker_queues()
+        self._on_redis = on_redis
         self._not_before: dict[str, float] = {}
 
     def run(self, stop: Stop) -> None:
@@ -164,9 +177,16 @@ class DeadLetterMover:
             depths = monitor.queues
         return {f"{alias}:{each.dead_letter_queue}" for each in depths if not each.dead}
 
+    def _filled_on_redis(self) -> list[tuple[str, DeadLetterQueue]]:
+        if self._on_redis is None:
+            return []
+        store, names = self._on_redis
+        numbers = store.count(store.queues(names())).items()
+        return [(name, DeadLetterQueue(ON_REDIS, store, name)) for name, n in numbers if n]
+
     def _move(self, stop: Stop, skip: set[str]) -> int:
         moved = 0
-        for name, queue in self._queues.items():
+        for name, queue in (*self._queues.items(), *self._filled_on_redis()):
             if stop.is_set or queue.key in skip or monotonic() < self._not_before.get(name, 0):
                 continue
             try:
@@ -194,13 +214,13 @@ class DeadLetterMover:
         return moved
 
 
-def movers() -> list[DeadLetterMover]:
+def movers(on_redis: OnRedis | None = None) -> list[DeadLetterMover]:
     """Return a list with one ``DeadLetterMover`` if ``DEAD_LETTERS_IN`` is ``"table"``, or else an empty list."""
-    return [DeadLetterMover()] if keeps_in_table() else []
+    return [DeadLetterMover(on_redis)] if keeps_in_table() else []
 
 
 @contextmanager
-def moving_in_background(stop: Stop) -> Iterator[None]:
+def moving_in_background(stop: Stop, on_redis: OnRedis | None = None) -> Iterator[None]:
     """Move dead letters from the brokers to the database in a thread, while the ``with`` block runs.
 
     No thread starts unless ``DEAD_LETTERS_IN`` is ``"table"``. ``stop`` is set when the block ends.
@@ -213,7 +233,8 @@ def moving_in_background(stop: Stop) -> Iterator[None]:
         mover.run(stop)
 
     threads = [
-        start_thread(partial(run, each), "outbox dead letters", stop.wait) for each in movers()
+        start_thread(partial(run, each), "outbox dead letters", stop.wait)
+        for each in movers(on_redis)
     ]
     try:
         yield

@@ -41,6 +41,7 @@ from django_outbox.operations.dead_letters.actions import (
 from django_outbox.operations.dead_letters.content import raw_in
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
+    ON_REDIS,
     dead_letter_queues,
     keeps_in_table,
     own_stores,
@@ -70,7 +71,8 @@ class DeadLetterTable:
             return
         is_on, filled = keeps_in_table(), set(stored_queues(alias))
         own = own_stores()
-        for name, queue in (dead_letter_queues() if is_on or filled or own else {}).items():
+        known = dead_letter_queues(redis_queues(alias)) if is_on or filled or own else {}
+        for name, queue in known.items():
             is_home = is_on or queue.alias in own
             if is_home or queue.key in filled:
                 shown = name if is_home else name + IN_TABLE
@@ -264,12 +266,22 @@ class DeadLetterTable:
         return rows.update(status=status, content=None, changed_at=now)
 
 
-def stored_queues(alias: str) -> Iterator[str]:
-    """Yield the ``alias:name`` of each queue that has dead letters in the table.
+def redis_queues(alias: str) -> set[str]:
+    """Return the ``alias:name`` of each queue of Celery tasks on Redis that has rows in the table.
+
+    Requeued and discarded rows count too, so that a queue does not vanish when it becomes empty.
+    """
+    keys = (key for status in DeadLetterStatus for key in stored_queues(alias, status))
+    return {key for key in keys if key.startswith(f"{ON_REDIS}:")}
+
+
+def stored_queues(alias: str, status: DeadLetterStatus = DeadLetterStatus.DEAD) -> Iterator[str]:
+    """Yield the ``alias:name`` of each queue that has rows with this status in the table.
 
     This needs one index lookup for each queue.
     """
-    keys, key = _dead(alias).order_by("queue").values_list("queue", flat=True), ""
+    rows = StoredDeadLetter.objects.using(alias).filter(status=status)
+    keys, key = rows.order_by("queue").values_list("queue", flat=True), ""
     while key := keys.filter(queue__gt=key).first() or "":
         yield key
 

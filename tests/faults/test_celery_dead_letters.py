@@ -1,0 +1,161 @@
+"""The dead letters of consumer tasks in the table, with real prefork workers."""
+
+from __future__ import annotations
+
+import json
+import sys
+from io import StringIO
+
+import pytest
+from celery import Celery
+from django.core.management import call_command
+from django.db import connection
+
+from django_outbox.models import DeadLetterStatus, StoredDeadLetter
+from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.celery import CeleryPublisher
+from tests.faults.test_celery_on_redis import call_of, send
+from tests.integration.admin.conftest import LIST, browse
+from tests.support.messages import received
+from tests.support.plants import Plant
+from tests.support.publishing import outcomes
+from tests.support.redis_server import redis_server
+from tests.support.threads import wait_until
+from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
+
+__all__ = ["browse", "redis_server", "workers"]
+
+PAGE = f"{LIST}dead-letters/"
+IN_TABLE = {"CONSUMERS": {"DEAD_LETTERS_IN": "table", "BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}}
+#: The ways in which a task can fail, with the task that does so.
+FAILURES = {
+    **dict.fromkeys(["raise", "reject", "retry", "Reject", "die"], "fragile"),
+    "hook": "unprepared",
+}
+TASKS = {f"{task}.#": f"ledger.{task}" for task in ("fragile", "unprepared", "picky", "renamed")}
+dead = StoredDeadLetter.objects.filter(status=DeadLetterStatus.DEAD)
+
+
+@pytest.fixture
+def broken(tmp_path):
+    path = tmp_path / "broken"
+    path.touch()
+    return path
+
+
+def failing(broken, do, task="fragile"):
+    body = json.dumps({"do": do, "broken": str(broken), "name": "Ada"})
+    return received(topic=f"{task}.event", body=body)
+
+
+def command(*arguments):
+    call_command("outbox_dead_letters", *arguments, stdout=(output := StringIO()))
+    return output.getvalue()
+
+
+@pytest.fixture(params=["redis", "rabbitmq"])
+def broker(request, monkeypatch):
+    """The broker's URL, the queue, the options of the publisher and the other settings."""
+    if request.param == "redis":
+        url = request.getfixturevalue("redis_server").url
+        app = Celery("project", broker=url, set_as_current=False)
+        app.conf.broker_transport_options = {"global_keyprefix": "shop:"}
+        monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
+        yield url, "ledger", {"APP": f"{__name__}:app"}, {}
+        return
+    plant = Plant(request.getfixturevalue("rabbitmq"), TYPE="classic")
+    url = plant.settings["URL"]
+    yield url, plant.queue, {"URL": url}, {"TOPOLOGY": plant.settings}
+    plant.remove()
+
+
+def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
+    browse, broker, workers, broken, outbox_settings
+):
+    url, queue, connecting, settings = broker
+    options = {**connecting, "QUEUE": queue, "TASKS": TASKS}
+    backend = "django_outbox.publishers.celery.CeleryPublisher"
+    outbox_settings(**IN_TABLE, **settings, PUBLISHERS={"default": {"BACKEND": backend, **options}})
+    assert f"No dead letters in {queue}.dead" in command()
+    more = {"CHILD_QUEUE_TYPE": "classic"} if settings else {"CHILD_KEY_PREFIX": "shop:"}
+    worker = workers.celery({**IN_TABLE, **settings}, url, queue, **more)
+    fixable = {do: failing(broken, do, task) for do, task in FAILURES.items()}
+    others = {task: failing(broken, "", task) for task in ("picky", "renamed")}
+    messages = fixable | others
+    publisher = CeleryPublisher("tasks", options)
+    assert outcomes(publisher.publish(list(messages.values()))) == {Outcome.CONFIRMED: 8}
+    publisher.close()
+
+    wait_until(lambda: dead.count() == len(messages), "all are stored")
+    causes = {name: dead.get(message_id=each.id).cause for name, each in messages.items()}
+    assert (causes["raise"], causes["reject"]) == ("raised", "handler_rejected")
+    assert causes["die"] == "crashed"
+    assert settings or (causes["renamed"], causes["hook"]) == ("unhandled", "raised")
+    assert "Ada" not in str(list(dead.values())) + worker.text
+    assert all("parts" not in row.content for row in dead.all()), "the content is encrypted"
+    client = browse("view", "requeue")
+    assert f"{queue}.dead&#x27; has 8 dead letters" in client.get(f"{LIST}dashboard/panel/").text
+    first = fixable["raise"].id
+    assert "&quot;do&quot;: &quot;raise&quot;" in client.get(PAGE, {"id": first}).text
+
+    # A requeued message gets all its attempts, and can become a dead letter again.
+    command("--requeue", "--id", str(first))
+    wait_until(dead.filter(message_id=first).exists, "it has failed again")
+    assert [each["attempt"] for each in workers.diary.entries("handling", first)] == [1, 2, 1, 2]
+
+    broken.unlink()
+    form = {"action": "requeue", "_selected_action": str(first), "reason": "fixed"}
+    assert client.post(f"{PAGE}?queue={queue}.dead", form, follow=True).status_code == 200
+    wait_until(LedgerEntry.objects.exists, "the admin has requeued it")
+    assert "Requeued 7 messages" in command("--queue", queue, "--requeue", "--all")
+    wait_until(lambda: LedgerEntry.objects.count() >= len(fixable), "the rest is handled")
+    wait_until(lambda: dead.count() == len(others), "the others have failed again")
+    assert worker.stop() == 0
+    booked = LedgerEntry.objects.values_list("reference", flat=True)
+    assert sorted(booked) == sorted(str(each.id) for each in fixable.values())
+
+
+def test_a_dead_letter_waits_on_redis_until_the_database_takes_it(
+    database, redis_server, workers, broken, outbox_settings, monkeypatch
+):
+    """The service has no publisher, so only the table knows the name of the queue."""
+    outbox_settings(**IN_TABLE)
+    url, client, table = redis_server.url, redis_server.client, StoredDeadLetter._meta.db_table
+    client.rpush("ledger.dead", "written by another program")
+    rejected = failing(broken, "reject")
+    headers, _ = call_of(received())
+    with connection.schema_editor() as editor:
+        editor.alter_db_table(StoredDeadLetter, table, "away")
+    try:
+        worker = workers.celery(IN_TABLE, url, "ledger")
+        ordinary = ({"task": "ledger.plain", "id": "1"}, [[], {}, {}])
+        send(url, "ledger", ordinary, (headers, "no task"), call_of(rejected, "ledger.fragile"))
+        wait_until(lambda: client.llen("ledger.dead") == 3, "both are on Redis")
+        worker.wait_for_line("Could not move every dead letter")
+        wait_until(lambda: not client.exists("unacked"), "all are rejected")
+        worker.close()
+    finally:
+        with connection.schema_editor() as editor:
+            editor.alter_db_table(StoredDeadLetter, "away", table)
+    workers.celery(IN_TABLE, url, "ledger")
+    wait_until(lambda: client.llen("ledger.dead") == 1, "they are moved")
+    assert sorted(dead.values_list("cause", flat=True)) == ["handler_rejected", "malformed"]
+    assert len(workers.diary.entries("handling", rejected.id)) == 1
+
+    broken.unlink()
+    app = Celery("project", broker=url, set_as_current=False)
+    monkeypatch.setattr("django_outbox.celery.redis_dead_letters.current_app", app)
+    command("--requeue", "--id", str(rejected.id))
+    wait_until(LedgerEntry.objects.exists, "it is handled")
+
+
+def test_a_message_is_not_rejected_if_redis_refuses_its_dead_letter(
+    database, redis_server, workers, broken
+):
+    redis_server.client.set("ledger.dead", "not a list")
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    send(redis_server.url, "ledger", call_of(failing(broken, "reject"), "ledger.fragile"))
+    worker.wait_for_line("could not be dead-lettered")
+    assert worker.stop() == 0
+    assert redis_server.client.llen("ledger") == 1
