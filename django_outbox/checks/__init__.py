@@ -41,6 +41,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_debezium",
     "checks.idempotency.check_sealing",
     "checks.dead_letters.check_table",
+    "checks.dead_letters.check_own_transports",
     "celery.checks.check_calls",
     "checks.django_tasks.check_task_routes",
     "checks.mail.check_backends",

@@ -3,6 +3,8 @@
 import pytest
 from django.core import checks
 
+from django_outbox.publishers.locmem import LocMemPublisher
+
 
 @pytest.mark.parametrize(("queues", "warns"), [([], True), (["ledger.dead"], False)])
 def test_the_table_needs_a_queue_to_move_dead_letters_from(outbox_settings, queues, warns):
@@ -12,3 +14,38 @@ def test_the_table_needs_a_queue_to_move_dead_letters_from(outbox_settings, queu
     )
     found = [each.id for each in checks.run_checks(tags=["django_outbox"])]
     assert ("django_outbox.W160" in found) is warns
+
+
+class Plain(LocMemPublisher):
+    def create_source(self, *, queues, prefetch):
+        raise NotImplementedError
+
+
+class WithoutQueues(Plain):
+    def requeue(self, queue, headers, body):
+        raise NotImplementedError
+
+
+class Managed(WithoutQueues):
+    def __init__(self, alias, options):
+        super().__init__(alias, options)
+        self.queue_names = ["events"]
+
+
+@pytest.mark.parametrize(
+    ("backend", "place", "warns"),
+    [
+        ("Plain", "table", True),
+        ("WithoutQueues", "table", True),
+        ("Managed", "table", False),
+        ("LocMemPublisher", "table", False),
+        ("Plain", "broker", False),
+    ],
+)
+def test_a_transport_that_ignores_the_table_is_named(outbox_settings, backend, place, warns):
+    outbox_settings(
+        PUBLISHERS={"default": {"BACKEND": f"{__name__}.{backend}"}},
+        CONSUMERS={"DEAD_LETTERS_IN": place},
+    )
+    found = [each for each in checks.run_checks(tags=["django_outbox"]) if each.id.endswith("W190")]
+    assert ["'default'" in each.msg for each in found] == [True] * warns
