@@ -15,7 +15,8 @@ from functools import cache, cached_property
 from typing import Any, ClassVar, Final, NoReturn
 
 from amqp.exceptions import AMQPError, MessageNacked
-from celery import Celery, Task
+from celery import Celery, Task, current_app
+from celery.app.utils import find_app
 from celery.exceptions import (
     Ignore,
     MaxRetriesExceededError,
@@ -742,6 +743,15 @@ class ConsumerTask(ConsumerMixin, Task):  # type: ignore[misc, type-arg] # gener
     """
 
     abstract = True
+
+
+def consumer_task_named(name: str, app_path: str) -> ConsumerMixin | None:
+    """Return the consumer task of the app with this import path, or of the current app, if it exists."""
+    app: Any = find_app(app_path) if app_path else current_app
+    if name not in app.tasks:
+        app.loader.import_default_modules()  # A worker does this when it starts.
+    task = app.tasks.get(name)
+    return task if isinstance(task, ConsumerMixin) else None
 
 
 @cache

@@ -89,11 +89,15 @@ class LocalPublisher(InProcessPublisher):
         except ImproperlyConfiguredOutbox:  # The message's receipt reports it.
             return default
 
+    def consumers_of(self, message: Message) -> Sequence[Consumer]:
+        """Return the consumers to call for this message."""
+        return consumers_for(message.topic)
+
     def _receipt(self, message: Message) -> Receipt:
         # Django replaces broken connections only between requests, and the relay has no requests.
         refresh_all()
         try:
-            consumers = consumers_for(message.topic)
+            consumers = self.consumers_of(message)
         except ImproperlyConfiguredOutbox as error:
             return Receipt(message.id, Outcome.REJECTED, str(error), is_unroutable=True)
         if not consumers:

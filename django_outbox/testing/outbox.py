@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import pprint
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import PurePath
@@ -38,6 +38,7 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.event_types.registry import latest_version
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
@@ -54,10 +55,15 @@ from django_outbox.publishers.base import (
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind
+from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
 from django_outbox.schedules.occurrences import prepare
 from django_outbox.schedules.registry import schedule_named
 from django_outbox.signals import consumer_failed
+from django_outbox.testing.celery_tasks import (
+    PublisherWithTasks,
+    celery_publishers,
+    log_skipped_tasks,
+)
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
 from django_outbox.validation import topic_of_class
@@ -178,12 +184,13 @@ class Outbox:
         late: timedelta = timedelta(0),
         out_of_order: bool = False,
         failing_first: bool = False,
+        celery_tasks: bool | Mapping[str, str] | None = None,
     ) -> list[Message]:
         """Publish all due messages, including those that consumers enqueue in the meantime.
 
         Each message is tried once. A message that fails is either scheduled for a retry or marked
-        as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Celery task
-        messages are not published and stay in the table. E-mail is added to ``django.core.mail.outbox``
+        as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Stored calls of
+        Celery tasks are not published and stay in the table. E-mail is added to ``django.core.mail.outbox``
         instead of being sent, and incoming webhooks are passed to their consumers. Outgoing webhooks
         are added to ``webhooks``.
 
@@ -203,10 +210,14 @@ class Outbox:
             this mode are not retried.
         :param failing_first: If true, run the consumers, roll back their database changes as if
             they had crashed before the commit, and then deliver the message again.
+        :param celery_tasks: If true, also run the consumer tasks to which a ``CeleryPublisher`` would
+            send the events. A dict that maps topic patterns to task names replaces the settings. By
+            default, the tasks are skipped and a warning is logged, which ``False`` turns off.
         :returns: The messages that were published, except e-mail. Incoming webhooks are left out too
             if you pass a ``publisher``.
         :raises AssertionError: If a message was not published or a delivery's handler failed,
             unless ``allow_failures`` is true.
+        :raises ValueError: If you pass both ``publisher`` and ``celery_tasks``.
         """
         __tracebackhide__ = True
         # Query the table first, so that a test without access to this database fails before a relay
@@ -215,7 +226,7 @@ class Outbox:
         if publisher is None:
             self._refuse_tasks_without_backend()
         recorder = _Recorder(
-            LocalPublisher("local", _LOCAL) if publisher is None else publisher,
+            _chosen_publisher(publisher, celery_tasks),
             twice=twice,
             late=late,
             out_of_order=out_of_order,
@@ -225,6 +236,8 @@ class Outbox:
         settings = _for_draining(outbox_settings())
         is_simulating = twice or late or out_of_order or failing_first
         aliases = [] if publisher is not None or is_simulating else database_publishers()
+        if celery_tasks and _shares_a_route(aliases, celery_tasks):
+            aliases = []  # Only the local publisher can call both the consumers and the tasks.
         if aliases:
             settings = only_to(settings, aliases)
             own |= {each: recorder.beside(DatabasePublisher(each, _LOCAL)) for each in aliases}
@@ -252,6 +265,8 @@ class Outbox:
         if apps.is_installed("django_outbox.webhooks"):
             app: Any = apps.get_app_config("django_outbox_webhooks")
             _webhooks.extend(app.capture(recorder.published))
+        if publisher is None and celery_tasks is None:
+            log_skipped_tasks(recorder.published)
         if recorder.failures and not allow_failures:
             text = "Messages were not published:\n" + "\n".join(recorder.failures)
             raise AssertionError(text) from (errors[0] if errors else None)
@@ -440,6 +455,31 @@ class ScriptedPublisher(InProcessPublisher):
         return "scripted" if self.is_down else ""
 
 
+def _chosen_publisher(
+    publisher: Publisher | None, celery_tasks: bool | Mapping[str, str] | None
+) -> Publisher:
+    """Return the publisher that ``drain()`` uses for events, given these arguments."""
+    if not celery_tasks:
+        return LocalPublisher("local", _LOCAL) if publisher is None else publisher
+    if publisher is not None:
+        raise ValueError("drain() takes either a publisher or celery_tasks, but not both.")
+    if not isinstance(celery_tasks, bool | Mapping):
+        raise TypeError('celery_tasks must be True, or a dict like {"invoice.*": "ledger.book"}.')
+    given = celery_tasks if isinstance(celery_tasks, Mapping) else None
+    return PublisherWithTasks("local", _LOCAL, given)
+
+
+def _shares_a_route(aliases: Sequence[str], celery_tasks: bool | Mapping[str, str]) -> bool:
+    """Return whether an event for a Celery task can also be routed to one of these publishers."""
+    routes = outbox_settings().routes
+    if isinstance(celery_tasks, Mapping):
+        of_tasks = routes.matching(TopicSelection.only(celery_tasks)).routes
+    else:
+        celery = celery_publishers().keys()
+        of_tasks = tuple(route for route in routes.routes if celery & set(route.publishers))
+    return any(alias in route.publishers for route in of_tasks for alias in aliases)
+
+
 def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, _Recorder]:
     """Return the publishers that ``drain()`` uses for e-mail and incoming webhooks, by alias.
 
@@ -480,9 +520,13 @@ def _raised_by_consumers() -> Iterator[list[Exception]]:
 
 
 @contextmanager
-def _rolled_back(messages: Sequence[Message]) -> Iterator[None]:
+def _rolled_back(messages: Sequence[Message], publisher: Publisher) -> Iterator[None]:
     """Roll back the database changes that these messages' consumers make inside the block."""
     consumers = [each for message in messages for each in consumers_for(message.topic)]
+    if isinstance(publisher, PublisherWithTasks):
+        for message in messages:
+            with suppress(ImproperlyConfiguredOutbox):  # The message's receipt reports it.
+                consumers += publisher.consumers_of(message)
     with ExitStack() as transactions:
         for alias in sorted({outbox_alias(), *map(inbox_alias, consumers)}):
             transactions.enter_context(database_for(alias).rolled_back())
@@ -553,7 +597,7 @@ class _Recorder(InProcessPublisher):
 
     def _deliver(self, messages: Sequence[Message]) -> list[Receipt]:
         if self._failing_first:
-            with _rolled_back(messages):
+            with _rolled_back(messages, self._publisher):
                 self._publisher.publish(messages)
         if self._twice:
             self._publisher.publish(messages)
