@@ -8,6 +8,7 @@ URL.
 from __future__ import annotations
 
 import os
+import re
 import socket
 import ssl
 from collections.abc import Mapping, Sequence
@@ -159,6 +160,10 @@ CONNECTION_KEYS: Final = frozenset(
 )
 _TLS_KEYS: Final = frozenset({"ca", "cert", "key", "verify", "server_hostname"})
 _QUERY_KEYS: Final = ("heartbeat", "blocked_connection_timeout", "socket_timeout", "stack_timeout")
+#: The schemes of a URL, including those that Celery uses to choose its AMQP library.
+_SCHEMES: Final = frozenset({"amqp", "amqps", "pyamqp", "librabbitmq"})
+#: Celery separates the URLs of a cluster with semicolons.
+_FAILOVER: Final = re.compile(r";(?=\w+://)")
 _URL_HINT: Final = (
     "Write amqp://user:password@host:5672/vhost, or amqps:// for TLS. Percent-encode special"
     " characters of user name, password and virtual host: '/' is %2F, '@' is %40. Put an IPv6"
@@ -199,7 +204,7 @@ def read_connection_options(
 
 
 def _addresses(value: Any) -> tuple[Address, ...]:
-    urls = [value] if isinstance(value, str) else value
+    urls = _FAILOVER.split(value) if isinstance(value, str) else value
     if not isinstance(urls, Sequence) or isinstance(urls, bytes) or not urls:
         raise WrongValue("must be a URL or a list of URLs.", _URL_HINT)
     return tuple(_address(url) for url in urls)
@@ -214,15 +219,16 @@ def _address(url: Any) -> Address:
         raise WrongValue(
             "is not a valid URL: its host and port cannot be parsed.", _URL_HINT
         ) from None
-    if parts is None or parts.scheme not in {"amqp", "amqps"}:
+    if parts is None or parts.scheme not in _SCHEMES or "://" not in url:
         raise WrongValue("must begin with amqp:// or amqps://.", _URL_HINT)
-    if not parts.hostname:
+    if parts.netloc and not parts.hostname:
         raise WrongValue("has no host name.", _URL_HINT)
-    if (parts.username is None) != (parts.password is None):
+    if parts.username not in (None, "guest") and parts.password is None:
         raise WrongValue("needs both a user name and a password, or neither.", _URL_HINT)
     tls = parts.scheme == "amqps"
     return Address(
-        host=unquote(parts.hostname),  # The zone of an IPv6 address follows "%25".
+        # The zone of an IPv6 address follows "%25".
+        host=unquote(parts.hostname or "localhost"),
         port=port or (5671 if tls else 5672),
         tls=tls,
         username=unquote(parts.username) if parts.username else "guest",
@@ -234,7 +240,8 @@ def _address(url: Any) -> Address:
 
 def _virtual_host(parts: SplitResult) -> str:
     path = parts.path.removeprefix("/")
-    if "/" in path or parts.fragment:
+    # Celery writes a virtual host that begins with a slash as it is, such as "/" in amqp://host//.
+    if "/" in path.removeprefix("/") or parts.fragment:
         raise WrongValue("must have only a virtual host after the port.", _URL_HINT)
     return unquote(path) or "/"
 

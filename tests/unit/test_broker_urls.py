@@ -51,3 +51,26 @@ def test_the_relay_reaches_an_ipv6_address():
         with server.accept()[0] as client:
             assert client.recv(4) == b"AMQP"
         connection.close()
+
+
+@pytest.mark.parametrize(
+    "broker",
+    [
+        "amqp://u:p@mq:5673//",
+        "amqps://u:p@mq//",
+        "pyamqp://guest@localhost//",
+        "amqp://u:p@mq//shop",
+        "amqp://u:p@mq/shop",
+        "amqp://u:p@one//;amqp://u:p@two:5673//",
+        "amqp://",
+    ],
+)
+def test_a_url_in_the_settings_means_what_it_means_to_celery(broker):
+    connection, problems = read_connection_options({"URL": broker}, "test")
+    assert problems == []
+    assert connection.addresses == addresses(broker)
+
+
+def test_a_semicolon_in_a_password_does_not_separate_urls():
+    connection, _ = read_connection_options({"URL": "amqp://u:a;b@mq//"}, "test")
+    assert [each.password for each in connection.addresses] == ["a;b"]

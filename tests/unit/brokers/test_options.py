@@ -95,7 +95,7 @@ def test_good_options_have_no_problems():
         ({"URL": []}, "URL", "list"),
         ({"URL": "redis://h"}, "URL", "amqps://"),
         ({"URL": "mq.example.com"}, "URL", "amqps://"),
-        ({"URL": "amqp://"}, "URL", "no host"),
+        ({"URL": "amqp://app:s3cr3t-w0rd@"}, "URL", "no host"),
         ({"URL": "amqp://app@h"}, "URL", "password"),
         ({"URL": "amqp://app:s3cr3t-w0rd/x@h"}, "URL", "port"),
         ({"URL": "amqp://h/a/b"}, "URL", "virtual host"),
