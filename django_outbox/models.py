@@ -890,6 +890,8 @@ class TaskRun(models.Model):
 SILENCE = timedelta(seconds=60)
 #: How long the row of a relay is kept after its last heartbeat.
 REMEMBERED = timedelta(days=1)
+#: The name of the one row that all runs of the relay task share.
+BEAT_RELAY = "Celery beat"
 _ALIVE = models.Q(stopped_at=None, seen_at__gt=DatabaseNow() - SILENCE)
 
 
@@ -945,12 +947,18 @@ class StoredDeadLetter(models.Model):
         return f"{self.topic} {self.message_id}"
 
 
+def _relay_is_alive() -> Q:
+    # The relay task is silent between its runs, and ALERT_LAG is how long a message may wait for one.
+    since = DatabaseNow() - (SILENCE + outbox_settings().alert_lag)
+    return _ALIVE | Q(name__startswith=BEAT_RELAY, seen_at__gt=since)
+
+
 class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
     """Filters for relay processes. Times are compared with the database's clock."""
 
     def alive(self) -> RelayProcessQuerySet:
         """Return the relays that have sent a heartbeat in the last minute and have not stopped."""
-        return self.filter(_ALIVE)
+        return self.filter(_relay_is_alive())
 
     def with_is_alive(self) -> models.QuerySet[Any]:
         """Annotate each relay with ``is_alive``.
@@ -959,7 +967,9 @@ class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
         """
         return self.annotate(
             is_alive=models.Case(
-                models.When(_ALIVE, then=True), default=False, output_field=models.BooleanField()
+                models.When(_relay_is_alive(), then=True),
+                default=False,
+                output_field=models.BooleanField(),
             )
         )
 

@@ -89,11 +89,11 @@ class Recorder:
         self.add(*_series_of(queue, consumer, task), handled=not has_failed, failed=has_failed)
 
     @contextmanager
-    def running(self) -> Iterator[None]:
-        """Write regularly while the block runs, and once more when it ends."""
+    def running(self, *, at_once: bool = False) -> Iterator[None]:
+        """Write regularly while the block runs, when it ends, and with ``at_once`` when it begins."""
         stopping = threading.Event()
         thread = threading.Thread(
-            target=self._run, args=[stopping], name="outbox history", daemon=True
+            target=self._run, args=[stopping, at_once], name="outbox history", daemon=True
         )
         thread.start()
         try:
@@ -102,7 +102,9 @@ class Recorder:
             stopping.set()
             thread.join(_LAST_WRITE_TIMEOUT)
 
-    def _run(self, stopping: threading.Event) -> None:
+    def _run(self, stopping: threading.Event, at_once: bool) -> None:
+        if at_once:
+            self.write()
         second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
         wait = FIRST_WRITE
         while not stopping.wait(wait):
@@ -191,10 +193,13 @@ def _series_of(queue: str, consumer: str, task: str) -> tuple[Series, ...]:
 
 
 @contextmanager
-def recording(alias: str | None = None, measure: Measure | None = None) -> Iterator[None]:
+def recording(
+    alias: str | None = None, measure: Measure | None = None, *, at_once: bool = False
+) -> Iterator[None]:
     """Record the attempts of this block, and of the threads that inherit its context.
 
-    Do nothing inside another such block, or inside a transaction such as that of a ``TestCase``.
+    Do nothing inside another such block, or inside a transaction such as that of a ``TestCase``. With
+    ``at_once``, measure when the block begins, because it may end before the first regular write.
     """
     alias = alias or outbox_alias()
     if _current.get() is not None or database_for(alias).is_in_transaction:
@@ -203,7 +208,7 @@ def recording(alias: str | None = None, measure: Measure | None = None) -> Itera
     recorder = Recorder(alias, measure)
     _current.set(recorder)
     try:
-        with recorder.running():
+        with recorder.running(at_once=at_once):
             yield
     finally:
         _current.set(None)

@@ -19,13 +19,14 @@ from time import monotonic
 from typing import Any, Final, TypeAlias
 
 from django.db import Error as DatabaseError
+from django.db.models import F
 
 import django_outbox
 from django_outbox.databases import Database
 from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
-from django_outbox.models import RelayProcess
+from django_outbox.models import BEAT_RELAY, RelayProcess
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.settle import Totals
@@ -108,14 +109,8 @@ class Heartbeat:
                 for alias, outage in outages.items()
             },
         }
-        if not self._has_begun:
-            # An existing row with this name belongs to an earlier process, so reset the start time.
-            row["started_at"] = DatabaseNow()
-        processes = RelayProcess.objects.using(self._database.alias)
         try:
-            if not processes.filter(name=self._name).update(**row):
-                processes.create(name=self._name, **row)
-            self._has_begun = True
+            self._write(row)
         except DatabaseError as error:
             # The same problem makes the relay's main work fail, and that failure is logged.
             logger.debug(
@@ -124,12 +119,47 @@ class Heartbeat:
                 extra={"event": "presence_unsaid", "relay": self._name},
             )
 
+    def _write(self, row: dict[str, Any]) -> None:
+        if not self._has_begun:
+            # An existing row with this name belongs to an earlier process, so reset the start time.
+            row["started_at"] = DatabaseNow()
+        processes = RelayProcess.objects.using(self._database.alias)
+        if not processes.filter(name=self._name).update(**row):
+            processes.create(name=self._name, **row)
+        self._has_begun = True
+
     def beat_in_background(self) -> None:
         """Write a heartbeat from another thread while a consumer blocks the relay's own thread."""
         processes = RelayProcess.objects.using(self._database.alias)
         with suppress(DatabaseError), temporary_connection(self._database.alias):
             self._database.notice_lost_server()
             processes.filter(name=self._name).update(seen_at=DatabaseNow())
+
+
+class TaskHeartbeat(Heartbeat):
+    """Reports one run of the relay task, in a row that all runs on all workers share.
+
+    The row is never marked as stopped. It counts as a running relay for as long as runs keep coming.
+    """
+
+    def __init__(self, database: Database, label: str, topics: TopicSelection) -> None:
+        super().__init__(database, f"{BEAT_RELAY} {label}".rstrip(), topics)
+        # A heartbeat at the start would clear an outage that this run has not met yet.
+        self._next = monotonic() + HEARTBEAT_INTERVAL
+        self._reported = dict.fromkeys(("published", "failed", "dead", "lost"), 0)
+
+    def _write(self, row: dict[str, Any]) -> None:
+        row |= {"stopped_at": None, "features": " ".join(FEATURES)}
+        shared = RelayProcess.objects.using(self._database.alias).filter(name=self._name)
+        if row["breakers"]:
+            earlier = shared.alive().values_list("breakers", flat=True).first() or {}
+            for alias in row["breakers"].keys() & earlier.keys():
+                row["breakers"][alias]["since"] = earlier[alias]["since"]
+        counts = {name: row[name] for name in self._reported}
+        sums = {name: F(name) + (counts[name] - self._reported[name]) for name in counts}
+        if not shared.alive().update(**row | sums):
+            super()._write(row)
+        self._reported = counts
 
 
 @dataclass(frozen=True, slots=True)

@@ -41,7 +41,7 @@ from django_outbox.publishers.several import combine
 from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.gate import PauseGate
-from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, Watcher
+from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, TaskHeartbeat, Watcher
 from django_outbox.relay.policy import (
     BatchSize,
     ClaimCursor,
@@ -104,6 +104,7 @@ class Relay:
         probes: BrokerProbes | None = None,
         label: str = "",
         runs_schedules: bool = True,
+        is_task: bool = False,
     ) -> None:
         """Create a relay and its publishers.
 
@@ -116,6 +117,7 @@ class Relay:
         :param probes: The broker tests whose results the relay stores with its heartbeat.
         :param label: Added to the relay's name, which tells the relays of one process apart.
         :param runs_schedules: Whether ``run()`` and ``drain()`` enqueue recurring tasks and events.
+        :param is_task: Whether this is one run of the relay task, which Celery beat repeats.
         :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
             than the lease allows.
         """
@@ -140,7 +142,11 @@ class Relay:
             self.database, self.settings, self._publishers, self._limits, self._name
         )
         self._expects_deliveries = uses_deliveries(self.settings)
-        self._heartbeat = Heartbeat(self.database, self._name, topics, probes)
+        self._heartbeat = (
+            TaskHeartbeat(self.database, label, topics)
+            if is_task
+            else Heartbeat(self.database, self._name, topics, probes)
+        )
         self._watcher = watcher
         has_schedules = runs_schedules and all_schedules()
         self._scheduler = Scheduler(self.database.alias) if has_schedules else None

@@ -54,6 +54,7 @@ class RelayWithMail(Relay):
                 topics=routes.topics_of([route.publisher]),
                 label=route.publisher,
                 runs_schedules=False,
+                is_task=options.get("is_task", False),
             )
             for route in routes.routes
             if route.publisher in topics  # A mailer's publisher is named like its topic.

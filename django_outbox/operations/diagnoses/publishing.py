@@ -20,6 +20,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.parts import uses_celery
 from django_outbox.publishers.base import InProcessPublisher
 from django_outbox.routing import MAIL
 from django_outbox.times import in_words, with_zone
@@ -45,17 +46,22 @@ def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         ) % str(waiting)
     last = next(iter(stats.relays), None)
     level = Level.WARNING if stats.relays_missing else Level.INFO
+    advice = _("Start manage.py outbox_relay. No messages are lost.")
+    details = fate(last) if last else ""
+    if last and last.is_task:
+        level = Level.WARNING
+        advice = _(
+            "The relay task has stopped running. Check that Celery beat and its broker are up, and"
+            " that a worker reads the task's queue and has a free process. No messages are lost."
+        )
+        details = _("The task last ran at %s.") % with_zone(last.seen_at)
+    elif last is None and uses_celery():
+        advice = _(
+            "Start manage.py outbox_relay, or run the relay task from Celery beat. No messages are lost."
+        )
     if Absence(stats.oldest_due or timedelta(0), last, stats.taken_at).is_outage(limits):
         level = Level.ERROR
-    yield Diagnosis(
-        "no_relay",
-        level,
-        "",
-        summary,
-        _("Start manage.py outbox_relay. No messages are lost."),
-        _relays(),
-        fate(last) if last else "",
-    )
+    yield Diagnosis("no_relay", level, "", summary, advice, _relays(), details)
 
 
 def relay_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -27,6 +27,7 @@ from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.idempotency.calls import unresolved_calls
 from django_outbox.models import (
+    BEAT_RELAY,
     IsBlocked,
     OutboxMessage,
     OutboxMessageQuerySet,
@@ -281,7 +282,7 @@ class RelaySeen:
     """The status that one relay process last reported."""
 
     name: str
-    """The process's ``host:pid``, with which the ``leased_by`` column begins."""
+    """The process's ``host:pid``, with which the ``leased_by`` column begins, or ``Celery beat``."""
     started_at: datetime
     seen_at: datetime
     is_alive: bool
@@ -306,7 +307,14 @@ class RelaySeen:
         """Return the relay's state: ``running``, ``stopped``, or ``killed`` if it vanished without
         shutting down.
         """
-        return "running" if self.is_alive else "stopped" if self.has_stopped else "killed"
+        if self.is_alive:
+            return "running"
+        return "stopped" if self.has_stopped or self.is_task else "killed"
+
+    @property
+    def is_task(self) -> bool:
+        """Return whether this stands for the runs of the relay task instead of for a process."""
+        return self.name == BEAT_RELAY
 
 
 @dataclass(frozen=True, slots=True)
