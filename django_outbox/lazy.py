@@ -13,6 +13,8 @@ from importlib import import_module
 from types import ModuleType
 from typing import Any, Final
 
+from django.apps import apps
+
 #: The seconds that a thread waits for its turn. Python cannot detect a deadlock that includes our lock.
 _LONGEST_WAIT: Final = 10
 _turn = threading.RLock()
@@ -61,3 +63,14 @@ def on_use(path: str) -> Callable[..., Any]:
     # Django names views and checks after these attributes.
     call.__module__, call.__name__, call.__qualname__ = module, name, name
     return call
+
+
+def function_with_models(module: str, name: str) -> Any:
+    """Return a public function whose module imports models, even before Django has loaded its apps.
+
+    A project's ``celery.py`` is imported that early. It gets a stand-in, which imports the function
+    when it is called.
+    """
+    if apps.apps_ready:
+        return getattr(import_module(module), name)
+    return on_use(f"{module.removeprefix('django_outbox.')}.{name}")

@@ -1,22 +1,23 @@
 """Celery tasks that publish due messages and prune old rows, for use with Celery beat.
 
 It is safe to start a task while the previous one is still running. Leases keep two relays from
-claiming the same message, and a second prune task exits immediately. See docs/howto/celery.md for a
-schedule.
+claiming the same message, and a second prune task exits immediately. See docs/howto/celery-project.md
+for a schedule.
 
 Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every
 installed app. This module therefore has to load without Celery, in which case it defines plain
-functions.
+functions. A project's ``celery.py`` may import it before Django is set up.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import asdict
+from time import time
 from typing import TYPE_CHECKING, Any
 
-from django_outbox.operations.prune import prune as prune_now
-from django_outbox.relay.threads import RelayWithMail
+#: The minute in which this process last had the backlogs measured for the charts.
+_measured_in = 0
 
 
 def _plain_function(**options: Any) -> Callable[[Any], Any]:
@@ -31,6 +32,8 @@ except ModuleNotFoundError as error:
         raise
     if not TYPE_CHECKING:
         shared_task = _plain_function
+else:
+    import django_outbox.celery.queues  # noqa: F401 - keeps expired calls out of the dead letters
 
 
 @shared_task(name="django_outbox.tasks.relay", ignore_result=True)
@@ -45,7 +48,14 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
         it can send.
     :returns: The relay's counts for this run, as a dictionary.
     """
-    return asdict(RelayWithMail().drain(max_seconds))
+    from django_outbox.history.recorder import recording
+    from django_outbox.operations.monitoring.measuring import measure
+    from django_outbox.relay.threads import RelayWithMail
+
+    global _measured_in
+    earlier, _measured_in = _measured_in, int(time() // 60)
+    with recording(measure=measure, at_once=earlier != _measured_in):
+        return asdict(RelayWithMail(is_task=True).drain(max_seconds))
 
 
 @shared_task(name="django_outbox.tasks.prune", ignore_result=True)
@@ -55,4 +65,6 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     :param max_seconds: How long to keep deleting. The next run deletes any remaining rows.
     :returns: A report of what was deleted, as a dictionary.
     """
+    from django_outbox.operations.prune import prune as prune_now
+
     return asdict(prune_now(max_seconds=max_seconds))

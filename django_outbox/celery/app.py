@@ -7,7 +7,6 @@ imported lazily.
 from __future__ import annotations
 
 import traceback
-from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
@@ -16,7 +15,6 @@ from celery.app.amqp import AMQP
 from celery.signals import worker_init, worker_process_init
 from django.apps import apps
 from django.core import checks
-from kombu import Exchange, Queue
 from kombu.utils.imports import symbol_by_name
 from kombu.utils.objects import cached_property
 
@@ -157,51 +155,3 @@ def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
     The library's other system checks do not run in that case.
     """
     return check_app_is_installed("The Celery app sends its task calls through the outbox")
-
-
-def use_topology_queues(app: Celery, *, default: str = "") -> None:
-    """Add the queues in ``OUTBOX["TOPOLOGY"]`` to the app's ``task_queues`` setting.
-
-    Celery does not create these queues. Create them with the ``outbox_topology`` command.
-
-    :param app: The project's Celery app.
-    :param default: The name of the queue for tasks that have no route. If it is empty, the app's
-        default queue is not changed.
-    :raises ImproperlyConfiguredOutbox: ``default`` is not a queue in ``OUTBOX["TOPOLOGY"]``. If the
-        app is not configured yet, the error is raised when it loads its configuration.
-    """
-
-    def tell(sender: Any, **kwargs: Any) -> None:
-        from django_outbox.rabbitmq.topology import topology
-
-        queues = {
-            # Celery must know the queue type, because quorum queues do not support a global
-            # prefetch count.
-            name: Queue(
-                name,
-                Exchange(""),
-                routing_key=name,
-                no_declare=True,
-                queue_arguments={"x-queue-type": queue.kind},
-            )
-            for queue in topology().queues
-            for name in queue.names
-        }
-        if default and default not in queues:
-            raise ImproperlyConfiguredOutbox(
-                f"use_topology_queues(default={default!r}): OUTBOX['TOPOLOGY'] has no such queue."
-                " Add the queue there, or correct the name."
-            )
-        known = sender.conf.task_queues or ()
-        if isinstance(known, Mapping):
-            sender.conf.task_queues = {**known, **queues}
-        else:
-            sender.conf.task_queues = [*known, *queues.values()]
-        if default:
-            sender.conf.task_default_queue = default
-
-    anything: Any = app
-    if anything.configured:
-        tell(app)
-    else:
-        anything.on_after_configure.connect(tell, weak=False)

@@ -128,14 +128,115 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
     """
     if "celery" not in sys.modules or not (planned := valid_topology()):
         return
+    from celery import current_app
+
+    from django_outbox.celery.queues import is_on_rabbitmq
     from django_outbox.celery.worker import queues_of_tasks
 
+    if not is_on_rabbitmq(current_app):
+        return
     declared = {name for queue in planned.queues for name in queue.names}
     for task, queue, arguments in queues_of_tasks():
         if queue not in declared and not arguments.get(DEAD_LETTER_ARGUMENT):
             yield no_dead_letters(
                 f"The consumer task {task!r} reads the queue {queue!r}, which has"
             )
+
+
+def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about queues that workers do not read, and about queues that affect an app's other tasks.
+
+    Only the configuration is inspected, so the options with which workers are started are unknown.
+    """
+    if "django_outbox.celery.queues" not in sys.modules:
+        return
+    from celery import current_app
+
+    from django_outbox.celery import queues
+
+    for app, changes in list(queues.added.items()):
+        if app != current_app:
+            continue
+        known, default = queues.configured_queues(app), app.conf.task_default_queue
+        if changes.reads_default and default not in known:
+            yield default_queue_unread(default)
+        for name in sorted(changes.needed - known.keys()):
+            yield overridden_queue(name)
+        seen = queues.quorum_queues(known.values())
+        imposed = [name for name in changes.imposed_quorum if name in seen]
+        if imposed and queues.is_on_rabbitmq(app):
+            yield quorum_for_all_tasks(imposed[0])
+        if changes.former_default not in ("", default):
+            yield default_queue_replaced(changes.former_default, default)
+
+
+def check_published_queues(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if a publisher sends events to a queue that is missing from the queues of its ``APP``."""
+    for alias, config in outbox_settings().publishers.items():
+        path, queue = config.options.get("APP"), config.options.get("QUEUE")
+        if not (path and isinstance(path, str) and queue and isinstance(queue, str)):
+            continue
+        from celery.app.utils import find_app
+
+        from django_outbox.celery.queues import configured_queues
+
+        with suppress(
+            Exception
+        ):  # The check of the publishers reports an app that cannot be loaded.
+            if queue not in configured_queues(find_app(path)):
+                yield events_unread(alias, queue)
+
+
+_MOVE: Final = (
+    "Replace use_topology_queues() with add_consumer_queue(). Follow the steps in"
+    " docs/howto/celery.md, under 'Move from use_topology_queues', so that no task is left behind."
+)
+
+
+def default_queue_unread(name: str) -> checks.Warning:
+    return checks.Warning(
+        f"Celery workers that are started without -Q do not read the default queue {name!r}, so"
+        " tasks without a route never run.",
+        hint=f"{_MOVE} Call the function at the end of celery.py.",
+        id="django_outbox.W180",
+    )
+
+
+def overridden_queue(name: str) -> checks.Warning:
+    return checks.Warning(
+        f"Celery workers do not read the queue {name!r}, because the setting task_queues was"
+        " overridden after the queue had been added.",
+        hint=f"Call add_consumer_queue(app, {name!r}) at the end of celery.py.",
+        id="django_outbox.W184",
+    )
+
+
+def quorum_for_all_tasks(name: str) -> checks.Warning:
+    return checks.Warning(
+        f"use_topology_queues() gives every Celery worker the quorum queue {name!r}. A few tasks with"
+        " a countdown or an ETA then block the other tasks of their queue until they are due.",
+        hint=_MOVE,
+        id="django_outbox.W181",
+    )
+
+
+def default_queue_replaced(former: str, name: str) -> checks.Warning:
+    return checks.Warning(
+        f"use_topology_queues() sends all tasks without a route to {name!r} instead of {former!r}."
+        f" Those that expire become dead letters, and those that wait in {former!r} may never run.",
+        hint=_MOVE,
+        id="django_outbox.W182",
+    )
+
+
+def events_unread(alias: str, queue: str) -> checks.Warning:
+    return checks.Warning(
+        f"The publisher {alias!r} sends events to the queue {queue!r}, which Celery workers that are"
+        " started without -Q do not read.",
+        hint=f"Call add_consumer_queue(app, {queue!r}) at the end of celery.py. If another project's"
+        " workers read the queue, silence this warning.",
+        id="django_outbox.W183",
+    )
 
 
 def no_celery_app() -> checks.Warning:

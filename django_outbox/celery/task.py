@@ -1,4 +1,8 @@
-"""``ConsumerMixin`` and ``ConsumerTask``, which make a Celery task skip duplicate messages."""
+"""``ConsumerMixin`` and ``ConsumerTask``, which make a Celery task skip duplicate messages.
+
+A project's ``celery.py`` may import this module before Django is set up, so code that needs models is
+imported where it is used.
+"""
 
 from __future__ import annotations
 
@@ -33,10 +37,9 @@ from django_outbox.causes import Cause
 from django_outbox.celery import compat
 from django_outbox.celery.app import send_heartbeats
 from django_outbox.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
+from django_outbox.celery.queues import is_on_rabbitmq
 from django_outbox.celery.state import resending
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.delivery import AttemptRecord, report_failure
-from django_outbox.consumers.failures import report_of, store_failure
 from django_outbox.consumers.headers import (
     POISON,
     STILL_TO_WAIT,
@@ -44,7 +47,6 @@ from django_outbox.consumers.headers import (
     has_poison_mark,
     still_to_wait,
 )
-from django_outbox.consumers.inbox import failure_of, inbox_alias, process_once
 from django_outbox.consumers.policy import (
     Ack,
     Failed,
@@ -74,7 +76,6 @@ from django_outbox.messages import Message
 from django_outbox.policies import RetryPolicy, retry_delay
 from django_outbox.rabbitmq.topology import WorkQueue, topology
 from django_outbox.text import printable
-from django_outbox.transports.wire import refuse_too_large
 from django_outbox.wire.amqp import is_brokers
 
 logger = logging.getLogger("django_outbox.consumers.celery")
@@ -117,11 +118,6 @@ def may_be_poison(request: Any) -> bool:
         return False
     was_delivered = (request.delivery_info or {}).get("redelivered")
     return bool(was_delivered) or has_poison_mark(request.headers or {})
-
-
-def is_on_rabbitmq(app: Any) -> bool:
-    """Return whether the app's broker is RabbitMQ."""
-    return bool(app.connection_for_read().transport.driver_type == "amqp")
 
 
 def copied_headers(request: Any) -> dict[str, Any]:
@@ -357,6 +353,9 @@ class ConsumerMixin:
         :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
             eagerly, the handler's own exception is raised instead.
         """
+        from django_outbox.consumers.failures import store_failure
+        from django_outbox.consumers.inbox import process_once
+
         if isinstance(argument, Message):
             return process_once(self.declared, argument).name.lower()
         if is_delivery(self.request):
@@ -518,6 +517,9 @@ class ConsumerMixin:
         arguments are not a valid event. Celery's ``Retry``, ``Reject`` and ``Ignore`` are raised
         instead of returned.
         """
+        from django_outbox.consumers.delivery import report_failure
+        from django_outbox.consumers.inbox import failure_of, inbox_alias
+
         message: Message | None = None
         try:
             message = self._message(argument, args, kwargs)
@@ -549,6 +551,8 @@ class ConsumerMixin:
 
     def _store_retry(self, message: Message, retry: Any) -> None:
         """Record an attempt that ended in ``self.retry()``, which has already sent the message again."""
+        from django_outbox.consumers.failures import report_of, store_failure
+
         cause = retry.exc if isinstance(retry.exc, BaseException) else retry
         failed = Failed(Failure.RAISED, class_name(cause), report=report_of(cause))
         seconds = retry.when if isinstance(retry.when, int | float) else 0
@@ -556,6 +560,9 @@ class ConsumerMixin:
         store_failure(self.declared.name, message, failed, again)
 
     def _process(self, message: Message) -> Result:
+        from django_outbox.consumers.failures import report_of
+        from django_outbox.consumers.inbox import process_once
+
         began = time.monotonic()
         try:
             return process_once(self.declared, message)
@@ -610,6 +617,8 @@ class ConsumerMixin:
         a duplicate if the message was processed after all, a postponement if another worker may
         still be processing it, and otherwise a failure that reports the crash.
         """
+        from django_outbox.consumers.delivery import AttemptRecord
+
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
         is_kept = not compat.is_pool_process()
@@ -627,6 +636,8 @@ class ConsumerMixin:
             return self._process(message)
 
     def _message(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Message:
+        from django_outbox.transports.wire import refuse_too_large
+
         if argument is _MISSING or args or kwargs:
             raise MalformedMessage("task", "is not called with one argument, the event")
         message = from_celery(

@@ -122,7 +122,8 @@ def _task_and_fault(message: Any) -> tuple[str, str]:
 
 def _fault_of_body(body: object) -> str:
     if isinstance(body, Mapping):
-        return "" if "args" in body else "its body has no args"
+        # In Celery's protocol 1, the body has the task's name, and the arguments are optional.
+        return "" if "args" in body or {"task", "id"} <= body.keys() else "its body has no args"
     if not isinstance(body, list | tuple) or len(body) != 3:
         return "its body is not a list of args, kwargs and options"
     arguments, keywords, options = body
@@ -194,14 +195,23 @@ def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
     """Yield ``(task name, queue name, queue arguments)`` for each task that uses ``ConsumerMixin``.
 
     The values come from the current Celery app's configuration, so the actual queue on the broker
-    may differ. A task whose queue is unknown is skipped.
+    may differ. If a publisher sends events to the task, its ``QUEUE`` takes the place of the task's
+    route. A task whose queue is unknown is skipped.
     """
     app: Any = current_app
+    published = {
+        name: config.options["QUEUE"]
+        for config in outbox_settings().publishers.values()
+        if config.options.get("QUEUE") and isinstance(config.options.get("TASKS"), Mapping)
+        for name in map(str, config.options["TASKS"].values())
+    }
     for name, task in sorted(app.tasks.items()):
         if not isinstance(task, ConsumerMixin):
             continue
         given = {each: getattr(task, each, None) for each in _OF_A_TASK}
         options = {each: value for each, value in given.items() if value}
+        if name in published:
+            options = {"queue": published[name]}
         try:
             queue = app.amqp.router.route(options, name).get("queue")
         except QueueNotFound:

@@ -43,6 +43,8 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.dead_letters.check_table",
     "checks.dead_letters.check_own_transports",
     "celery.checks.check_calls",
+    "celery.checks.check_queues",
+    "celery.checks.check_published_queues",
     "checks.django_tasks.check_task_routes",
     "checks.mail.check_backends",
     "rabbitmq.checks.check_partitions",

@@ -48,6 +48,10 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    if name in ("handling", "once_outside", "process_once"):
+        from django_outbox.lazy import function_with_models
+
+        return function_with_models(_HOMES[name], name)
     return getattr(import_module(_HOMES[name]), name)
 
 

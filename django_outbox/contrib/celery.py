@@ -1,16 +1,18 @@
 """The Celery integration, for use in a project's ``celery.py``.
 
-See docs/howto/celery.md and docs/howto/celery-calls.md.
+See docs/howto/celery-project.md and docs/howto/celery-calls.md.
 """
 
-from django_outbox.celery.app import OutboxCelery, send_through_outbox, use_topology_queues
+from django_outbox.celery.app import OutboxCelery, send_through_outbox
 from django_outbox.celery.keys import cancel_task, send_with_key
+from django_outbox.celery.queues import add_consumer_queue, use_topology_queues
 from django_outbox.celery.receiver import install
 from django_outbox.celery.task_classes import OutboxTask
 
 __all__ = [
     "OutboxCelery",
     "OutboxTask",
+    "add_consumer_queue",
     "cancel_task",
     "install",
     "send_through_outbox",
