@@ -20,33 +20,21 @@ class EncryptionConfig(AppConfig):
     def ready(self) -> None:
         """Register the checks, lookups and hooks, and record key fingerprints after ``migrate``."""
         # Imported here: models are not ready when Django reads this module.
-        from django_outbox.encryption import (
-            autodetector,
-            checks,
-            debug,
-            rest_framework,
-            rotation,
-        )
+        from django_outbox.encryption import checks, debug, patches, rotation
         from django_outbox.encryption.decryptors import checks as decryptor_checks
         from django_outbox.encryption.erasure import addresses, fixtures
-        from django_outbox.encryption.guards import ordering, overwrites, queries, uniqueness
         from django_outbox.encryption.keys import checks as key_checks
         from django_outbox.encryption.keys import fingerprints
         from django_outbox.encryption.subjects import checks as subject_checks
         from django_outbox.encryption.subjects import rotation as subject_rotation
 
-        autodetector.register()
         checks.register()
         key_checks.register()
         decryptor_checks.register()
         subject_checks.register()
         rotation.source_finders.add(subject_rotation.sources)
-        queries.register()
         debug.install()
-        uniqueness.install()
-        overwrites.install()
-        ordering.install()
-        rest_framework.install()
+        patches.install_used()
         pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
         install_migration_rules()
         post_migrate.connect(addresses.remember_after_migrate, sender=self)

@@ -22,7 +22,7 @@ from django_outbox.encryption.checks import check_recorded_contexts
 _Key = tuple[str, str, str]
 
 
-def register() -> None:
+def install() -> None:
     """Make ``makemigrations`` and ``migrate`` use this autodetector, in addition to any other."""
     compat.extend_autodetector(Autodetector)
 

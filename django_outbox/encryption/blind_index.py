@@ -20,7 +20,7 @@ from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import GreaterThan, IsNull
 from django.db.models.query_utils import DeferredAttribute
 
-from django_outbox.encryption import crypto
+from django_outbox.encryption import crypto, patches
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
@@ -56,6 +56,7 @@ class BlindIndexField(models.GeneratedField):
     descriptor_class = _TagOfSavedRow
 
     def __init__(self, source: str, *, normalisers: Iterable[str] = (), **kwargs: Any) -> None:
+        patches.use("blind indexes")
         names = [normalisers] if isinstance(normalisers, str) else normalisers
         self.source_name = source
         self.normalisers = tuple(pinned(name) for name in names)

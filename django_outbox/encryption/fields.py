@@ -23,7 +23,7 @@ from django.db import DatabaseError, models
 from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.encryption import crypto
+from django_outbox.encryption import crypto, patches
 from django_outbox.encryption.blind_index import BlindIndexField, lookup_for
 from django_outbox.encryption.conf import allows_plaintext, encryption_settings, keyring
 from django_outbox.encryption.crypto import open_stored, seal
@@ -125,6 +125,7 @@ class EncryptedField(models.Field):
         **kwargs: Any,
     ) -> None:
         super().__init__(*args, **kwargs)
+        patches.use("fields")
         self.previously = checked_decryptors(previously)
         self.subject = None if subject is None else declaration(subject, "customer_uid")
         if self.subject is not None:

@@ -145,6 +145,9 @@ def event_type(
         _registered[topic, version] = made
         topic_subjects.pop((topic, version), None)
         if made.subject is not None:
+            from django_outbox.encryption import patches  # Few projects need it.
+
+            patches.use("events with a subject")
             topic_subjects[topic, version] = made.subject
         _latest[topic] = max(version, _latest.get(topic, 0))
         _event_types_of.cache_clear()

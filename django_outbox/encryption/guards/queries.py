@@ -379,7 +379,7 @@ class ClearIn(_OfClearValues, In):
     """Django's ``in`` lookup, extended to reject a subquery of an encrypted column."""
 
 
-def register() -> None:
+def install() -> None:
     """Replace Django's ``exact`` and ``in`` lookups, unless the project has replaced them."""
     known = Field.get_class_lookups()
     if known["exact"] is Exact:

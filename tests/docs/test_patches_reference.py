@@ -1,0 +1,90 @@
+"""docs/reference/patches.md lists exactly what each app and feature changes in other packages."""
+
+import re
+from fnmatch import fnmatchcase
+from importlib.util import find_spec
+
+import pytest
+
+from tests.support import services
+from tests.support.pages import DOCS
+from tests.support.small_project import SETTINGS, small_project
+
+pytestmark = pytest.mark.slow
+
+PAGE = (DOCS / "reference/patches.md").read_text("utf-8")
+LISTED = {
+    heading.strip("`"): {
+        name
+        for cell in re.findall(r"^\| ([^|]+) \|", text, re.MULTILINE)
+        for name in re.findall(r"`([^`]+)`", cell)
+    }
+    for heading, text in re.findall(r"^#+ ([^\n]+)\n(.*?)(?=^#|\Z)", PAGE, re.MULTILINE | re.DOTALL)
+}
+DJANGO = [f"django.contrib.{app}" for app in ("admin", "auth", "contenttypes")]
+CONTRIB = [f"django_outbox.contrib.{app}" for app in ("opentelemetry", "prometheus", "sentry")]
+IMPORTS = """
+from django_outbox.encryption import BlindIndexField, EncryptedTextField
+from django_outbox.event_types import event_type
+"""
+DRF = "With an encrypted field, or an event type with a subject"
+
+
+def assert_patches(directory, apps, steps):
+    """After each step of code, exactly the patches of its sections have been added."""
+    report = "from tests.support.patched import patched; print('patched:', *patched())"
+    with small_project(directory, "sqlite") as project:
+        project.write("settings.py", f"{SETTINGS}INSTALLED_APPS = {DJANGO + apps}")
+        printed = project.run(*(each for code, _ in steps for each in (code, report)))
+    listed = set()
+    for (code, sections), line in zip(steps, re.findall("patched:(.*)", printed), strict=True):
+        listed = listed.union(*(LISTED[each] for each in sections))
+        found = line.split()
+        assert {a for a in found if not any(fnmatchcase(a, b) for b in listed)} == set(), code
+        assert {b for b in listed if not any(fnmatchcase(a, b) for a in found)} == set(), code
+
+
+def test_the_core(tmp_path):
+    assert_patches(tmp_path, ["django_outbox"], [("", ["django_outbox"])])
+
+
+def test_the_optional_apps_add_no_patch(tmp_path):
+    apps = ["django_outbox", "django_outbox.encryption", "django_outbox.webhooks", *CONTRIB]
+    sections = [*apps[:2], "With an encrypted field", DRF]  # The webhooks' secrets are encrypted.
+    assert_patches(tmp_path, apps, [("import django_outbox.tasks", sections)])
+
+
+def test_encryption_patches_only_what_each_feature_needs(tmp_path):
+    subject = 'subject=("user", "user_id")'
+    assert_patches(
+        tmp_path,
+        ["django_outbox", "django_outbox.encryption"],
+        [
+            (IMPORTS, ["django_outbox", "django_outbox.encryption"]),
+            (f"{IMPORTS}EncryptedTextField()", ["With an encrypted field", DRF]),
+            (f"{IMPORTS}BlindIndexField('a')", ["With a blind index"]),
+            (f"{IMPORTS}EncryptedTextField({subject})", ["With a field that has a subject"]),
+        ],
+    )
+
+
+def test_an_event_type_with_a_subject_prepares_serializers_for_erased_values(tmp_path):
+    declaration = """
+@event_type("user.joined", subject=("user", "/id"))
+class Joined:
+    schema = {"properties": {"id": {"type": "string"}, "a": {"x-gdpr-sensitive": True}}}
+"""
+    assert_patches(
+        tmp_path,
+        ["django_outbox", "django_outbox.encryption"],
+        [(IMPORTS + declaration, ["django_outbox", "django_outbox.encryption", DRF])],
+    )
+
+
+def test_the_app_for_mongodb():
+    if not find_spec("django_mongodb_backend"):
+        services.do_without("django-mongodb-backend is not installed")
+    from django_outbox.mongodb.compat import Method
+
+    wrapped = {f"{owner.__name__}.{name}" for owner, name, _ in (each.value for each in Method)}
+    assert wrapped == LISTED["django_outbox.mongodb"]

@@ -1,0 +1,65 @@
+"""Print what this package has replaced in other packages, in a process of its own."""
+
+import inspect
+import logging
+import sys
+from contextlib import suppress
+from importlib import import_module
+
+HOSTS = ("django", "rest_framework", "django_filters", "django_mongodb_backend", "celery", "kombu")
+USUAL_MODULES = """
+    django.contrib.admin.helpers django.contrib.admin.templatetags.admin_list
+    django.contrib.admin.views.main django.core.management.commands.makemigrations
+    django.core.management.commands.migrate rest_framework.filters rest_framework.serializers
+    django_filters celery.app.task
+"""
+
+
+def is_ours(value):
+    for wrapped in ("func", "__func__", "fget"):  # Descriptors and partials.
+        if inspect.ismethoddescriptor(value) or isinstance(value, property):
+            value = getattr(value, wrapped, value)
+    if inspect.isfunction(value):  # functools.wraps() hides the name, but not the globals.
+        module = value.__globals__.get("__name__", "")
+    else:
+        module = (value if issubclass(type(value), type) else type(value)).__module__
+    return str(module).startswith("django_outbox")
+
+
+def holds_ours(value):
+    if type(value) is dict:
+        return any(map(is_ours, value.values()))
+    return any(map(is_ours, value)) if type(value) in (list, tuple) else is_ours(value)
+
+
+def patched():
+    from django.contrib import admin
+    from django.db import connection
+
+    for name in USUAL_MODULES.split():
+        with suppress(ImportError):
+            import_module(name)
+    connection.ensure_connection()
+    for module in [each for name, each in sys.modules.items() if name.split(".")[0] in HOSTS]:
+        short = module.__name__.rpartition(".")[2]
+        for name, value in list(vars(module).items()):
+            if is_ours(value):
+                yield f"{short}.{name}"
+            elif issubclass(type(value), type) and value.__module__ == module.__name__:
+                owner = f"{short}.{name}" if name == "Command" else value.__name__
+                yield from (f"{owner}.{key}" for key, v in vars(value).items() if holds_ours(v))
+    yield from (
+        f"AdminSite.{name}" for name, each in vars(admin.site._wrapped).items() if is_ours(each)
+    )
+    for logger in [logging.root, *logging.root.manager.loggerDict.values()]:
+        added = [*getattr(logger, "filters", ()), *getattr(logger, "handlers", ())]
+        if holds_ours(added) and not logger.name.startswith("django_outbox"):
+            yield logger.name
+    others = {
+        "logging.getLogRecordFactory": logging.getLogRecordFactory(),
+        "logging.getLoggerClass": logging.getLoggerClass(),
+        "sys.excepthook": sys.excepthook,
+        "sys.meta_path": sys.meta_path,
+        "connection.execute_wrappers": connection.execute_wrappers,
+    }
+    yield from (name for name, value in others.items() if holds_ours(value))
