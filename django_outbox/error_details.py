@@ -8,12 +8,13 @@ Nothing that this module returns may be put into the headers of a broker's messa
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Final
 
 from django.conf import settings
 
 from django_outbox.conf import outbox_settings
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, is_interrupt
 from django_outbox.logs import class_name, where_raised
 from django_outbox.text import printable, shortened
 
@@ -48,10 +49,11 @@ def error_message(error: BaseException) -> str:
 
 def _message(error: BaseException) -> str:
     try:
-        message = str(error)
-    except Exception:  # a broken __str__ must not hide the failure that is being reported
-        message = "<str() of the exception failed>"
-    return printable(shortened(message.strip(), _MAX_MESSAGE))
+        return printable(shortened(str(error).strip(), _MAX_MESSAGE))
+    except BaseException as broken:  # It must not hide the failure that is being reported.
+        if is_interrupt(broken):
+            raise
+        return "<str() of the exception failed>"
 
 
 def error_summary(error: BaseException) -> str:
@@ -68,9 +70,10 @@ def error_traceback(error: BaseException) -> str:
     Exception messages, notes, chained exceptions and the exceptions in a group are included only if
     ``OUTBOX["SHOW_ERROR_DETAILS"]`` allows them.
     """
-    if not shows_details():
-        return "\n".join(_own_lines(error, class_name(error)))
-    return "\n".join(_chained_lines(error, set()))
+    if shows_details():
+        with suppress(Exception):  # The exception's notes may be broken.
+            return "\n".join(_chained_lines(error, set()))
+    return "\n".join(_own_lines(error, class_name(error)))
 
 
 def full_traceback(error: BaseException) -> str:

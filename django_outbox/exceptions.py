@@ -10,6 +10,9 @@ from __future__ import annotations
 from datetime import datetime, timedelta
 from uuid import UUID
 
+#: In seconds. Celery's delays on RabbitMQ end at about eight years.
+_LONGEST_POSTPONEMENT = 5 * 365 * 86_400
+
 
 class OutboxError(Exception):
     """The base class of this package's exceptions, except those of ``django_outbox.encryption``."""
@@ -208,12 +211,16 @@ class RejectMessage(OutboxError):
     The handler's database changes are rolled back.
 
     :param reason: The rule that the message breaks. It is logged and stored with the dead letter,
-        so do not include personal data.
+        so do not include personal data. If you pass an exception, the name of its class is used.
     """
 
-    def __init__(self, reason: str) -> None:
+    def __init__(self, reason: str | BaseException) -> None:
         super().__init__(reason)
-        self.reason = reason
+        self.reason = reason_text(reason)
+
+
+class UnstorableReturnValue(RejectMessage):
+    """A Django task returned a value that cannot be stored. The task has failed, and is not retried."""
 
 
 class PostponeMessage(OutboxError):
@@ -222,14 +229,16 @@ class PostponeMessage(OutboxError):
     The handler's database changes are rolled back. No attempt is counted, so a message can be
     postponed forever. Use it only for a condition that is certain to end.
 
-    :param delay: How long to wait before the message is redelivered.
-    :param reason: Why it is too early. It is logged, so do not include personal data.
+    :param delay: How long to wait before the message is redelivered, as a ``timedelta`` or in
+        seconds. A delay of more than five years is shortened to that.
+    :param reason: Why it is too early. It is logged, so do not include personal data. If you pass
+        an exception, the name of its class is used.
     """
 
-    def __init__(self, delay: timedelta, reason: str) -> None:
+    def __init__(self, delay: timedelta | float, reason: str | BaseException) -> None:
         super().__init__(reason)
-        self.delay = delay
-        self.reason = reason
+        self.delay = postponement(delay)
+        self.reason = reason_text(reason)
 
 
 class MessageInProgress(PostponeMessage):
@@ -384,6 +393,17 @@ class ArchiveFailed(OutboxError):
         )
 
 
+def reason_text(reason: object) -> str:
+    """Return a handler's reason as text. An exception's message may be personal, so it is left out."""
+    return type(reason).__name__ if isinstance(reason, BaseException) else str(reason)
+
+
+def postponement(delay: timedelta | float | None) -> timedelta:
+    """Return a handler's delay as a ``timedelta`` that every transport can store."""
+    seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay or 0)
+    return timedelta(seconds=min(max(seconds, 0), _LONGEST_POSTPONEMENT))
+
+
 def is_interrupt(error: BaseException) -> bool:
     """Return whether the error is a ``KeyboardInterrupt``, or an exception group that contains one.
 
@@ -392,5 +412,5 @@ def is_interrupt(error: BaseException) -> bool:
     process.
     """
     if isinstance(error, BaseExceptionGroup):
-        return error.subgroup(KeyboardInterrupt) is not None
+        return any(map(is_interrupt, error.exceptions))
     return isinstance(error, KeyboardInterrupt)

@@ -72,7 +72,7 @@ def write_document(
         stored = wrap(seal_member(stored, keyring=ring, **place))
     payload = {**public, CONTENT: stored}
     text = json.dumps(payload)
-    _refuse_unstorable(database, topic, text)
+    refuse_unstorable(database, topic, text)
     tenant = enqueuing_tenant()
     given: dict[str, HeaderValue] = {} if tenant is None else {TENANT_HEADER: tenant}
     headers, headers_text = headers_of(topic, carried_headers(topic, identity, given))
@@ -119,7 +119,7 @@ def read_document(message: Message) -> Any:
     return json.loads(stored)
 
 
-def _refuse_unstorable(database: Database, topic: str, text: str) -> None:
+def refuse_unstorable(database: Database, topic: str, text: str) -> None:
     """Raise ``MessageTooLarge`` for a payload that would make the server drop the connection."""
     __traceback_hide__ = True
     size = len(text)

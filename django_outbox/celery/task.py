@@ -9,9 +9,7 @@ from __future__ import annotations
 import atexit
 import contextlib
 import logging
-import threading
 import time
-from asyncio import CancelledError
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -60,8 +58,8 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.consumers.schedules import Schedule, read_schedule
-from django_outbox.databases.errors import is_retryable, lost_connection
-from django_outbox.encryption.exceptions import provider_outage
+from django_outbox.databases.errors import is_disk_full, is_retryable, lost_connection
+from django_outbox.encryption.exceptions import is_about_erased, provider_outage
 from django_outbox.error_details import error_message, error_summary
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
@@ -560,25 +558,15 @@ class ConsumerMixin:
         store_failure(self.declared.name, message, failed, again)
 
     def _process(self, message: Message) -> Result:
-        from django_outbox.consumers.failures import report_of
-        from django_outbox.consumers.inbox import process_once
+        from django_outbox.consumers.inbox import failure_of, inbox_alias, process_once
 
         began = time.monotonic()
         try:
             return process_once(self.declared, message)
-        except SystemExit:
-            # In the main thread, SystemExit ends the pool process, and the worker notices that. In
-            # another thread, nothing would notice, and the message would never be acknowledged.
-            if threading.current_thread() is threading.main_thread():
+        except BaseException as error:
+            if isinstance(error, Exception) or is_interrupt(error) or _is_from_pool(error):
                 raise
-            return Failed(Failure.RAISED, "SystemExit")
-        except (CancelledError, GeneratorExit, BaseExceptionGroup) as error:
-            # Do not catch every BaseException, because gevent and eventlet stop a task with
-            # exceptions of their own.
-            if isinstance(error, Exception) or is_interrupt(error):
-                raise
-            details, report = error_message(error), report_of(error)
-            return Failed(Failure.RAISED, class_name(error), details=details, report=report)
+            return failure_of(error, inbox_alias(self.declared))
         finally:
             self._check_prefetch(time.monotonic() - began)
 
@@ -716,7 +704,7 @@ class ConsumerMixin:
             extra=self._extra("delivery_set_aside", reason),
         )
         if not is_delivery(self.request):
-            return error or RejectMessage(reason)
+            return RejectMessage(reason) if error is None else error
         # Do not raise the handler's own error. Celery would log its text, which may contain
         # personal data.
         details = "" if error is None else error_message(error)
@@ -790,17 +778,24 @@ def _prefetch(fetched: int, timeout: float) -> Prefetch:
     return Prefetch(fetched, 1, timeout)
 
 
+def _is_from_pool(error: BaseException) -> bool:
+    """Return whether Celery or its pool may have raised this in order to end the task or the process."""
+    packages = {str(each.__module__).partition(".")[0] for each in type(error).__mro__}
+    if packages & {"celery", "billiard", "gevent", "eventlet", "greenlet"}:
+        return True
+    return isinstance(error, SystemExit) and compat.is_pool_process()  # The worker replaces it.
+
+
 def _is_no_failed_attempt(error: object) -> bool:
     """Return whether the error must not use up a retry, even with ``autoretry_for=(Exception,)``.
 
     This is true if the handler rejected or postponed the message, if a database or a key provider
-    is down, or if the database aborted the transaction.
+    is down, if the database aborted the transaction, or if the message is about an erased person.
     """
     if isinstance(error, RejectMessage | PostponeMessage):
         return True
-    return isinstance(error, BaseException) and (
-        lost_connection(error) or is_retryable(error) or provider_outage(error) is not None
-    )
+    tests = (lost_connection, is_disk_full, is_retryable, provider_outage, is_about_erased)
+    return isinstance(error, BaseException) and any(test(error) for test in tests)
 
 
 def _seconds_until(eta: datetime) -> float:

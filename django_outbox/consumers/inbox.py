@@ -35,7 +35,7 @@ from django_outbox.consumers.lost_connections import (
     refuse_lost_connections,
     store_earlier_losses,
 )
-from django_outbox.consumers.policy import Failed, Failure, Processed
+from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, Processed
 from django_outbox.consumers.registry import (
     MAX_NAME,
     Consumer,
@@ -49,6 +49,7 @@ from django_outbox.context import HandlingContext, InContext, fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import (
     idled_out,
+    is_disk_full,
     is_locked_file,
     is_write_conflict,
     lost_connection,
@@ -74,6 +75,10 @@ from django_outbox.exceptions import (
     TransactionMisused,
     UnknownSchemaVersion,
     UnknownTask,
+    UnstorableReturnValue,
+    is_interrupt,
+    postponement,
+    reason_text,
 )
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
@@ -92,6 +97,7 @@ from django_outbox.tenants import (
     tenant_of,
     unscoped,
 )
+from django_outbox.text import printable, shortened
 
 T = TypeVar("T")
 
@@ -636,12 +642,20 @@ def failure_of(error: BaseException, alias: str) -> Failed:
     this package, and contains no payload values.
 
     A lost connection to any database counts as an outage, even if the database is back immediately
-    or the handler wrapped the error. An unreachable key provider also counts as an outage.
+    or the handler wrapped the error. So do a full disk and an unreachable key provider.
+
+    Whatever the exception is, every transport can store the result. An exception that cannot be
+    examined is an ordinary failure.
     """
-    failed = _classified(error, alias)
-    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
-        return failed
-    return replace(failed, report=report_of(error))
+    try:
+        failed = _classified(error, alias)
+    except BaseException as broken:
+        if is_interrupt(broken):
+            raise
+        failed = Failed(Failure.RAISED, class_name(error))
+    is_error = failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE)
+    reason = shortened(printable(failed.reason), MAX_REASON)
+    return replace(failed, reason=reason, report=report_of(error) if is_error else None)
 
 
 def _classified(error: BaseException, alias: str) -> Failed:
@@ -654,10 +668,11 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.INVALID, str(error))
         case MalformedMessage():
             return Failed(Failure.MALFORMED, str(error))
-        case RejectMessage():
-            return Failed(Failure.REJECTED, error.reason)
+        case RejectMessage():  # A subclass may have set the attributes itself.
+            is_permanent = isinstance(error, UnstorableReturnValue)
+            return Failed(Failure.REJECTED, reason_text(error.reason), is_permanent=is_permanent)
         case PostponeMessage():
-            return Failed(Failure.POSTPONED, error.reason, error.delay)
+            return Failed(Failure.POSTPONED, reason_text(error.reason), postponement(error.delay))
         case TenantRefused():
             return Failed(Failure.REJECTED, str(error), specific_cause=error.cause)
         case TimeLimitExceeded():
@@ -679,6 +694,8 @@ def _classified(error: BaseException, alias: str) -> Failed:
         case _ if lost_connection(error):
             _close_broken()
             return Failed(Failure.UNAVAILABLE, "the connection to a database was lost")
+        case _ if is_disk_full(error):
+            return Failed(Failure.UNAVAILABLE, "the disk of a database is full")
         case _ if is_write_conflict(error):
             reason = "the handler had a write conflict with another transaction"
             return Failed(Failure.POSTPONED, reason, _CONFLICT_DELAY)

@@ -15,12 +15,12 @@ from typing import Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
-from django.db import connections
+from django.db import OperationalError, connections
 
 from django_outbox.consumers.failures import add_lost_connections
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.connecting import own_connection
-from django_outbox.databases.errors import idled_out, lost_connection, names_its_cause
+from django_outbox.databases.errors import idled_out, is_disk_full, lost_connection, names_its_cause
 from django_outbox.databases.interrupting import idle_transaction_timeout
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import (
@@ -94,16 +94,23 @@ def record_success(alias: str, record: Callable[[], object]) -> None:
     """Call ``record``, which stores that a handler without a transaction has succeeded.
 
     If the connection was lost meanwhile, call it again on a new one. The handler would otherwise be
-    repeated without end if it takes longer than a session may be idle.
+    repeated without end if it takes longer than a session may be idle. For the same reason, a full
+    disk is no outage here, but counts an attempt.
     """
     __traceback_hide__ = True
     try:
         record()
     except DatabaseError as error:
-        if not lost_connection(error) or database_for(alias).is_in_transaction:
-            raise
-        connections[alias].close()
-        record()
+        if not is_disk_full(error):
+            if not lost_connection(error) or database_for(alias).is_in_transaction:
+                raise
+            connections[alias].close()
+            record()
+            return
+    else:
+        return
+    # This is outside the except block, because the context of an error is examined too.
+    raise OperationalError("The disk is full, so the handler's success could not be recorded.")
 
 
 def store_earlier_losses(consumer: str, messages: Sequence[Message]) -> None:

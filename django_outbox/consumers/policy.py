@@ -116,6 +116,8 @@ class Failed:
     specific_cause: Cause | None = field(default=None, compare=False, repr=False)
     report: ErrorReport | None = field(default=None, compare=False, repr=False)
     """The exception, for the admin. It is None if the attempt failed without one."""
+    is_permanent: bool = field(default=False, compare=False, repr=False)
+    """Whether even a relay, which retries the messages that a handler rejects, must not retry."""
 
     @property
     def cause(self) -> Cause:

@@ -37,6 +37,13 @@ _OVERLOADED_STATES = frozenset({"57014"})
 #: space, or a statement timed out or was cancelled.
 _OVERLOADED_NUMBERS = frozenset({1021, 1037, 1038, 1041, 1114, 3024, 1969, 1317})
 
+#: How PostgreSQL, MySQL and MongoDB report a full disk.
+_FULL_STATE, _FULL_NUMBERS, _MONGODB_FULL_CODE = "53100", frozenset({1021, 1114}), 14031
+#: MySQL's errors about a file or the storage engine, whose texts end with the system's error.
+_FILE_NUMBERS = frozenset({3, 1026, 1030, 1180})
+#: Parts of such a message that show that only one statement needed too much temporary space.
+_TEMPORARY = ("pgsql_tmp", "temporary file", "shared memory", "#sql", "(temporary)")
+
 #: MongoDB's error codes that count as a lost connection: a server of the replica set is
 #: unreachable, shutting down or no longer the primary, or too few servers confirmed a write.
 _MONGODB_GONE_CODES = frozenset(
@@ -146,9 +153,25 @@ def is_locked_file(error: BaseException) -> bool:
     return isinstance(error, DatabaseError) and "database is locked" in _identity(error)[2]
 
 
+def is_disk_full(error: BaseException) -> bool:
+    """Return whether the error, or one of its causes, says that a database has no space left."""
+    return any(isinstance(each, DatabaseError) and _is_full(each) for each in _chain(error))
+
+
+def _is_full(error: DatabaseError) -> bool:
+    state, number, text = _identity(error)
+    return not any(each in text for each in _TEMPORARY) and (
+        state == _FULL_STATE
+        or number in _FULL_NUMBERS
+        or (number in _FILE_NUMBERS and "No space left" in text)
+        or _mongodb_code(error.__cause__) == _MONGODB_FULL_CODE
+        or text == "database or disk is full"
+    )
+
+
 def is_transient(error: BaseException) -> bool:
     """Return whether the error is temporary: the database is down, overloaded or locked."""
-    return is_disconnect(error) or is_retryable(error) or _is_overload(error)
+    return is_disconnect(error) or is_retryable(error) or _is_overload(error) or is_disk_full(error)
 
 
 def is_unmigrated(error: BaseException) -> bool:
@@ -164,12 +187,8 @@ def is_unmigrated(error: BaseException) -> bool:
 def _is_overload(error: BaseException) -> bool:
     if not isinstance(error, DatabaseError):
         return False
-    state, number, text = _identity(error)
-    if state:
-        return state in _OVERLOADED_STATES or state.startswith("53")
-    if number is not None:
-        return number in _OVERLOADED_NUMBERS
-    return "database or disk is full" in text
+    state, number, _text = _identity(error)
+    return state in _OVERLOADED_STATES or state.startswith("53") or number in _OVERLOADED_NUMBERS
 
 
 def is_serialization_failure(error: BaseException) -> bool:

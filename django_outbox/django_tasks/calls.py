@@ -11,7 +11,8 @@ import json
 import os
 import socket
 import sys
-from contextlib import nullcontext, suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache, partial
@@ -86,11 +87,14 @@ from django_outbox.exceptions import (
     OutboxError,
     TimeLimitExceeded,
     UnknownTask,
+    UnstorableReturnValue,
     is_interrupt,
 )
+from django_outbox.logs import class_name
 from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
+from django_outbox.packed_messages import refuse_unstorable
 from django_outbox.producer import enqueue, uuid7
 from django_outbox.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.runtime.limits import running_in
@@ -635,9 +639,7 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
         record_success(_alias(), lambda: _succeed(message, run, returned))
     except DatabaseError:
         raise
-    except Exception as error:
-        # The return value cannot be stored. Do not retry, because that would repeat the task's
-        # work.
+    except Exception as error:  # A retry or a requeue would repeat work that is committed.
         _note_error(run, error, failure_of(error, _alias()), is_final=True)
 
 
@@ -658,16 +660,19 @@ def _note_abandoned(message: Message, error: Exception) -> None:
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
     """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
-    value: Any = {"return_value": None}
-    text = _RETURNED_NOTHING
-    if returned is not None:
-        value["return_value"] = returned = default_framework().normalize_json(returned)
-        text = json_text(message.topic, value)  # Raises for values that a database would reject.
+    database, text = database_for(_alias()), _RETURNED_NOTHING
+    with _refusing_return_value():
+        if returned is not None:
+            # This turns numbers that are keys into strings, as Django's other backends do.
+            returned = json.loads(json.dumps(default_framework().normalize_json(returned)))
+            text = json_text(message.topic, {"return_value": returned})
+    value: Any = {"return_value": returned}
     if is_wrapper(message.payload["arguments"]):
         value = _sealed(value, message.topic, message.id, "return_value", _alias())
         text = json.dumps(value)
-    database = database_for(_alias())
-    exact = json_value(database.connection, text, message.topic)  # This may refuse it too.
+    with _refusing_return_value():
+        refuse_unstorable(database, message.topic, text)
+        exact = json_value(database.connection, text, message.topic)
     if run is None:
         store_success(database, _worker_id(), exact)
     else:
@@ -675,6 +680,19 @@ def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
         run.status, run.finished_at, run.return_value = SUCCESSFUL, now, value
         run.save(update_fields=["status", "finished_at", "return_value"])
     return returned
+
+
+@contextmanager
+def _refusing_return_value() -> Iterator[None]:
+    """Turn an error in the block into ``UnstorableReturnValue``, because a retry would repeat it."""
+    __traceback_hide__ = True
+    try:
+        yield
+    except DatabaseError:
+        raise
+    except Exception as error:
+        reason = f"the task's return value cannot be stored as JSON ({class_name(error)})"
+        raise UnstorableReturnValue(reason) from error
 
 
 def _start(call: _Call) -> None:
@@ -701,6 +719,8 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
     outage is not added as an error, and a task that has succeeded is left unchanged. The
     exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
     """
+    if isinstance(error, UnstorableReturnValue):
+        error = error.__cause__ or error
     kind = type(error)
     if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
         path = f"{kind.__module__}.{kind.__qualname__}"
@@ -730,7 +750,7 @@ def _is_given_up(message: Message, failed: Failed) -> bool:
         messages = OutboxMessage.objects.using(outbox_alias())
         if messages.pending().filter(message_id=message.id).exists():
             policy = options_of_message(message).applied_to(outbox_settings().retry)
-            return message.attempt >= policy.max_attempts
+            return failed.is_permanent or message.attempt >= policy.max_attempts
     return False
 
 

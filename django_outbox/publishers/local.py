@@ -113,7 +113,8 @@ class LocalPublisher(InProcessPublisher):
         reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
         cause = failures[outcomes.index(worst)][1].cause
         if worst is not Outcome.POSTPONED:
-            return Receipt(message.id, worst, reason, cause)
+            is_permanent = all(failed.is_permanent for _, failed in failures)
+            return Receipt(message.id, worst, reason, cause, is_permanent=is_permanent)
         if all(failed.failure is not Failure.UNAVAILABLE for _, failed in failures):
             delays = [failed.delay for _, failed in failures if failed.delay is not None]
             return Receipt(message.id, worst, reason, cause, delay=min(delays, default=None))

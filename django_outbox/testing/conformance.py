@@ -214,6 +214,22 @@ class TransportConformance:
         self._expect_dead_letter(message, _REASON)
         _expect(scenario.effects(), [], "the effects")
 
+    def test_an_unusual_exception_affects_only_its_message(self) -> None:
+        """Check exceptions whose reason is long, is not valid Unicode, or is not a string."""
+        scenario = self._scenario()
+        odd = scenario.message(failing(RejectMessage("\0\ud800\n" * 50_000 + _REASON)))
+        wrapped = scenario.message(failing(RejectMessage(KeyError("account"))))
+        early = scenario.message(failing(PostponeMessage(0.05, KeyError("period")), times=1))
+        self.publish([odd, wrapped, early])
+        self._consume(scenario, lambda: scenario.has_returned(early))
+        _expect(scenario.attempts(early), [1, 1], "the attempts")
+        are_there = self._limited(lambda: len(self.dead_letters()) == 2)
+        while not are_there():
+            sleep(_POLL)
+        reasons = dict(self.dead_letters())
+        _expect(reasons[str(odd.id)].endswith(_REASON), True, "whether the reason is kept")
+        _expect(reasons[str(wrapped.id)], "KeyError", "the reason")
+
     def test_a_message_about_an_erased_person_is_acknowledged(self) -> None:
         """Check that ``SubjectErased`` rolls back the handler's changes, without a retry or a dead
         letter.

@@ -17,8 +17,6 @@ from time import monotonic, time
 from typing import Final, TypeAlias
 from uuid import UUID
 
-from django.db import Error as DatabaseError
-
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity
@@ -453,7 +451,7 @@ class Handlers:
         return True
 
     def _call_through_outages(self, call: Callable[[], object], alias: str) -> bool:
-        """Call the function, and call it again if it raises a database error.
+        """Call the function, and call it again if it raises an error.
 
         While the database ``alias`` is down, wait between the calls if
         ``Source.waits_for_database()`` is True. Otherwise, give up silently after the second error.
@@ -462,7 +460,7 @@ class Handlers:
         errors = 0
         # One error can come from a broken connection. If it recurs on a new one, waiting will not help.
         while errors < 2:
-            with suppress(DatabaseError):
+            with suppress(Exception):
                 call()
                 break
             if database_answers(alias) or not self._source.waits_for_database(alias):

@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
-from celery.exceptions import Retry
+from celery.exceptions import Retry, WorkerTerminate
 from django.db import OperationalError, transaction
 
 from django_outbox import Message, current_context, enqueue
@@ -210,7 +210,7 @@ def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is
     @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=2)
     def book(message: Message) -> None:
         made.append(message.attempt)
-        raise SystemExit
+        raise WorkerTerminate
 
     for retries in (0, 0, 0, 1, 0, 1, 1):
         event = json.loads(to_celery(poison, book.name).body)[0][0]
