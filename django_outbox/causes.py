@@ -62,6 +62,8 @@ class Cause(StrEnum):
     """The process ended while it handled the message."""
     TIMED_OUT = auto()
     """The handler was interrupted because it ran for too long."""
+    STOPPED = auto()
+    """An operator stopped the handler."""
     MALFORMED = auto()
     """The message cannot be parsed."""
     INVALID = auto()

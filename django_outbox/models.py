@@ -264,6 +264,8 @@ class OutboxMessage(models.Model):
             ("discard_outboxmessage", "Can discard messages"),
             ("replay_outboxmessage", "Can replay published messages"),
             ("reveal_outboxmessage", "Can reveal personal data in messages"),
+            ("reveal_arguments_outboxmessage", "Can reveal the arguments of tasks"),
+            ("stop_outboxmessage", "Can stop running tasks and consumers"),
         ]
         indexes = [
             # Claims read pending messages in the order of this index.
@@ -567,6 +569,10 @@ class Delivery(models.Model):
     is_running = models.BooleanField(_("running"), default=False, db_default=False)
     # The last attempt has no result, because its worker died or lost the lease.
     was_interrupted = models.BooleanField(_("interrupted"), default=False, db_default=False)
+    # When an operator asked to stop the handler. No further attempt starts while this is set.
+    stop_requested_at = models.DateTimeField(
+        _("stop requested at"), null=True, blank=True, editable=False
+    )
 
     created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
     # The start of the first attempt. NULL means that the delivery was never attempted.

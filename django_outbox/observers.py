@@ -21,7 +21,7 @@ from django_outbox.messages import HeaderValue, Message
 from django_outbox.wire.amqp import headers_problem
 
 if TYPE_CHECKING:
-    from django_outbox.consumers.policy import Processed
+    from django_outbox.consumers.policy import Failed, Processed
     from django_outbox.publishers.base import Receipt
 
 logger = logging.getLogger(__name__)
@@ -88,6 +88,17 @@ class Observer:
         """
         return nullcontext()
 
+    def attempt_failed(
+        self, consumer: str, message: Message, failed: Failed, *, is_last: bool
+    ) -> None:
+        """Record that an attempt has failed, once it is decided whether the message is retried.
+
+        :param consumer: The consumer's name.
+        :param message: The message.
+        :param failed: The failure. It is the object that the signal ``consumer_failed`` has sent, if any.
+        :param is_last: Whether no retry follows.
+        """
+
     def task_bypassed(self, task: str, reason: str) -> None:
         """Record that Celery sends a task message to the broker without the outbox.
 
@@ -141,6 +152,15 @@ def carried_headers(
         except Exception as error:
             _log(observer, error)
     return headers
+
+
+def attempt_failed(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> None:
+    """Tell all observers that an attempt has failed, and whether it was the last."""
+    for observer in _observers:
+        try:
+            observer.attempt_failed(consumer, message, failed, is_last=is_last)
+        except Exception as error:
+            _log(observer, error)
 
 
 def task_bypassed(task: str, reason: str) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from django.db.models import TextChoices
 from django.utils.html import format_html
 from django.utils.safestring import SafeString
 
@@ -16,7 +17,11 @@ def badge(message: OutboxMessage) -> SafeString:
     """Return the message's state as HTML."""
     from django_outbox.operations.messages.story import Progress
 
-    state = Progress.POSTPONED if is_postponed(message) else state_of(message)
+    return badge_of(Progress.POSTPONED if is_postponed(message) else state_of(message))
+
+
+def badge_of(state: TextChoices) -> SafeString:
+    """Return a state as HTML."""
     return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
 
 

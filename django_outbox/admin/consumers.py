@@ -19,6 +19,7 @@ from django_outbox.admin.consumer_pauses import may_pause, own_pauses
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import SECONDS, query_string
 from django_outbox.admin.problems import problems
+from django_outbox.admin.running_times import times_of
 from django_outbox.admin.steps import (
     IN_OUTBOX,
     KINDS,
@@ -127,6 +128,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     }
     if kind == TASK:
         context["in_outbox"] = _in_outbox(admin, links, stats, name)
+    if kind in (TASK, CONSUMER):
+        context["times"] = times_of(kind, name)
     if step.has_deliveries:
         context |= deliveries.context(admin, links, step)
     else:
@@ -143,6 +146,8 @@ def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name:
     module, _dot, attribute = name.rpartition(".")
     declared = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     if (TASK, name) in stats.tallies or hasattr(type(declared), "module_path"):
+        return True
+    if times_of(TASK, name):
         return True
     found = Selection(topics=tuple(patterns_of_task(name))).find(
         among=admin.get_queryset(request), newest_first=True, most=1, seconds=SECONDS

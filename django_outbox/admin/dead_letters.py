@@ -6,6 +6,7 @@ of other services.
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from functools import partial
@@ -23,6 +24,12 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.actions import ReasonForm
+from django_outbox.admin.arguments import (
+    WITH_ARGUMENTS,
+    arguments_html,
+    has_arguments,
+    may_reveal_arguments,
+)
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
@@ -35,7 +42,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.tenancy import confined_tenant
-from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
+from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry
 from django_outbox.operations.advice import advice_for
@@ -46,6 +53,7 @@ from django_outbox.operations.dead_letters.actions import (
     Group,
     SearchableStore,
     content,
+    read,
     shortfall,
 )
 from django_outbox.operations.dead_letters.queues import ON_BROKER
@@ -227,6 +235,8 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
                     found.letters, revealed=revealed
                 )
                 is_hidden = context["has_personal"] or any(each.row.traceback for each in failures)
+                context |= _arguments(admin, request, found, revealed=revealed)
+                is_hidden = is_hidden or context.get("can_reveal_arguments")
                 context["can_reveal"] = is_hidden and admin.may(request, _REVEAL)
                 if revealed:
                     pages = [(each, content(each, _revealed)) for each in found.letters]
@@ -235,6 +245,22 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         # The error is safe to show: it names queues, hosts and settings, but no message data.
         context["problem"] = str(error)
     return admin.respond(request, "dead_letters.html", context, is_personal=revealed)
+
+
+def _arguments(
+    admin: MessagesAdmin, request: HttpRequest, found: FoundLetters, *, revealed: bool
+) -> dict[str, Any]:
+    """Return the template context for the arguments, if the dead letter is a call of a task."""
+    for letter in found.letters:
+        with suppress(MalformedMessage, ValueError, RecursionError):
+            if has_arguments((message := read(letter)).topic):
+                is_allowed = may_reveal_arguments(admin, request)
+                return {
+                    "has_arguments": True,
+                    "can_reveal_arguments": is_allowed,
+                    "arguments": arguments_html(message) if revealed and is_allowed else "",
+                }
+    return {}
 
 
 def _frequent(found: FoundLetters) -> list[Group]:
@@ -288,6 +314,8 @@ def _audit_reveal(
     ) as entry:
         audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
         entry.count = 1
+        if may_reveal_arguments(admin, request):
+            entry.details = WITH_ARGUMENTS
 
 
 def _apply(

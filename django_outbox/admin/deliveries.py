@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime
+from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.db.models import Exists, OuterRef, QuerySet
@@ -18,7 +18,7 @@ from django_outbox.admin.steps import Step
 from django_outbox.causes import Cause
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.models import Delivery
+from django_outbox.models import Delivery, DestinationKind
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.messages import delivery_lists
 from django_outbox.operations.messages.delivery_lists import (
@@ -28,6 +28,7 @@ from django_outbox.operations.messages.delivery_lists import (
     Fault,
     blockers_of,
 )
+from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.tallies import LABELS
@@ -125,6 +126,7 @@ class _Line:
     at: datetime | None
     fault: Fault
     blocker: Blocker | None
+    running_time: timedelta | None
 
 
 @dataclass(frozen=True, slots=True)
@@ -184,6 +186,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "unfiltered": links.consumer(step.kind, step.name, state),
         "total": group.count if group else figure and figure.count,
         "time_heading": heading,
+        "is_timed": state == "handled" and step.kind != DestinationKind.PUBLISHER,
         "lines": [
             _Line(
                 each,
@@ -192,6 +195,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
                 getattr(each, column),
                 fault,
                 blocking.get(each.pk),
+                running_time(each),
             )
             for each, fault in found
         ],

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator, Sequence
+from copy import copy
 from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
@@ -11,19 +13,28 @@ from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.safestring import SafeString
 from django.utils.text import capfirst
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
+from django_outbox.admin.arguments import (
+    WITH_ARGUMENTS,
+    arguments_html,
+    has_arguments,
+    may_reveal_arguments,
+)
 from django_outbox.admin.audit import audit_rows, entries_of
-from django_outbox.admin.badges import aggregate_query, badge
+from django_outbox.admin.badges import aggregate_query, badge, badge_of
 from django_outbox.admin.lists import query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.admin.story import name_of, story_context
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
-from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.messages import Message
+from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.causation import cause_of, caused_by
@@ -36,13 +47,15 @@ from django_outbox.operations.messages.states import (
     waiting_behind,
     with_state,
 )
-from django_outbox.operations.messages.story import Progress, Receiver, story_of
+from django_outbox.operations.messages.story import Progress, Receiver, Story, story_of
+from django_outbox.operations.messages.task_names import task_of
 from django_outbox.routing import Kind
 from django_outbox.tenants import bound_to_outbox
 from django_outbox.times import in_words
 
 if TYPE_CHECKING:
     from django.contrib.admin.models import LogEntry
+    from django_stubs_ext import StrOrPromise
 
 
 # The timeline of one message, from its columns and the admin log.
@@ -161,23 +174,63 @@ def _present_state(message: OutboxMessage, clock: datetime) -> Iterator[Timeline
 #: The message states for which the detail page shows advice about the last error.
 _FAILED = (MessageState.RETRYING, MessageState.DEAD)
 _POSTPONED = gettext_lazy("Will be tried again when due or requeued. No attempt was counted.")
+_OF_A_TASK = {
+    Progress.WAITING: gettext_lazy("The task waits for a worker."),
+    Progress.PAUSED: gettext_lazy("The task waits until a pause ends."),
+    Progress.RUNNING: gettext_lazy("The task is running."),
+    Progress.RETRYING: gettext_lazy("The task has failed, and will be retried."),
+    Progress.POSTPONED: _POSTPONED,
+    Progress.HANDLED: gettext_lazy("The task has succeeded."),
+    Progress.DEAD: gettext_lazy("The task has failed, and will not be retried automatically."),
+    Progress.REQUEUED: gettext_lazy("The task has failed, and an operator has requeued it."),
+    Progress.DISCARDED: gettext_lazy("The task will not run again."),
+}
 
 
 def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
     """Return the message with the primary key ``object_id``, or None if there is none.
 
-    Its payload and headers are loaded, and the arguments of a task message are masked.
+    Its payload and headers are loaded.
     """
     try:
         pk = int(object_id)
     except ValueError:
         return None
-    message = with_state(messages.defer(None).filter(pk=pk)).first()
-    if message is not None and message.kind == Kind.CELERY_TASK:
-        message.payload = {**message.payload, "call": MASK}
-    elif message is not None:
-        hide_arguments(message.topic, message.payload)
-    return message
+    return with_state(messages.defer(None).filter(pk=pk)).first()
+
+
+def _without_arguments(message: OutboxMessage) -> Any:
+    """Return the message's payload, without the arguments if the message calls a task."""
+    if message.kind == Kind.CELERY_TASK:
+        return {**message.payload, "call": MASK}
+    payload = copy(message.payload)
+    hide_arguments(message.topic, payload)
+    return payload
+
+
+def _as_call(message: OutboxMessage) -> Message:
+    return Message(id=message.message_id, topic=message.topic, body=json.dumps(message.payload))
+
+
+def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPromise]:
+    """Return the badge and the sentence at the top of the page.
+
+    "Published" would hide that a task has not run yet, or that a consumer has failed.
+    """
+    state = state_of(message)
+    if state is not MessageState.PUBLISHED:
+        return badge(message), _POSTPONED if is_postponed(message) else state.meaning
+    if task_of(message.topic):
+        for each in story.receivers:
+            if each.name == TASK_CONSUMER and each.progress in _OF_A_TASK:
+                return badge_of(each.progress), _OF_A_TASK[each.progress]
+    reached = {each.progress for each in story.receivers}
+    if any(row.status == DeadLetterStatus.DEAD for _queue, row in story.dead_letters):
+        reached.add(Progress.DEAD)
+    for progress in (Progress.DEAD, Progress.RETRYING, Progress.BLOCKED):
+        if progress in reached:
+            return badge_of(progress), _("The message has left the outbox, but is not finished.")
+    return badge(message), state.meaning
 
 
 def _message_page(
@@ -193,7 +246,7 @@ def _message_page(
     state = state_of(message)
     # A postponed message gets the advice and the actions of a retrying one.
     acts_as = MessageState.RETRYING if is_postponed(message) else state
-    topic, payload = message.topic, message.payload
+    topic, payload = message.topic, _without_arguments(message)
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
     with bound_to_outbox():  # A cloned message must not show what the original tenant has stored.
@@ -201,8 +254,14 @@ def _message_page(
     told = story_context(admin, request, message, story, revealed=revealed)
     cause, caused = cause_of(message, among), caused_by(message, among)
     chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
+    top, meaning = _headline(message, story)
+    can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
+    is_hidden = is_personal or told["has_traceback"] or can_see_call
     context = {
         **told,
+        "has_arguments": has_arguments(topic),
+        "can_reveal_arguments": can_see_call,
+        "arguments": arguments_html(_as_call(message)) if revealed and can_see_call else "",
         "cause": cause and (cause, badge(cause)),
         "caused": caused,
         "effects": [(each, badge(each)) for each in caused.messages],
@@ -211,8 +270,8 @@ def _message_page(
         "subtitle": str(message.message_id),
         "message": message,
         "state": state,
-        "badge": badge(message),
-        "meaning": _POSTPONED if is_postponed(message) else state.meaning,
+        "badge": top,
+        "meaning": meaning,
         "timeline": timeline(message, entries_of(message), story.receivers),
         # In other states the error is in the past, so advice about it would be misleading.
         "explanation": advice_for(message.last_cause) if acts_as in _FAILED else "",
@@ -221,7 +280,7 @@ def _message_page(
         else masked_html(topic, payload),
         "headers": pretty(message.headers) if message.headers else "",
         "is_revealed": revealed,
-        "can_reveal": admin.may(request, "reveal") and (is_personal or told["has_traceback"]),
+        "can_reveal": admin.may(request, "reveal") and is_hidden,
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
@@ -263,6 +322,9 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
         raise Http404
     which = Selection(message_ids=(message.message_id,))
     with audited("messages.reveal", which, by=Actor.of_request(request)) as entry:
-        audit_rows(request, [message], _("Personal data revealed"))
+        what = _("Personal data revealed")
+        if has_arguments(message.topic) and may_reveal_arguments(admin, request):
+            what, entry.details = _("Personal data and arguments revealed"), WITH_ARGUMENTS
+        audit_rows(request, [message], what)
         entry.count = 1
         return _message_page(admin, request, message, {}, revealed=True)

@@ -110,6 +110,7 @@ class OutboxMessageAdmin(MessagesAdmin):
             self.extra_path("dashboard/panel/", on_use("admin.dashboard.panel"), "panel"),
             self.extra_path("dead-letters/", on_use("admin.dead_letters.page"), "dead_letters"),
             self.extra_path("consumers/", on_use("admin.consumers.list_page"), "consumers"),
+            self.extra_path("running-times/", on_use("admin.running_times.page"), "running_times"),
             self.extra_path("consumers/<slug:kind>/", on_use("admin.consumers.page"), "consumer"),
             self.extra_path(
                 "deliveries/<slug:name>/",

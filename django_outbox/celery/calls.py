@@ -19,6 +19,7 @@ from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.db import Error as DatabaseError
 from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
+from kombu.compression import decompress
 from kombu.utils import json
 
 from django_outbox.celery import compat, declarations
@@ -36,7 +37,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
-from django_outbox.messages import Message, read_json
+from django_outbox.messages import JSON_CONTENT_TYPE, Message, read_json
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers
 from django_outbox.producer import insert, stored_aggregate_type, uuid7
@@ -312,6 +313,20 @@ class StoredCall:
     """The definitions, as JSON text, of queues and exchanges that the caller passed to
     ``apply_async`` and that are not in the app's settings. The relay declares them.
     """
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the ``args`` and ``kwargs``, to show them to an operator.
+
+        Only JSON is decoded, because unpickling could run code. For any other serializer, return
+        the texts that Celery has made for its logs.
+        """
+        __traceback_hide__ = True
+        if self.properties.get("content_type") != JSON_CONTENT_TYPE:
+            return {name: self.headers[f"{name}repr"] for name in ("args", "kwargs")}
+        method = self.headers.get("compression")
+        body = read_json((decompress(self.body, method) if method else self.body).decode())
+        args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+        return {"args": args, "kwargs": kwargs}
 
 
 def stored_call(message: Message) -> StoredCall:

@@ -39,6 +39,7 @@ from django_outbox.error_details import full_traceback, shows_details
 from django_outbox.logs import class_name, raised_at
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, ProcessedMessage, StoredFailure
+from django_outbox.observers import attempt_failed
 from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant, tenant_of
 from django_outbox.text import printable, shortened
 
@@ -74,15 +75,22 @@ def report_of(error: BaseException) -> ErrorReport:
 
 
 def store_failure(
-    consumer: str, message: Message, failed: Failed, disposition: Disposition | None = None
+    consumer: str,
+    message: Message,
+    failed: Failed,
+    disposition: Disposition | None = None,
+    *,
+    is_last: bool = False,
 ) -> None:
     """Store a failed attempt as the consumer's latest failure for this message, for the admin.
 
     Call this after the attempt's transaction has ended. ``disposition`` is what happens to the
-    message next, or None if the relay decides that. A failure that a database outage caused is not
-    stored. An error while storing is logged instead of raised.
+    message next, or None if the relay decides that. In that case, ``is_last`` says that the relay
+    will not retry it. Observers are told too. A failure that a database outage caused is not stored. An error while storing
+    is logged instead of raised.
     """
     __traceback_hide__ = True
+    attempt_failed(consumer, message, failed, is_last=is_last or isinstance(disposition, GiveUp))
     if failed.cause is Cause.OUTAGE:
         return  # A database is down, and another connection attempt would only delay the worker.
     try:

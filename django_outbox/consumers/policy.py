@@ -230,6 +230,13 @@ def wait_for_new_code(
     return Postpone(delay, reason, cause=cause)
 
 
+def has_run(disposition: Disposition) -> bool:
+    """Return whether the attempt has a running time, which a skipped or postponed message lacks."""
+    if isinstance(disposition, Ack):
+        return disposition.processed is Processed.HANDLED
+    return not isinstance(disposition, Postpone)
+
+
 def combined(dispositions: Sequence[Disposition]) -> Disposition:
     """Combine the dispositions of several consumers for the same message into one.
 

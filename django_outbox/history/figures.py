@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from hashlib import sha256
 from operator import add
-from typing import Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple, TypeVar
 
-_N = TypeVar("_N", int, float)
+from django_outbox.history.running_times import RunningTimes
+
+_N = TypeVar("_N")
 
 
 class Series(NamedTuple):
@@ -45,6 +47,8 @@ class Figures(NamedTuple):
     """The longest time, in seconds, for which the oldest message had been waiting."""
     is_lower_bound: bool = False
     """Whether a part of the backlog was not counted."""
+    times: dict[str, Any] | None = None
+    """The JSON of the handler's ``RunningTimes``, and under the key ``of``, its series."""
 
     def merged(self, other: Figures) -> Figures:
         """Return the sums of the attempts, and the maximums of the measurements.
@@ -57,12 +61,17 @@ class Figures(NamedTuple):
             _combined(max, self.backlog, other.backlog),
             _combined(max, self.wait, other.wait),
             self.is_lower_bound or other.is_lower_bound,
+            _combined(_added_times, self.times, other.times),
         )
 
 
 #: Nothing has happened, and nothing is waiting.
 IDLE: Final = Figures(0, 0, 0, 0)
 UNKNOWN: Final = Figures()
+
+
+def _added_times(first: dict[str, Any], second: dict[str, Any]) -> dict[str, Any]:
+    return first | (RunningTimes.from_json(first) + RunningTimes.from_json(second)).as_json()
 
 
 def _combined(combine: Callable[[_N, _N], _N], first: _N | None, second: _N | None) -> _N | None:

@@ -27,12 +27,14 @@ from django_outbox.databases import database_for, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
-from django_outbox.history.figures import TOTAL, Figures, Series
+from django_outbox.history.figures import TOTAL, UNKNOWN, Figures, Series
+from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.routing import DJANGO_TASKS
 from django_outbox.tenants import claiming, current_tenant
+from django_outbox.text import printable
 
 logger = logging.getLogger(__name__)
 
@@ -66,6 +68,7 @@ class Recorder:
         self._lock = threading.Lock()
         self._counts: dict[int, defaultdict[Series, list[int]]] = {}
         """The handled and failed attempts, by the minute of this machine's clock."""
+        self._times: dict[int, defaultdict[Series, RunningTimes]] = {}
         self._unwritten: deque[Batch] = deque(maxlen=HOUR.length)
         self._writer, self._numbers = token_hex(5), count()
         self._skew, self._compared_at = 0, -inf
@@ -87,6 +90,16 @@ class Recorder:
     def add_attempt(self, queue: str, consumer: str, task: str = "", *, has_failed: bool) -> None:
         """Count one attempt in the total, and for each of the names that is not empty."""
         self.add(*_series_of(queue, consumer, task), handled=not has_failed, failed=has_failed)
+
+    def add_running_time(self, consumer: str, task: str, seconds: float) -> None:
+        """Record how long one call took, for the consumer and, unless it is empty, for the task."""
+        with self._lock:
+            minute = int(time() // 60)
+            times = self._times.get(minute)
+            if times is None:
+                times = self._times[minute] = defaultdict(RunningTimes)
+            for each in _series_of("", consumer, task)[1:]:
+                times[each].add(seconds)
 
     @contextmanager
     def running(self, *, at_once: bool = False) -> Iterator[None]:
@@ -119,11 +132,15 @@ class Recorder:
         """
         now = int(time() // 60)
         with self._lock:
-            for minute in sorted(each for each in self._counts if is_last or each != now):
+            minutes = {*self._counts, *self._times}
+            for minute in sorted(minutes if is_last else minutes - {now}):
                 figures = {
                     key: Figures(done, failed)
-                    for key, (done, failed) in self._counts.pop(minute).items()
+                    for key, (done, failed) in self._counts.pop(minute, {}).items()
                 }
+                for key, times in self._times.pop(minute, {}).items():
+                    stored = {"of": [key.kind, printable(key.name)[:255]], **times.as_json()}
+                    figures[key] = figures.get(key, UNKNOWN)._replace(times=stored)
                 self._unwritten.append(Batch(minute, figures, self._writer, next(self._numbers)))
         measure = None if is_last else self._measure
         if not self._unwritten and measure is None:
@@ -223,11 +240,20 @@ def count_attempts(series: Series, *, handled: int, failed: int) -> None:
 def count_attempt(queue: str, consumer: str, message: Message | None, *, has_failed: bool) -> None:
     """Count one attempt of a consumer, if this code runs inside ``recording()``."""
     if recorder := _current.get():
-        task = _task_of(message) if message and message.topic.startswith(_TASK_PREFIX) else ""
+        task = task_in(message) if message else ""
         recorder.add_attempt(queue, consumer, task, has_failed=has_failed)
 
 
-def _task_of(message: Message) -> str:
+def count_running_time(consumer: str, message: Message, seconds: float) -> None:
+    """Record how long one call of a handler took, if this code runs inside ``recording()``."""
+    if recorder := _current.get():
+        recorder.add_running_time(consumer, task_in(message), seconds)
+
+
+def task_in(message: Message) -> str:
+    """Return the name of the Django task that the message calls, or an empty string."""
+    if not message.topic.startswith(_TASK_PREFIX):
+        return ""
     # The topic does not show where the queue's name ends, so read the payload once for each topic.
     if (name := _tasks.get(message.topic)) is None:
         try:

@@ -7,7 +7,7 @@ only if the row still has the version that was read, so no lock is held between 
 from __future__ import annotations
 
 import random
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
@@ -160,6 +160,21 @@ class Interval(NamedTuple):
     ends: datetime
     is_over: bool
     figures: Mapping[Series, Figures]
+
+
+def stored_figures(
+    alias: str, period: Period, now: datetime, only: Series | None = None
+) -> Iterator[Figures]:
+    """Yield the figures that the period has so far for all consumers, tasks and queues, or ``only`` one."""
+    first = period.start_of(int(now.timestamp()) // 60) - period.length * period.step
+    rows = HistoryInterval.objects.using(alias).filter(
+        slot__startswith=f"{period.name}-", start__gte=first
+    )
+    if only is not None:
+        yield from map(_figures, rows.values_list(KeyTransform(only.key, "series"), flat=True))
+        return
+    for column in rows.values_list("series", flat=True).iterator(chunk_size=10):
+        yield from map(_figures, column.values())
 
 
 def read(alias: str, wanted: Sequence[Series], now: datetime) -> dict[Period, list[Interval]]:

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import logging
+import sys
 import sysconfig
 import traceback
 from dataclasses import dataclass
 from pathlib import PurePath
+from types import TracebackType
 from typing import Final
 
 from django_outbox.context import current_context
@@ -16,6 +18,10 @@ from django_outbox.text import printable
 _INSTALLED: Final = (
     "<frozen",
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
+)
+#: The packages through which a worker calls a handler.
+_CALLERS: Final = frozenset(
+    {"django_outbox", "django", "django_tasks", "celery", "asgiref", *sys.stdlib_module_names}
 )
 
 
@@ -77,8 +83,29 @@ def class_name(error: BaseException) -> str:
 
 
 def where_raised(error: BaseException) -> str:
-    """Return the traceback without the exception's message, which may contain personal data."""
-    return "".join(traceback.format_tb(error.__traceback__)).rstrip()
+    """Return the traceback from the project's code on, without the exception's message.
+
+    The message may contain personal data.
+    """
+    return "".join(traceback.format_tb(from_project_code(error.__traceback__))).rstrip()
+
+
+def from_project_code(stack: TracebackType | None) -> TracebackType | None:
+    """Return the traceback without the frames that lead to the project's code.
+
+    If the project is installed like a library, its code is the first that a consumer calls and that
+    is not part of a task framework. A traceback without any such code is returned whole.
+    """
+    entry, called, is_in_consumer = stack, None, False
+    while entry is not None:
+        module = str(entry.tb_frame.f_globals.get("__name__", ""))
+        is_in_consumer |= module.startswith("django_outbox.consumers.")
+        if module.partition(".")[0] not in _CALLERS:
+            if not entry.tb_frame.f_code.co_filename.startswith(_INSTALLED):
+                return entry
+            called = called or (entry if is_in_consumer else None)
+        entry = entry.tb_next
+    return called or stack
 
 
 def raised_at(error: BaseException, parts: int = 1) -> str:

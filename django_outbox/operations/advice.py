@@ -84,6 +84,7 @@ _ADVICE: dict[str, Promise] = {
         "The handler ran for too long, and the error shows where it was interrupted. Make it faster or"
         " raise its time limit, then requeue any dead messages."
     ),
+    Cause.STOPPED: _("An operator stopped the handler. The audit log says who did it, and why."),
     Cause.MALFORMED: _(
         "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
         " discard the message."

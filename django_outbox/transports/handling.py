@@ -44,10 +44,11 @@ from django_outbox.consumers.policy import (
     Result,
     RetryLater,
     combined,
+    has_run,
 )
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
-from django_outbox.history.recorder import count_attempt
+from django_outbox.history.recorder import count_attempt, count_running_time
 from django_outbox.messages import Message
 from django_outbox.routing import overlap
 from django_outbox.runtime.limits import Call, running_calls
@@ -316,6 +317,7 @@ class Handlers:
         report_failure(consumer, received.message, call.error, failed)
         disposition = dispose(consumer, received.message, failed)
         self.count(received.item, consumer.name, disposition, received.message)
+        count_running_time(consumer.name, received.message, monotonic() - call.began)
         # A retry in memory would end with the process, and its attempt would not count.
         is_in_memory = received.retries_in_place and isinstance(disposition, RetryLater)
         _record_of(received).leave(received.message.attempt if is_in_memory else None)
@@ -409,7 +411,10 @@ class Handlers:
             self.activity.end()
             for each, disposition in zip(part, dispositions[known:], strict=False):
                 self.count(each.item, consumer.name, disposition, each.message)
-            self._warn_if_slow(consumer, monotonic() - began)
+            seconds = monotonic() - began
+            if any(map(has_run, dispositions[known:])):
+                count_running_time(consumer.name, first.message, seconds)
+            self._warn_if_slow(consumer, seconds)
             if in_order and isinstance(dispositions[-1], RetryLater | Postpone):
                 break
         return dispositions

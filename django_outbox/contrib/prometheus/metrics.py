@@ -26,11 +26,14 @@ from prometheus_client.registry import Collector
 
 from django_outbox import signals
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib.prometheus.gauges import described, gauges
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.event_types.registry import latest_version
+from django_outbox.exceptions import PostponeMessage, UnknownTask
+from django_outbox.history.recorder import task_in
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import (
@@ -49,6 +52,8 @@ logger = logging.getLogger("django_outbox.contrib.prometheus.metrics")
 
 #: The label of a topic that has neither an event type nor a route.
 OTHER: Final = "other"
+#: The maximum number of task names that a process uses as labels. Further tasks get ``OTHER``.
+_MAX_TASKS: Final = 1000
 
 
 def topic_label(topic: str) -> str:
@@ -74,6 +79,8 @@ _CALL_BUCKETS: Final = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10,
 #: The histogram buckets for a message's delay, in seconds. They range from an immediate wake-up to
 #: an outage of twelve hours.
 _DELAY_BUCKETS = (0.01, 0.05, 0.1, 0.25, 0.5, 1, 2.5, 5, 10, 30, 60, 300, 900, 3600, 14400, 43200)
+#: The histogram buckets for the running time of a handler, in seconds.
+_RUNNING_BUCKETS: Final = (*_CALL_BUCKETS, 60, 120, 300, 600, 1800, 3600, 14400)
 
 
 class ProcessMetrics:
@@ -123,6 +130,13 @@ class ProcessMetrics:
         )
         handling = "Seconds that a consumer's transaction takes."
         self.handling_seconds = histogram("handling_seconds", handling, "consumer", _CALL_BUCKETS)
+        self.running_seconds = Histogram(
+            "running_seconds",
+            "Seconds that one attempt of a task or consumer takes, including failed attempts.",
+            ["consumer", "task"],
+            buckets=_RUNNING_BUCKETS,
+            **named,
+        )
         delivery = "Seconds from enqueuing a message until a consumer has handled it."
         self.delivery_seconds = histogram("delivery_seconds", delivery, "consumer", _DELAY_BUCKETS)
         self.breaker_open = Gauge(
@@ -216,6 +230,7 @@ class _MetricsObserver(Observer):
 
     def __init__(self, metrics: ProcessMetrics) -> None:
         self._metrics = metrics
+        self._tasks: set[str] = set()
 
     def task_bypassed(self, task: str, reason: str) -> None:
         self._metrics.tasks_bypassed.labels(task, reason).inc()
@@ -231,15 +246,30 @@ class _MetricsObserver(Observer):
 
     @contextmanager
     def consuming(self, consuming: Consuming) -> Iterator[None]:
-        began = perf_counter()
-        yield  # If the consumer raises, the consumer_failed signal counts each message that failed.
-        name, now = consuming.consumer, datetime.now(UTC)
-        self._metrics.handling_seconds.labels(name).observe(perf_counter() - began)
+        name, began = consuming.consumer, perf_counter()
+        try:
+            yield
+        except (PostponeMessage, UnknownTask):
+            raise
+        except BaseException:  # The consumer_failed signal counts each message that failed.
+            self._observe_running(consuming, perf_counter() - began)
+            raise
+        seconds, now = perf_counter() - began, datetime.now(UTC)
+        self._metrics.handling_seconds.labels(name).observe(seconds)
+        if Processed.HANDLED in consuming.processed:
+            self._observe_running(consuming, seconds)
         delays = self._metrics.delivery_seconds.labels(name)
         for message, processed in zip(consuming.messages, consuming.processed, strict=True):
             self._metrics.consumed.labels(name, processed.name.lower()).inc()
             if processed.name == "HANDLED":
                 _observe_delay(delays, message, now)
+
+    def _observe_running(self, consuming: Consuming, seconds: float) -> None:
+        task = task_in(consuming.messages[0])
+        if task not in self._tasks and len(self._tasks) < _MAX_TASKS:
+            self._tasks.add(task)
+        label = task if not task or task in self._tasks else OTHER
+        self._metrics.running_seconds.labels(consuming.consumer, label).observe(seconds)
 
 
 def _observe_delay(histogram: Any, message: Message, now: datetime) -> None:

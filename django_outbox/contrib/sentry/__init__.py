@@ -8,7 +8,7 @@ headers to messages. See
 https://docs.sentry.io/platforms/python/tracing/instrumentation/custom-instrumentation/queues-module/
 
 Spans contain the message's topic, id, size, retry count and latency. They never contain its
-payload, headers or aggregate.
+payload, headers or aggregate. The exception of a last attempt is sent as an event: see errors.py.
 """
 
 from __future__ import annotations
@@ -16,14 +16,20 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
-from typing import Final
+from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 import sentry_sdk
+from sentry_sdk.scope import add_global_event_processor, global_event_processors
 
+from django_outbox.contrib.sentry import errors
 from django_outbox.contrib.sentry.spans import Attributes, child_span, continuing_span
 from django_outbox.messages import HeaderValue, Message
 from django_outbox.observers import Consuming, Observer, add_observer, remove_observer
+from django_outbox.signals import consumer_failed
+
+if TYPE_CHECKING:
+    from django_outbox.consumers.policy import Failed
 
 __all__ = ["SentryObserver", "install", "uninstall"]
 
@@ -66,7 +72,17 @@ class SentryObserver(Observer):
         first, *others = consuming.messages
         attributes, headers = ({}, {}) if others else (_attributes(first), _carried(first))
         with continuing_span("queue.process", consuming.consumer, attributes, headers):
-            yield
+            try:
+                yield
+            except BaseException as error:
+                errors.note_scope(error)
+                raise
+
+    def attempt_failed(
+        self, consumer: str, message: Message, failed: Failed, *, is_last: bool
+    ) -> None:
+        """Send the exception of a last attempt as an event, unless it has been captured already."""
+        errors.send(consumer, message, failed, is_last=is_last)
 
 
 def _carried(message: Message) -> dict[str, str]:
@@ -94,10 +110,14 @@ _observer = SentryObserver()
 
 
 def install() -> None:
-    """Start recording Sentry spans and propagating Sentry's traces in message headers."""
+    """Start recording Sentry spans, propagating traces in message headers, and reporting failures."""
     add_observer(_observer)
+    consumer_failed.connect(errors.keep)
+    if errors.note_captured not in global_event_processors:
+        add_global_event_processor(errors.note_captured)
 
 
 def uninstall() -> None:
-    """Stop recording Sentry spans and adding Sentry's trace headers to messages."""
+    """Stop recording Sentry spans, adding trace headers to messages, and reporting failures."""
+    consumer_failed.disconnect(errors.keep)
     remove_observer(_observer)

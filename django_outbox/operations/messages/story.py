@@ -16,11 +16,13 @@ from django.db import Error as DatabaseError
 from django.db.models import Case, TextChoices, When
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import MAIL_BACKEND, NO_CONSUMER, failures_of
 from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import alias_for
+from django_outbox.databases.clock import as_utc
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.deliveries.destinations import delivering_publishers, has_deliveries
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -55,6 +57,8 @@ _AT_WORK: Final = ("at work from ", "at work: ")
 #: The page is needed most when something is broken, so these errors only leave states unknown.
 _UNREADABLE: Final = (DatabaseError, ImproperlyConfiguredOutbox, UnknownTenant)
 _FOR_CONSUMERS: Final = (Kind.EVENT, Kind.DEBEZIUM, Kind.INCOMING_WEBHOOK)
+#: After any other failure, such as a crash, the end of the attempt was recorded late or not at all.
+_ENDED_IN_HANDLER: Final = (Cause.RAISED, Cause.HANDLER_REJECTED, Cause.TIMED_OUT)
 
 
 class Progress(TextChoices):
@@ -97,6 +101,8 @@ class Receiver:
     """The primary key of the destination, if the state comes from a delivery."""
     delivery: Delivery | None = None
     """That delivery, annotated with its ``state``."""
+    running_time: timedelta | None = None
+    """How long the attempt took with which a task or consumer has finished, if that is known."""
 
     @property
     def is_done(self) -> bool:
@@ -197,7 +203,20 @@ def _of_delivery(delivery: Any) -> Receiver:
         cause=delivery.last_cause,
         destination=destination.pk,
         delivery=delivery,
+        running_time=running_time(delivery) if destination.kind == "consumer" else None,
     )
+
+
+def running_time(delivery: Delivery) -> timedelta | None:
+    """Return how long the last attempt of a handled or dead delivery took, if that is known."""
+    has_failed = delivery.status == DeliveryStatus.DEAD and delivery.last_cause in _ENDED_IN_HANDLER
+    if has_failed or delivery.status == DeliveryStatus.DONE:
+        return _between(delivery.last_attempted_at, delivery.finished_at)
+    return None
+
+
+def _between(began: datetime | None, ended: datetime | None) -> timedelta | None:
+    return as_utc(ended) - as_utc(began) if began and ended else None
 
 
 def _publishers(
@@ -300,6 +319,9 @@ def _with_run(found: Receiver, run: TaskRun) -> Receiver:
 
     For example, a task can end as failed although its message counts as handled.
     """
+    is_timed = run.status == "FAILED" and found.cause in _ENDED_IN_HANDLER
+    if found.running_time is None and (is_timed or run.status == "SUCCESSFUL"):
+        found = replace(found, running_time=_between(run.last_attempted_at, run.finished_at))
     if run.status == "SUCCESSFUL":
         return replace(found, progress=Progress.HANDLED, at=run.finished_at, due_at=None)
     if run.status == "FAILED" and found.progress in (Progress.HANDLED, Progress.UNKNOWN):

@@ -77,7 +77,7 @@ def test_a_page_tells_the_life_of_a_message_in_any_state(browse):
     ],
     ids=["celery", "django"],
 )
-def test_the_arguments_of_a_task_are_shown_to_nobody(browse, fields):
+def test_the_permission_to_reveal_does_not_include_the_arguments_of_a_task(browse, fields):
     call = make(**fields)
     client = browse("view", "reveal")
     for page in (page_of(client, call), reveal(client, call).content.decode()):

@@ -1,0 +1,124 @@
+"""Send Sentry an event for the exception of a task's or consumer's last attempt.
+
+The event is built here, because the SDK would add local variables and the exception's text. See
+https://develop.sentry.dev/sdk/data-model/event-payloads/exception/
+"""
+
+from __future__ import annotations
+
+import linecache
+import threading
+import traceback
+from contextlib import suppress
+from pathlib import PurePath
+from types import FrameType
+from typing import TYPE_CHECKING, Any, Final
+
+import sentry_sdk
+
+from django_outbox.causes import Cause
+from django_outbox.error_details import error_message
+from django_outbox.logs import from_project_code
+from django_outbox.messages import Message
+
+if TYPE_CHECKING:
+    from django_outbox.consumers.policy import Failed
+
+#: The attributes that are set on an exception: whether Sentry has seen it, and the handler's scope.
+_CAPTURED: Final = "_django_outbox_captured"
+_SCOPE: Final = "_django_outbox_scope"
+#: The maximum number of chained exceptions in an event, and of source lines around a frame's line.
+_MAX_EXCEPTIONS, _CONTEXT = 10, 5
+#: The maximum number of exceptions that a thread keeps until their outcome is decided.
+_MAX_UNDECIDED: Final = 1000
+
+
+class _Undecided(threading.local):
+    def __init__(self) -> None:
+        # The Failed is kept too, so that its id is not used again.
+        self.errors: dict[int, tuple[Failed, BaseException]] = {}
+
+
+_undecided = _Undecided()
+
+
+def note_captured(event: Any, hint: Any) -> Any:
+    """Mark the exception of any Sentry event as captured. This is an event processor."""
+    with suppress(LookupError, TypeError):
+        vars(hint["exc_info"][1])[_CAPTURED] = True
+    return event
+
+
+def note_scope(error: BaseException) -> None:
+    """Remember the handler's scope, which has its trace, its tags and its breadcrumbs."""
+    vars(error)[_SCOPE] = sentry_sdk.get_isolation_scope()
+
+
+def keep(error: BaseException, failed: Failed, **kwargs: Any) -> None:
+    """Keep a handler's exception until it is known whether a retry follows."""
+    if sentry_sdk.is_initialized() and failed.report and failed.cause is not Cause.STOPPED:
+        errors = _undecided.errors
+        errors[id(failed)] = failed, error
+        if len(errors) > _MAX_UNDECIDED:
+            del errors[next(iter(errors))]
+
+
+def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> None:
+    """Send the kept exception if its attempt was the last, unless the project has captured it."""
+    __traceback_hide__ = True
+    _, error = _undecided.errors.pop(id(failed), (None, None))
+    if error is None:
+        return
+    scope = vars(error).pop(_SCOPE, None)
+    if not is_last or vars(error).get(_CAPTURED):
+        return
+    from django_outbox.history.recorder import task_in  # It needs the models.
+
+    task = task_in(message)
+    tags = {"consumer": consumer, "task": task, "topic": message.topic, "cause": failed.cause.value}
+    event: Any = {
+        "level": "error",
+        "transaction": task or consumer,
+        "exception": {"values": [_described(each) for each in reversed(_chain(error))]},
+        "tags": {f"outbox.{name}": value for name, value in tags.items() if value},
+        "contexts": {"outbox": {"message_id": str(message.id), "attempt": message.attempt}},
+    }
+    # ignore_errors and before_send need the exception. Its traceback would lead to the variables.
+    sentry_sdk.capture_event(event, hint={"exc_info": (type(error), error, None)}, scope=scope)
+
+
+def _chain(error: BaseException | None) -> list[BaseException]:
+    """Return the exception, followed by those that have led to it."""
+    chain: list[BaseException] = []
+    while error is not None and len(chain) < _MAX_EXCEPTIONS:
+        chain.append(error)
+        error = error.__cause__ if error.__suppress_context__ else error.__context__
+    return chain
+
+
+def _described(error: BaseException) -> dict[str, Any]:
+    kind, stack = type(error), from_project_code(error.__traceback__)
+    return {
+        "type": kind.__qualname__,
+        "module": None if kind.__module__ == "builtins" else kind.__module__,
+        "value": error_message(error),
+        "mechanism": {"type": "django_outbox", "handled": False},
+        "stacktrace": {"frames": [_frame(*each) for each in traceback.walk_tb(stack)]},
+    }
+
+
+def _frame(frame: FrameType, number: int | None) -> dict[str, Any]:
+    path, module = frame.f_code.co_filename, str(frame.f_globals.get("__name__", ""))
+    lines = [each.rstrip("\n") for each in linecache.getlines(path)]
+    at = (number or 1) - 1
+    depth = module.count(".") + 1 + path.endswith("__init__.py")
+    return {
+        "filename": "/".join(PurePath(path).parts[-depth:]),
+        "abs_path": path,
+        "module": module,
+        "function": frame.f_code.co_name,
+        "lineno": number,
+        "pre_context": lines[max(at - _CONTEXT, 0) : at],
+        "context_line": "".join(lines[at : at + 1]),
+        "post_context": lines[at + 1 : at + 1 + _CONTEXT],
+    }
