@@ -9,7 +9,6 @@ from io import StringIO
 import pytest
 from celery import Celery
 from django.core.management import call_command
-from django.db import connection
 
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.publishers.base import Outcome
@@ -18,6 +17,7 @@ from tests.faults.test_celery_on_redis import call_of, send
 from tests.integration.admin.conftest import LIST, browse
 from tests.support.messages import received
 from tests.support.plants import Plant
+from tests.support.proxy import TcpProxy
 from tests.support.publishing import outcomes
 from tests.support.redis_server import redis_server
 from tests.support.threads import wait_until
@@ -52,6 +52,12 @@ def failing(broken, do, task="fragile"):
 def command(*arguments):
     call_command("outbox_dead_letters", *arguments, stdout=(output := StringIO()))
     return output.getvalue()
+
+
+def dead_in_stats(queue):
+    call_command("outbox_stats", "--json", stdout=(output := StringIO()))
+    rows = json.loads(output.getvalue())["flow"]
+    return [row["dead"]["number"] for row in rows if row["name"] == queue and row["dead"]]
 
 
 @pytest.fixture(params=["redis", "rabbitmq"])
@@ -96,6 +102,7 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     assert all("parts" not in row.content for row in dead.all()), "the content is encrypted"
     client = browse("view", "requeue")
     assert f"{queue}.dead&#x27; has 8 dead letters" in client.get(f"{LIST}dashboard/panel/").text
+    wait_until(lambda: dead_in_stats(queue) == [8], "the queue's row counts them", every=0.5)
     first = fixable["raise"].id
     assert "&quot;do&quot;: &quot;raise&quot;" in client.get(PAGE, {"id": first}).text
 
@@ -121,27 +128,28 @@ def test_a_dead_letter_waits_on_redis_until_the_database_takes_it(
 ):
     """The service has no publisher, so only the table knows the name of the queue."""
     outbox_settings(**IN_TABLE)
-    url, client, table = redis_server.url, redis_server.client, StoredDeadLetter._meta.db_table
-    client.rpush("ledger.dead", "written by another program")
-    rejected = failing(broken, "reject")
-    headers, _ = call_of(received())
-    with connection.schema_editor() as editor:
-        editor.alter_db_table(StoredDeadLetter, table, "away")
-    try:
-        worker = workers.celery(IN_TABLE, url, "ledger")
-        ordinary = ({"task": "ledger.plain", "id": "1"}, [[], {}, {}])
-        send(url, "ledger", ordinary, (headers, "no task"), call_of(rejected, "ledger.fragile"))
-        wait_until(lambda: client.llen("ledger.dead") == 3, "both are on Redis")
+    url, client, address = redis_server.url, redis_server.client, database.connection.settings_dict
+    rejected, unhandled = failing(broken, ""), call_of(received(), "ledger.picky")
+    ordinary = ({"task": "ledger.plain", "id": "1"}, [[], {}, {}])
+    malformed = (call_of(received())[0], "no task")
+    with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
+        through = {"HOST": "127.0.0.1", "PORT": str(proxy.port)}
+        worker = workers.celery(IN_TABLE, url, "ledger", database=through)
+        proxy.refuse()
+        send(url, "ledger", ordinary, malformed, unhandled, call_of(rejected, "ledger.unprepared"))
+        wait_until(lambda: client.llen("ledger.dead") == 3, "three are kept on Redis")
         worker.wait_for_line("Could not move every dead letter")
         wait_until(lambda: not client.exists("unacked"), "all are rejected")
         worker.close()
-    finally:
-        with connection.schema_editor() as editor:
-            editor.alter_db_table(StoredDeadLetter, "away", table)
+    assert not dead.exists()
+    client.lpush("ledger.dead", "written by another program")
     workers.celery(IN_TABLE, url, "ledger")
     wait_until(lambda: client.llen("ledger.dead") == 1, "they are moved")
-    assert sorted(dead.values_list("cause", flat=True)) == ["handler_rejected", "malformed"]
-    assert len(workers.diary.entries("handling", rejected.id)) == 1
+    assert sorted(dead.values_list("cause", flat=True)) == [
+        "handler_rejected",
+        "malformed",
+        "raised",
+    ]
 
     broken.unlink()
     app = Celery("project", broker=url, set_as_current=False)

@@ -48,6 +48,8 @@ class StoredLettersStatus(StatusExtension):
             causes = Counter(rows.order_by("-id").values_list("cause", flat=True)[:_SAMPLE])
             cause = max(causes, key=causes.__getitem__, default="")
             numbers[queue] = (numbers.get(queue) or 0) + number
+            if queue not in stats.dead_letters:
+                flow = tuple(_claiming(row, queue) for row in flow)
             flow = tuple(
                 _with_stored(row, number, cause)
                 if row.dead_letter_queue == queue.removesuffix(IN_TABLE)
@@ -55,6 +57,15 @@ class StoredLettersStatus(StatusExtension):
                 for row in flow
             )
         return replace(stats, dead_letters=numbers, flow=flow)
+
+
+def _claiming(row: FlowRow, queue: str) -> FlowRow:
+    """Assign ``queue`` to the row if it holds the dead letters of that Celery queue on Redis."""
+    from django_outbox.operations.monitoring.flow import QUEUE
+
+    is_celerys = (row.kind, row.transport, row.dead_letter_queue) == (QUEUE, "celery", "")
+    is_its_own = is_celerys and queue == f"{row.name}.dead"
+    return replace(row, dead_letter_queue=queue) if is_its_own else row
 
 
 def _with_stored(row: FlowRow, number: int, cause: str) -> FlowRow:
