@@ -5,6 +5,9 @@ Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL, MariaDB
 ``OUTBOX_BROKER_URL`` (RabbitMQ) or ``OUTBOX_KAFKA_SERVERS`` (Kafka). With both,
 ``OUTBOX_PUBLISHED_BY=debezium`` does without a relay.
 
+``OUTBOX_CELERY_URL`` (RabbitMQ or Redis) uses Celery instead: beat runs the relay, and the ledger's
+consumers are tasks. See ``celery.py``.
+
 ``SEND_RECEIPTS=true`` mails a receipt for each payment, which the relay prints on its console.
 ``STRIPE_WEBHOOK_SECRET`` records payments from Stripe's webhooks at ``/webhooks/stripe/``.
 ``SEND_WEBHOOKS=true`` sends each issued invoice to the endpoints of its customer. "View on site" on a customer in
@@ -138,7 +141,40 @@ if django.VERSION >= (6, 0):
 OUTBOX_ENCRYPTION: dict[str, Any] = {
     "KEYRINGS": {"default": env.str("OUTBOX_KEYRING"), "index": env.str("OUTBOX_INDEX_KEYRING")}
 }
-if broker_url := env.str("OUTBOX_BROKER_URL", default=""):
+if CELERY_BROKER_URL := env.str("OUTBOX_CELERY_URL", default=""):
+    OUTBOX["PUBLISHERS"] = {
+        "default": {
+            "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
+            "APP": "example_project.celery:app",
+            "QUEUE": "ledger",
+            "TASKS": {
+                "invoice.issued": "ledger.book_invoice",
+                "invoice.paid": "ledger.book_payment",
+            },
+        },
+        "local": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"},
+    }
+    # The relay itself runs everything else, such as Django's tasks.
+    OUTBOX["ROUTES"] = [("invoice.*", {}), ("#", {"publisher": "local"})]
+    del OUTBOX["TOPOLOGY"]
+    if CELERY_BROKER_URL.startswith("amqp"):
+        # A quorum queue would change how the worker treats the project's other tasks.
+        OUTBOX["TOPOLOGY"] = {"URL": CELERY_BROKER_URL, "QUEUES": {"ledger": {"TYPE": "classic"}}}
+    CELERY_BEAT_SCHEDULE = {
+        "outbox-relay": {
+            "task": "django_outbox.tasks.relay",
+            "schedule": 5,
+            "kwargs": {"max_seconds": 4},
+            "options": {"expires": 30},
+        },
+        "outbox-prune": {
+            "task": "django_outbox.tasks.prune",
+            "schedule": 600,
+            "kwargs": {"max_seconds": 20},
+            "options": {"expires": 600},
+        },
+    }
+elif broker_url := env.str("OUTBOX_BROKER_URL", default=""):
     OUTBOX["PUBLISHERS"] = {
         "default": {
             "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 from decimal import Decimal
+from unittest import skipUnless
 
+from django.conf import settings
 from django.db.models import Sum
 from django.test import TestCase
 
 from django_outbox.consumers import Processed, process_once
-from django_outbox.testing import OutboxTestMixin
+from django_outbox.testing import OutboxTestMixin, ScriptedPublisher
 from example_project.billing.models import Customer
 from example_project.billing.services import draw_up_invoice, issue_invoice, record_payment
 from example_project.ledger.models import Entry
@@ -42,3 +44,14 @@ class LedgerTests(OutboxTestMixin, TestCase):
         [message] = self.outbox.drain()
         self.assertIs(process_once("ledger.invoices", message), Processed.DUPLICATE)
         self.assertEqual(Entry.objects.count(), 2)
+
+    @skipUnless(settings.CELERY_BROKER_URL, "OUTBOX_CELERY_URL is not set")
+    def test_the_celery_task_books_an_invoice_once(self) -> None:
+        from example_project.celery import app
+        from example_project.ledger.tasks import book_invoice
+
+        # This publisher calls no consumer. A project that has only tasks uses drain(celery_tasks=True).
+        [message] = self.outbox.drain(ScriptedPublisher())
+        task = app.tasks[book_invoice.name]
+        self.assertEqual([task(message), task(message)], ["handled", "duplicate"])
+        self.assertEqual(balance("receivable"), Decimal(120))

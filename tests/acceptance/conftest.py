@@ -37,6 +37,7 @@ def example_broker(rabbitmq: Broker) -> Iterator[Broker]:
         for item in topology.items():
             if isinstance(item, Queue):
                 rabbitmq.channel.queue_delete(item.name)
+        rabbitmq.channel.queue_delete("celery")
 
     remove()
     yield rabbitmq

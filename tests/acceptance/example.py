@@ -7,13 +7,22 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
 ROOT = Path(__file__).parents[2]
 #: Seconds. Generous: a loaded machine is slow, and only a failing test waits so long.
 PATIENCE = 120
-_OURS = ("DJANGO_", "OUTBOX_", "DATABASE_URL", "DEBUG", "SECRET_KEY", "ALLOWED_HOSTS", "LOG_LEVEL")
+_OURS = (
+    "CELERY_",
+    "DJANGO_",
+    "OUTBOX_",
+    "DATABASE_URL",
+    "DEBUG",
+    "SECRET_KEY",
+    "ALLOWED_HOSTS",
+    "LOG_LEVEL",
+)
 
 
 def environment(**variables: str) -> dict[str, str]:
@@ -45,12 +54,21 @@ def manage_well(*arguments: str, **variables: str) -> str:
     return ran.stdout + ran.stderr
 
 
-@contextmanager
-def consuming(**variables: str) -> Iterator[None]:
+def consuming(**variables: str) -> AbstractContextManager[None]:
     """Run the ledger's consumers until the block ends."""
-    process = subprocess.Popen(
-        command("outbox_consume", "--queue", "ledger"), env=environment(**variables)
+    return _running(command("outbox_consume", "--queue", "ledger"), variables)
+
+
+def celery(*arguments: str, **variables: str) -> AbstractContextManager[None]:
+    """Run the example's Celery worker or beat until the block ends."""
+    return _running(
+        [sys.executable, "-m", "celery", "-A", "example_project", *arguments], variables
     )
+
+
+@contextmanager
+def _running(arguments: list[str], variables: dict[str, str]) -> Iterator[None]:
+    process = subprocess.Popen(arguments, cwd=ROOT, env=environment(**variables))
     try:
         yield
     finally:

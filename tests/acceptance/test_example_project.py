@@ -10,11 +10,14 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.acceptance.example import consuming, manage, manage_well
+from tests.acceptance.example import celery, consuming, manage, manage_well
 from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.rabbitmq import Broker
+from tests.support.redis_server import redis_server
 from tests.support.threads import wait_until
+
+__all__ = ["redis_server"]
 
 ISSUE = """
 from example_project.billing.demo import draft
@@ -171,6 +174,43 @@ def run_as_a_service(postgresql_url: str, **broker: str) -> None:
         with consuming(**variables):
             wait_until(lambda: count("ledger_entry") == 4, "two bookings of two entries")
         assert count("django_outbox_processedmessage") == 2
+
+
+def test_the_example_passes_its_tests_with_celery(tmp_path: Path) -> None:
+    variables = {
+        "DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}",
+        "OUTBOX_CELERY_URL": "redis://127.0.0.1:1",
+    }
+    told = manage_well("test", "example_project.ledger", **variables)
+    assert "OK" in told
+    assert "skipped" not in told
+
+
+@pytest.mark.parametrize(
+    "broker", ["example_broker", pytest.param("redis_server", marks=pytest.mark.deep)]
+)
+def test_beat_and_a_celery_worker_book_the_examples_invoice(
+    postgresql_url: str, broker: str, request: pytest.FixtureRequest, tmp_path: Path
+) -> None:
+    variables = {
+        "DATABASE_URL": postgresql_url,
+        "OUTBOX_CELERY_URL": request.getfixturevalue(broker).url,
+        "OUTBOX_PUBLISH_ON_COMMIT": "false",
+    }
+    manage_well("migrate", "-v0", **variables)
+    if broker == "example_broker":
+        manage_well("outbox_topology", **variables)
+    assert "no issues" in manage_well("check", "--fail-level=WARNING", **variables)
+    manage_well("shell", "-v0", "-c", ISSUE, **variables)
+    with (
+        psycopg.connect(postgresql_url, autocommit=True) as database,
+        celery("worker", "--concurrency=2", **variables),
+        celery("beat", f"--schedule={tmp_path / 'schedule'}", **variables),
+    ):
+        inbox = "SELECT consumer FROM django_outbox_processedmessage ORDER BY consumer"
+        wait_until(lambda: database.execute(inbox).rowcount == 2, "both events are handled")
+        assert database.execute(inbox).fetchall() == [("ledger.invoices",), ("ledger.payments",)]
+        assert database.execute("SELECT * FROM ledger_entry").rowcount == 4
 
 
 @pytest.mark.deep

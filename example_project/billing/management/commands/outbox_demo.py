@@ -23,6 +23,7 @@ NEXT = """
                  {run} outbox_relay
                  {run} outbox_consume --queue ledger
    Kafka         OUTBOX_KAFKA_SERVERS=127.0.0.1:9092 instead, and the same commands
+   Celery        OUTBOX_CELERY_URL instead: see example_project/celery.py
    PostgreSQL    put DATABASE_URL=postgres://user:password@127.0.0.1:5432/name into .env, then
                  {postgresql}
 """
