@@ -15,6 +15,7 @@ from typing import Any
 
 import pytest
 import yaml
+from celery.bin.celery import celery
 from django.core.management import load_command_class
 
 from django_outbox.conf import OutboxSettings
@@ -23,9 +24,10 @@ from tests.support.services import do_without
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
 UNITS = sorted((DEPLOY / "systemd").iterdir())
-MANIFESTS = [DEPLOY / "kubernetes" / f"{name}.yaml" for name in ("relay", "consumer", "migrate")]
 KEDA = DEPLOY / "kubernetes" / "keda.yaml"
+MANIFESTS = sorted(set(KEDA.parent.iterdir()) - {KEDA})
 COMPOSE = DEPLOY / "compose.yaml"
+COMPOSE_CELERY = DEPLOY / "compose.celery.yaml"
 SETTINGS = OutboxSettings()
 #: How long a turn of a relay may take, and so a sign of life stay away.
 TURN = max(SETTINGS.lease, SETTINGS.breaker_cap)
@@ -126,7 +128,8 @@ def test_several_consumer_units_can_share_a_queue(instance: str) -> None:
 
 
 def test_the_compose_file_follows_the_specification() -> None:
-    run(tool("check-jsonschema"), "--builtin-schema", "vendor.compose-spec", str(COMPOSE))
+    files = str(COMPOSE), str(COMPOSE_CELERY)
+    run(tool("check-jsonschema"), "--builtin-schema", "vendor.compose-spec", *files)
 
 
 @pytest.mark.parametrize("manifest", MANIFESTS, ids=lambda path: path.name)
@@ -170,6 +173,37 @@ def test_every_command_is_one_of_ours_and_takes_its_options(where: str, words: l
     if name == "runserver":
         app = "django.contrib.staticfiles"
     load_command_class(app, name).create_parser("manage.py", name).parse_args(arguments)
+
+
+def celery_commands() -> Iterator[list[str]]:
+    """The arguments of every Celery command in the files."""
+    services = documents(COMPOSE_CELERY)[0]["services"]
+    for name, unit in (("worker", "celery-worker@.service"), ("beat", "celery-beat.service")):
+        yield directive(unit, "ExecStart").partition(" -m celery ")[2].split()
+        yield services[f"celery-{name}"]["command"]
+        yield container(f"celery-{name}.yaml")["args"]
+
+
+@pytest.mark.parametrize("words", list(celery_commands()), ids=" ".join)
+def test_celery_takes_the_options(words: list[str]) -> None:
+    assert words[:2] == ["-A", "project"]
+    known = {each for option in celery.commands[words[2]].params for each in option.opts}
+    assert {word.partition("=")[0] for word in words[3:]} <= known
+
+
+def test_kubernetes_never_runs_two_beats_and_gives_it_a_place_to_write() -> None:
+    (beat,) = documents(DEPLOY / "kubernetes" / "celery-beat.yaml")
+    assert (beat["spec"]["replicas"], beat["spec"]["strategy"]) == (1, {"type": "Recreate"})
+    (mount,) = container("celery-beat.yaml")["volumeMounts"]
+    assert f"--schedule={mount['mountPath']}/" in " ".join(container("celery-beat.yaml")["args"])
+
+
+def test_with_celery_compose_gives_every_service_of_the_project_the_broker() -> None:
+    plain, added = (documents(path)[0]["services"] for path in (COMPOSE, COMPOSE_CELERY))
+    ours = {name for name, service in plain.items() if service["image"] == "myproject"}
+    assert set(added) == ours | {"celery-worker", "celery-beat"}
+    for service in added.values():
+        assert "profiles" in service or "OUTBOX_CELERY_URL" in service["environment"]
 
 
 def test_nobody_is_taken_for_dead_within_the_time_that_a_turn_may_take() -> None:
