@@ -2,20 +2,27 @@
 
 from __future__ import annotations
 
+import inspect
 import re
 import shlex
 from collections.abc import Iterator
 from decimal import Decimal
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import pytest
+from celery import Celery
 from django.core.management import get_commands, load_command_class
+from django.db import connection
+from django.test.utils import isolate_apps
 
 from django_outbox.conf import settings_problems
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import Database
+from django_outbox.tasks import relay
 from django_outbox.testing import Outbox
+from tests.support.messages import received
 from tests.testapp.models import Invoice, LedgerEntry
 
 ROOT = Path(__file__).parents[2]
@@ -60,7 +67,7 @@ def test_the_files_that_are_named_to_contributors_exist() -> None:
     assert [path for path in paths if not path.exists()] == []
 
 
-@pytest.mark.parametrize("number", range(1, len(PYTHON)))
+@pytest.mark.parametrize("number", [n for n, code in enumerate(PYTHON) if "OUTBOX = " in code])
 def test_the_settings_in_the_readme_are_valid(
     number: int, settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -81,6 +88,43 @@ def test_the_code_in_the_readme_works(database: Database) -> None:
         Outbox().assert_enqueued("invoice.issued", {"invoice_id": invoice.pk, "total": "120"})
         Outbox().drain()
     assert LedgerEntry.objects.get().amount == 120
+
+
+def readme_block(word: str) -> str:
+    (code,) = [each for each in PYTHON if word in each]
+    return code
+
+
+def test_the_celery_task_and_the_beat_entry_in_the_readme_work(
+    database: Database, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    app = Celery(set_as_current=False, fixups=[])
+    # A shared task would stay registered for the other tests.
+    monkeypatch.setattr("celery.shared_task", partial(app.task, shared=False))
+    shown: dict[str, Any] = {"Entry": LedgerEntry, "__name__": "readme"}
+    exec(readme_block("ConsumerMixin"), shown)
+    message = received(body='{"invoice_id": 1, "total": "120"}')
+    assert [shown["book_invoice"](message) for _ in range(2)] == ["handled", "duplicate"]
+    assert LedgerEntry.objects.get().amount == 120
+    (entry,) = shown["CELERY_BEAT_SCHEDULE"].values()
+    assert entry["task"] == relay.name
+    inspect.signature(relay.run).bind(**entry["kwargs"])
+
+
+@isolate_apps("tests.testapp")
+def test_the_encrypted_field_in_the_readme_can_be_searched(database: Database) -> None:
+    model, _, usage = readme_block("BlindIndexField").rpartition("\n\n\n")
+    shown: dict[str, Any] = {"__name__": "tests.testapp.readme"}
+    exec(model, shown)
+    shown["Customer"]._meta.db_table = "readme_customer"
+    with connection.schema_editor() as editor:
+        editor.create_model(shown["Customer"])
+    try:
+        exec(usage, shown)
+    finally:
+        with connection.schema_editor() as editor:
+            editor.delete_model(shown["Customer"])
+    assert shown["customer"].tax_id == "123-45-6789"
 
 
 def test_nothing_installs_the_package_by_a_name_that_is_not_on_pypi() -> None:
