@@ -47,5 +47,9 @@ def test_a_transport_that_ignores_the_table_is_named(outbox_settings, backend, p
         PUBLISHERS={"default": {"BACKEND": f"{__name__}.{backend}"}},
         CONSUMERS={"DEAD_LETTERS_IN": place},
     )
-    found = [each for each in checks.run_checks(tags=["django_outbox"]) if each.id.endswith("W190")]
+    found = [
+        each
+        for each in checks.run_checks(tags=["django_outbox"])
+        if each.id == "django_outbox.W190"
+    ]
     assert ["'default'" in each.msg for each in found] == [True] * warns
