@@ -27,6 +27,7 @@ from django_outbox.operations.diagnoses import diagnose, headline
 from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.stats import (
     FailureGroup,
@@ -118,17 +119,21 @@ def _most_urgent(steps: list[Step]) -> list[Step]:
     return steps if len(steps) <= STEPS else sorted(steps, key=Step.urgency)[:STEPS]
 
 
-def _brokers(stats: Stats) -> dict[str, str | None]:
-    """Return the state of each publisher's broker, by alias.
+def _brokers(stats: Stats) -> list[tuple[str, str, str | None]]:
+    """Return the kind, the name and the state of each publisher, and of each broker without one.
 
-    The value is an empty string if the broker is up, the reason if it is down, and None if it has
+    The state is an empty string if the broker is up, the reason if it is down, and None if it has
     not been checked.
     """
     routes = outbox_settings().routes
     routed = dict.fromkeys(routes.publishers_of(EVERY_TOPIC)) if routes.are_relayed else {}
     found = {**routed, **stats.broker_problems}
     # A publisher that writes to the database cannot be down while this page is being shown.
-    return {alias: it for alias, it in found.items() if it or alias not in database_publishers()}
+    return [
+        (_("Broker"), name, it) if (name := broker_name(alias)) else (_("Publisher"), alias, it)
+        for alias, it in found.items()
+        if it or alias not in database_publishers()
+    ]
 
 
 def _recent(processes: Sequence[RelaySeen | ConsumerSeen]) -> list[RelaySeen | ConsumerSeen]:

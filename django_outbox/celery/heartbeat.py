@@ -12,20 +12,24 @@ import socket
 import threading
 from contextlib import ExitStack, suppress
 from dataclasses import replace
+from datetime import timedelta
 from time import monotonic
 from typing import Any, Final
 
 from celery import bootsteps, signals, states
+from celery.exceptions import Retry
 
 from django_outbox.causes import Cause
 from django_outbox.celery import compat
-from django_outbox.consumers.activity import Activity, Report
+from django_outbox.celery.task import ConsumerMixin
+from django_outbox.consumers.activity import Activity, Attempted, Report, attempted
+from django_outbox.consumers.headers import still_to_wait
 from django_outbox.consumers.heartbeat import heartbeat
-from django_outbox.consumers.policy import Failed
+from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater
 from django_outbox.databases import outbox_alias
 from django_outbox.history.recorder import Recorder
 from django_outbox.logs import class_name
-from django_outbox.rabbitmq.topology import topology
+from django_outbox.rabbitmq.topology import Binding, topology
 from django_outbox.signals import consumer_failed
 
 _DATAGRAM_BYTES: Final = 8192
@@ -41,6 +45,8 @@ class _WorkerActivity(Activity):
         super().__init__("celery")
         self.queues: dict[str, str] = {}
         """Maps a routing key or queue name to the queue name under which tasks are reported."""
+        self.bindings: dict[str, dict[str, bool]] = {}
+        """For each queue, the topic patterns that the worker has tried to bind, and whether it could."""
         self._running_since: dict[str, float] = {}
         self._busy_from: float | None = None
 
@@ -58,17 +64,24 @@ class _WorkerActivity(Activity):
         running, waiting = compat.running_and_waiting()
         self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
         self._busy_from = (self._busy_from or now) if waiting else None
-        longest: dict[tuple[str, str], float] = {}
-        for request in running:
+        longest: dict[tuple[str, str], dict[str, Any]] = {}
+        for request in sorted(running, key=lambda each: -self._running_since[each.id]):
             key = self.queue_of(request.delivery_info.get("routing_key")), _name_of(request.task)
-            longest[key] = max(longest.get(key, 0.0), now - self._running_since[request.id])
+            task, retries = request.task, request.request_dict.get("retries")
+            limits = (*request.time_limits, task.time_limit, task.soft_time_limit)
+            longest[key] = {
+                "running_for": round(now - self._running_since[request.id], 3),
+                "running_message": _message_of(task, request.id, request.args, retries),
+                "time_limit": next(filter(None, limits), None),
+            }
             self.subscribe(*key)
         return [
             replace(
                 each,
-                running_for=round(longest.get((each.queue, each.consumer), 0.0), 3),
+                **longest.get((each.queue, each.consumer), {}),
                 busy_for=round(now - (self._busy_from or now), 3),
                 wait=None,
+                bindings={} if each.consumer else self.bindings.get(each.queue, {}),
             )
             for each in super().reports()
         ]
@@ -76,6 +89,16 @@ class _WorkerActivity(Activity):
 
 def _name_of(task: Any) -> str:
     return str(getattr(task, "consumer_name", "") or task.name)
+
+
+def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted | None:
+    """Return the event that a consumer task is called with, or None for any other task."""
+    if not isinstance(task, ConsumerMixin):
+        return None
+    event = args[0] if args and isinstance(args[0], dict) else {}
+    topic = event.get("type") if "specversion" in event else None
+    attempt = retries + 1 if isinstance(retries, int) else 1
+    return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
 
 
 class SendsHeartbeats(bootsteps.StartStopStep):
@@ -122,16 +145,25 @@ class SendsHeartbeats(bootsteps.StartStopStep):
 
     def _send_result(self, task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
         failure = vars(self._failure).pop("found", None)
-        if task.request.is_eager or state == states.IGNORED:
+        request = task.request
+        # A task that only waits for the next part of a long delay has made no attempt.
+        if request.is_eager or state == states.IGNORED or still_to_wait(request.headers or {}):
             return
+        decided = getattr(request, "outbox_disposition", None)
+        delay: object = retval.when if isinstance(retval, Retry) else None
         if state == states.SUCCESS:
             failure = None, ""
+        elif decided and not isinstance(decided, Ack):
+            failure = decided.cause, decided.reason[:_REASON_LENGTH]
+            if isinstance(decided, RetryLater | Postpone):
+                delay = decided.delay.total_seconds()
         cause, error = failure or (
             Cause.RAISED,
             class_name(retval) if isinstance(retval, BaseException) else "",
         )
-        routing_key = (task.request.delivery_info or {}).get("routing_key")
-        self._send([routing_key, _name_of(task), cause, error])
+        routing_key = (request.delivery_info or {}).get("routing_key")
+        message = _message_of(task, request.id, request.args, request.retries)
+        self._send([routing_key, _name_of(task), cause, error, message, delay])
 
     def _send(self, result: list[Any] | None) -> None:
         with suppress(OSError):  # If the buffer is full, this result is not counted.
@@ -140,9 +172,14 @@ class SendsHeartbeats(bootsteps.StartStopStep):
     def _count_results(self) -> None:
         with self._reading:
             while result := json.loads(self._reading.recv(_DATAGRAM_BYTES)):
-                routing_key, name, cause, error = result
+                routing_key, name, cause, error, message, delay = result
                 queue = self._activity.queue_of(routing_key)
                 self._activity.count(queue, name, cause, error)
+                if message and isinstance(delay, int | float):
+                    again = RetryLater(timedelta(seconds=delay), error, cause)
+                    self._activity.expect_again((queue, name), Attempted(*message), again)
+                elif message:
+                    self._activity.finish((queue, name), message[0])
                 if cause != Cause.HANDLER_POSTPONED:
                     self._recorder.add_attempt(queue, name, has_failed=cause is not None)
 
@@ -150,7 +187,8 @@ class SendsHeartbeats(bootsteps.StartStopStep):
 class ReportsConnection(bootsteps.StartStopStep):
     """A Celery bootstep that records for the heartbeat whether the broker is connected.
 
-    Celery starts it whenever the worker connects, and stops it whenever the connection is lost.
+    Celery starts it whenever the worker connects, and stops it whenever the connection is lost. The
+    first time, it also binds the topics that ``OUTBOX["TOPOLOGY"]`` lists for the worker's queues.
     """
 
     requires = ("celery.worker.consumer.tasks:Tasks",)
@@ -163,11 +201,31 @@ class ReportsConnection(bootsteps.StartStopStep):
             activity.queues = {each.routing_key: names[each.name] for each in queues} | names
             for name in names.values():
                 activity.subscribe(name, "")
+                if (
+                    name not in activity.bindings
+                    and consumer.conninfo.transport.driver_type == "amqp"
+                ):
+                    wanted = topology().topic_bindings(topology().work_queue(name))
+                    activity.bindings[name] = {
+                        each.key: _bind(consumer.connection, each) for each in wanted
+                    }
             activity.set_connected(True)
 
     def stop(self, consumer: Any) -> None:
         if activity := _activity_of(consumer):
             activity.set_connected(False)
+
+
+def _bind(connection: Any, binding: Binding) -> bool:
+    """Declare the binding, and return whether RabbitMQ has accepted it."""
+    # A refusal closes the channel, so the worker's own channel must not be used.
+    with connection.channel() as channel:
+        bind = channel.exchange_bind if binding.to_exchange else channel.queue_bind
+        try:
+            bind(binding.destination, binding.source, binding.key)
+        except connection.channel_errors:
+            return False
+    return True
 
 
 def _activity_of(consumer: Any) -> _WorkerActivity | None:

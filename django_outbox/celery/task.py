@@ -364,6 +364,7 @@ class ConsumerMixin:
         while True:
             result, error, message = self._attempt(argument, args, kwargs)
             disposition = disposition_of(result, self._attempts, self.retry_policy)
+            self.request.outbox_disposition = disposition  # For the worker's heartbeat.
             if isinstance(result, Failed) and message is not None:
                 store_failure(self.declared.name, message, result, disposition)
             match disposition:

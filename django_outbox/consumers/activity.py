@@ -6,15 +6,18 @@ The worker's thread only adds to counters in memory. The heartbeat's thread read
 from __future__ import annotations
 
 import threading
-from collections import deque
-from collections.abc import Iterable, Mapping
-from dataclasses import dataclass, field, fields
+from collections import defaultdict, deque
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, fields, replace
+from heapq import nsmallest
 from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from django_outbox.causes import Cause
-from django_outbox.text import shortened
+from django_outbox.consumers.policy import Postpone, RetryLater
+from django_outbox.messages import Message
+from django_outbox.text import printable, shortened
 
 #: The number of seconds that the recent counts of handled and failed messages cover.
 WINDOW: Final = 60.0
@@ -25,6 +28,57 @@ _IDLE_GAP: Final = 0.25
 _ERROR_LENGTH: Final = 200
 #: The transport of a webhook sender. Its report names neither a queue nor a consumer.
 SENDER: Final = "outgoing-webhooks"
+#: A message counts as waiting for this many seconds after its next attempt was due. If it has not
+#: come back by then, another worker has probably handled it.
+REDELIVERY_GRACE: Final = 30.0
+#: For this many seconds after that, the worker still remembers when it first tried the message.
+_MEMORY: Final = 3600.0
+#: How many unfinished messages of one consumer a worker remembers, and how many of them it reports
+#: for each cause.
+_REMEMBERED: Final = 1000
+REPORTED: Final = 10
+
+
+class Attempted(NamedTuple):
+    """The message that an attempt is about."""
+
+    id: str
+    topic: str
+    attempt: int
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Unfinished:
+    """A message that has failed or was postponed, and will be tried again.
+
+    A broker cannot list such messages, so the worker that made the attempt reports them. The times
+    are in seconds. In a ``Report`` they count from the heartbeat, so past times are negative.
+    """
+
+    id: str
+    topic: str
+    attempt: int
+    cause: str
+    error: str
+    first_at: float
+    """When this worker's first attempt ended."""
+    last_at: float
+    due_at: float
+    is_blocking: bool
+    """Whether later messages of its partition cannot pass it."""
+
+
+@runtime_checkable
+class Subscriber(Protocol):
+    """What a ``Source`` can tell the heartbeat's thread about its subscription to a broker."""
+
+    @property
+    def unacknowledged(self) -> int:
+        """Return how many messages the broker has delivered to this worker that are not settled."""
+
+    @property
+    def bindings(self) -> Mapping[tuple[str, str], bool]:
+        """Return for each (queue, topic pattern) that the worker has tried to bind whether it could."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -60,13 +114,55 @@ class Report:
     """The seconds for which the worker has been handling messages without becoming idle."""
     wait: float | None = None
     """The seconds that recent messages waited before their first attempt, or None if unknown."""
+    running: int = 0
+    """The number of messages in the current call of the handler."""
+    running_message: Attempted | None = None
+    """The first of those messages."""
+    time_limit: float | None = None
+    """The time limit of the current call, if it is that of a Celery task."""
+    prefetched: int = 0
+    """The number of further messages that the worker holds, and that no other worker can get."""
+    prefetched_for: float = 0.0
+    """The seconds for which such messages have waited for the current call, at least."""
+    unfinished: tuple[Unfinished, ...] = ()
+    """The oldest messages that wait for another attempt. The database transport reports none."""
+    bindings: Mapping[str, bool] = field(default_factory=dict)
+    """For each topic pattern that the worker has tried to bind to the queue, whether it could."""
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Report:
         """Build a ``Report`` from its stored JSON, ignoring any keys that a newer release has
         added.
         """
-        return cls(**{each.name: stored[each.name] for each in fields(cls) if each.name in stored})
+        known = _fields_of(cls, stored)
+        known["unfinished"] = tuple(
+            Unfinished(**_fields_of(Unfinished, each)) for each in known.get("unfinished", ())
+        )
+        if running := known.get("running_message"):
+            known["running_message"] = Attempted(*running[:3])
+        return cls(**known)
+
+
+def _fields_of(cls: Any, stored: Mapping[str, Any]) -> dict[str, Any]:
+    return {each.name: stored[each.name] for each in fields(cls) if each.name in stored}
+
+
+def attempted(message_id: object, topic: str, attempt: int) -> Attempted:
+    """Return a description of a message that can be stored as JSON, whatever its sender wrote."""
+    return Attempted(_storable(str(message_id)), _storable(topic), attempt)
+
+
+def _storable(text: str) -> str:
+    return shortened(printable(text), _ERROR_LENGTH)
+
+
+@dataclass(slots=True)
+class _Call:
+    key: tuple[str, str]
+    began: float
+    messages: Sequence[Message]
+    waited_for_since: float | None = None
+    """When a heartbeat first found that other messages wait for this call."""
 
 
 @dataclass(slots=True)
@@ -83,17 +179,24 @@ class _Counters:
     history: deque[tuple[float, int, int]] = field(default_factory=deque)
     """The (time, handled, failed) totals at each recent heartbeat, from which rates are computed.
     """
+    unfinished: dict[str, Unfinished] = field(default_factory=dict)
+    """The messages that will be tried again, by id. Their times are those of ``monotonic()``."""
 
 
 class Activity:
     """One worker's connection state and message counts, which its process's heartbeat reports."""
 
-    def __init__(self, transport: str, subscriptions: Iterable[tuple[str, str]] = ()) -> None:
+    def __init__(
+        self,
+        transport: str,
+        subscriptions: Iterable[tuple[str, str]] = (),
+        subscriber: Subscriber | None = None,
+    ) -> None:
         """Start counting for a worker on the named transport.
 
         ``subscriptions`` lists the (queue, consumer) pairs that the worker serves.
         """
-        self.transport = transport
+        self.transport, self._subscriber = transport, subscriber
         self.is_connected = False
         self.problem = ""
         """Why the worker is not connected, or which exception ended it."""
@@ -109,7 +212,7 @@ class Activity:
         """
         self._lock = threading.Lock()
         self._counters: dict[tuple[str, str], _Counters] = {}
-        self._running: tuple[tuple[str, str], float] | None = None
+        self._running: _Call | None = None
         self._busy_since = self._ended_at = -inf
         self._reported_at = monotonic()
         for key in subscriptions:
@@ -131,14 +234,16 @@ class Activity:
         if is_new:
             self.has_changed.set()
 
-    def begin(self, queue: str, consumer: str, age: float | None) -> None:
+    def begin(
+        self, queue: str, consumer: str, age: float | None, messages: Sequence[Message] = ()
+    ) -> None:
         """Record that a handler starts. ``age`` is the message's age in seconds, or None for a retry."""
         now, key = monotonic(), (queue, consumer)
         with self._lock:
             counters = self._of(key)
             if now - self._ended_at > _IDLE_GAP:
                 self._busy_since = now
-            self._running = key, now
+            self._running = _Call(key, now, messages)
             if age is not None:
                 # A scheduled or replayed message is old although it has not waited. No message has waited for
                 # longer than the worker has been busy, and one prompt message shows that there is no backlog.
@@ -177,6 +282,39 @@ class Activity:
                     counters.failing_since = now
                 counters.cause, counters.error = cause, error
 
+    def expect_again(
+        self,
+        key: tuple[str, str],
+        message: Attempted,
+        again: RetryLater | Postpone,
+        *,
+        is_blocking: bool = False,
+    ) -> None:
+        """Record that the (queue, consumer) pair ``key`` will get the message again."""
+        now = monotonic()
+        with self._lock:
+            unfinished = self._of(key).unfinished
+            known = unfinished.get(message.id)
+            if known or len(unfinished) < _REMEMBERED:
+                unfinished[message.id] = Unfinished(
+                    **message._asdict(),
+                    cause=again.cause,
+                    error=_storable(again.reason),
+                    first_at=known.first_at if known else now,
+                    last_at=now,
+                    due_at=now + again.delay.total_seconds(),
+                    is_blocking=is_blocking,
+                )
+        if again.cause == Cause.CRASHED:  # The next attempt may end this process too.
+            self.has_changed.set()
+
+    def finish(self, key: tuple[str, str], message_id: object) -> None:
+        """Record that the (queue, consumer) pair ``key`` has handled or dead-lettered the message."""
+        counters = self._counters.get(key)
+        if counters and counters.unfinished:
+            with self._lock:
+                counters.unfinished.pop(str(message_id), None)
+
     def reports(self) -> list[Report]:
         """Return the current statistics, as one ``Report`` for each pair of queue and consumer.
 
@@ -204,15 +342,21 @@ class Activity:
             history.popleft()
         since, handled, failed = history[0]
         history.append((now, counters.handled, counters.failed))
-        is_running = running is not None and running[0] == key
+        call = running if running and running.key == key else None
         is_busy = running is not None or now - self._ended_at <= _IDLE_GAP
         if not is_busy:
             counters.last_wait = 0.0
         elif counters.shortest_wait < inf:
             counters.last_wait = round(max(counters.shortest_wait, 0.0), 3)
-        elif not is_running:
+        elif not call:
             counters.last_wait = None
         counters.shortest_wait = inf
+        subscriber, messages = self._subscriber, call.messages if call else ()
+        held = subscriber.unacknowledged if subscriber else 0
+        prefetched = max(held - (len(running.messages) if running else 0), 0)
+        if call:
+            call.waited_for_since = (call.waited_for_since or now) if prefetched else None
+        bindings = subscriber.bindings if subscriber and not key[1] else {}
         return Report(
             transport=self.transport,
             queue=key[0],
@@ -226,8 +370,38 @@ class Activity:
             failing_for=round(now - counters.failing_since, 3) if counters.streak else 0.0,
             cause=counters.cause,
             error=shortened(counters.error, _ERROR_LENGTH),
-            running_for=round(now - running[1], 3) if running and is_running else 0.0,
+            running_for=round(now - call.began, 3) if call else 0.0,
             last_result_ago=counters.last_result_at and round(now - counters.last_result_at, 3),
             busy_for=round(now - self._busy_since, 3) if is_busy else 0.0,
             wait=counters.last_wait,
+            running=len(messages),
+            running_message=next((attempted(e.id, e.topic, e.attempt) for e in messages), None),
+            prefetched=prefetched,
+            prefetched_for=round(now - (call.waited_for_since or now), 3) if call else 0.0,
+            unfinished=_oldest_unfinished(counters.unfinished, now),
+            bindings={pattern: it for (queue, pattern), it in bindings.items() if queue == key[0]},
         )
+
+
+def _oldest_unfinished(unfinished: dict[str, Unfinished], now: float) -> tuple[Unfinished, ...]:
+    """Forget the messages that have not come back for long, and return the others to report."""
+    # Most of them were handled by other workers, so they must not fill the memory.
+    kept_for = _MEMORY if len(unfinished) < _REMEMBERED // 2 else REDELIVERY_GRACE
+    by_cause = defaultdict[str, list[Unfinished]](list)
+    for each in list(unfinished.values()):
+        if now > each.due_at + kept_for:
+            del unfinished[each.id]
+        else:
+            by_cause[each.cause].append(each)
+    return tuple(
+        replace(
+            each,
+            first_at=round(each.first_at - now, 3),
+            last_at=round(each.last_at - now, 3),
+            due_at=round(each.due_at - now, 3),
+        )
+        for alike in by_cause.values()
+        for each in nsmallest(
+            REPORTED, alike, key=lambda it: (now > it.due_at + REDELIVERY_GRACE, it.first_at)
+        )
+    )

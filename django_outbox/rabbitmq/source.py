@@ -7,7 +7,7 @@ failed message goes to a wait queue, and so does not block later messages unless
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from time import monotonic
@@ -138,6 +138,20 @@ class RabbitMQSource(Source):
         self._has_reduced = False
         self._must_resubscribe = False
         self._silent_since = 0.0
+        self._to_bind = [
+            (queue.name, binding)
+            for queue in {each.name: each for each in self.queues.values()}.values()
+            for binding in options.topology.topic_bindings(queue)
+        ]
+        """The bindings of the queues' topics, until the first subscription has declared them."""
+        self.bindings: Mapping[tuple[str, str], bool] = {}
+        """For each (queue, topic pattern) that this source has tried to bind, whether it could."""
+
+    @property
+    def unacknowledged(self) -> int:
+        """Return how many delivered messages are not settled yet. Any thread may read this."""
+        subscription = self._subscription
+        return subscription.unacked if subscription and not subscription.is_closed else 0
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
         """Return up to ``limit`` received messages, waiting up to ``timeout`` seconds for the
@@ -151,6 +165,11 @@ class RabbitMQSource(Source):
         subscription = self._subscription or self._subscribe()
         was_receiving = subscription.was_receiving
         taken = [] if subscription.is_closed else subscription.take(limit, timeout, self._linger)
+        if self._to_bind and subscription.was_receiving:
+            self.bindings = {
+                (queue, each.key): each not in subscription.refused for queue, each in self._to_bind
+            }
+            self._to_bind = []
         if taken or not was_receiving:
             self._silent_since = monotonic()
         if (ended := subscription.close_reason) is None:
@@ -303,6 +322,7 @@ class RabbitMQSource(Source):
             prefetch=self._prefetch.size,
             needed_exchanges=(self._options.topology.dead_letter_exchange,),
             needed_queues=sorted(needed),
+            bindings=[binding for _, binding in self._to_bind],
         )
         return self._subscription
 

@@ -23,6 +23,7 @@ from pika.spec import ACCESS_REFUSED
 from django_outbox.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.rabbitmq.frames import RawDelivery, RawProperties, parse_properties
 from django_outbox.rabbitmq.options import ConnectionOptions
+from django_outbox.rabbitmq.topology import Binding, send_declaration
 
 _NAME: Final = "django_outbox consumer"
 #: Seconds for which acks are collected. They are sent earlier if they reach half the prefetch
@@ -120,13 +121,19 @@ class Subscription(Connection):
         prefetch: int,
         needed_exchanges: Sequence[str] = (),
         needed_queues: Sequence[str] = (),
+        bindings: Sequence[Binding] = (),
     ) -> None:
         """Connect and subscribe, with a limit of ``prefetch`` unacknowledged deliveries per queue.
 
         Consuming starts only if ``queues``, ``needed_queues`` and ``needed_exchanges`` all exist.
         The last two are only checked, not consumed from. Any that the RabbitMQ user has no
         permission to inspect are assumed to exist.
+
+        The ``bindings`` are declared first. Consuming starts even if RabbitMQ refuses them.
         """
+        self.refused: list[Binding] = []
+        """The bindings that RabbitMQ has refused. The list is complete once ``was_receiving`` is true."""
+        self._unbound = deque(bindings)
         self.obstacle: CloseReason | None = None
         """RabbitMQ's error if the subscription failed for a reason that an operator must fix, or
         None.
@@ -229,19 +236,23 @@ class Subscription(Connection):
     def _check_next(self) -> None:
         """Ask RabbitMQ whether the next exchange or queue in ``_unchecked`` exists.
 
-        If none is left, set the prefetch limit and start consuming.
+        If none is left, declare the next binding. After the last one, set the prefetch limit and
+        start consuming.
         """
+        if not self._unchecked and self._unbound:
+            send_declaration(self._channel, self._unbound[0], False, self._on_declared)
+            return
         if not self._unchecked:
             self._channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
             return
         kind, name = self._unchecked[0]
         if kind == "exchange":
-            self._channel.exchange_declare(name, passive=True, callback=self._on_exists)
+            self._channel.exchange_declare(name, passive=True, callback=self._on_declared)
         else:
-            self._channel.queue_declare(name, passive=True, callback=self._on_exists)
+            self._channel.queue_declare(name, passive=True, callback=self._on_declared)
 
-    def _on_exists(self, frame: Any) -> None:
-        self._unchecked.popleft()
+    def _on_declared(self, frame: Any) -> None:
+        (self._unchecked or self._unbound).popleft()
         self._check_next()
 
     def _consume(self, frame: Any) -> None:
@@ -288,6 +299,10 @@ class Subscription(Connection):
             # RabbitMQ 4 answers a passive declare only if the user has a permission on the
             # resource. Versions 4.2.6 and 4.3.0 require the configure permission.
             self._unchecked.popleft()
+            self.loop.call_later(0, self._open_channel)
+            return
+        if not self._unchecked and self._unbound:
+            self.refused.append(self._unbound.popleft())
             self.loop.call_later(0, self._open_channel)
             return
         reason = refusal(error)

@@ -218,8 +218,7 @@ class Topology:
         for delay, name in queue.wait_queues:
             yield Queue(name, _wait_arguments(queue, delay))
         if not queue.partitions:
-            for pattern in queue.patterns:
-                yield Binding(self.exchange, queue.name, pattern)
+            yield from self.topic_bindings(queue)
             return
         entrance, _ = queue.entrance
         # A consistent hash exchange can choose different destinations after RabbitMQ restarts. The
@@ -239,8 +238,15 @@ class Topology:
             yield Binding(by_hash, name, "1")  # the key is a weight, so all partitions are equal
         if has_buckets:
             yield Binding(entrance, by_bucket, "1", to_exchange=True)
-        for pattern in queue.patterns:
-            yield Binding(self.exchange, entrance, pattern, to_exchange=True)
+        yield from self.topic_bindings(queue)
+
+    def topic_bindings(self, queue: WorkQueue) -> list[Binding]:
+        """Return the bindings through which a queue receives its topics, one for each pattern."""
+        entrance, _ = queue.entrance
+        return [
+            Binding(self.exchange, entrance or queue.name, pattern, to_exchange=bool(entrance))
+            for pattern in queue.patterns
+        ]
 
     def arguments_of(self, queue: WorkQueue) -> dict[str, Any]:
         """Return the arguments for declaring a work queue or each of its partitions."""
@@ -616,7 +622,7 @@ class AskingConnection(Connection):
         :returns: None on success, or the reason why the broker refused.
         :raises BrokerUnavailable: If the connection fails.
         """
-        answer = self.ask(lambda channel, done: _declare(channel, item, passive, done))
+        answer = self.ask(lambda channel, done: send_declaration(channel, item, passive, done))
         return answer if isinstance(answer, CloseReason) else None
 
     def on_closed(self, reason: CloseReason) -> None:
@@ -647,7 +653,8 @@ class AskingConnection(Connection):
             self._answer.set_result(answer)
 
 
-def _declare(channel: Any, item: Item, passive: bool, done: Callable[[Any], None]) -> None:
+def send_declaration(channel: Any, item: Item, passive: bool, done: Callable[[Any], None]) -> None:
+    """Declare the item on a pika channel, or only ask whether it exists if ``passive`` is true."""
     match item:
         case Exchange(name, kind, arguments):
             channel.exchange_declare(

@@ -19,7 +19,7 @@ from uuid import UUID
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.activity import Activity
+from django_outbox.consumers.activity import Activity, Subscriber, attempted
 from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.delivery import (
     PROCESS_ENDED,
@@ -181,7 +181,11 @@ class Handlers:
         self._slow_consumers: set[str] = set()
         self._queue_names = {name: queue.name for name, queue in source.queues.items()}
         self._only_queue = source.only_queue
-        self.activity = Activity(source.transport or type(source).__name__, self._subscriptions())
+        self.activity = Activity(
+            source.transport or type(source).__name__,
+            self._subscriptions(),
+            source if isinstance(source, Subscriber) else None,
+        )
         """The counts that the process's heartbeat reports."""
         self.turns: Turns | None = None
         """Coordinates the handlers of the process's threads, so that one can run alone.
@@ -217,6 +221,15 @@ class Handlers:
         ``consumer`` is the consumer's name, or empty if no consumer received the message.
         """
         queue = self._queue_names.get(item.queue, self._only_queue)
+        if message and queue:  # The database transport has no queue, and stores this itself.
+            if isinstance(disposition, RetryLater | Postpone):
+                which = attempted(message.id, message.topic, message.attempt)
+                blocks = item.ordering_key is not None and not item.retries_may_reorder
+                self.activity.expect_again(
+                    (queue, consumer), which, disposition, is_blocking=blocks
+                )
+            else:
+                self.activity.finish((queue, consumer), message.id)
         if isinstance(disposition, Ack):
             self.activity.count(queue, consumer)
             count_attempt(queue, consumer, message, has_failed=False)
@@ -266,7 +279,10 @@ class Handlers:
             return self.run([received])
         record = _record_of(received)
         if unfinished := record.unfinished(received.max_attempts):
-            return [_without_running(received, *unfinished)]
+            received, disposition = _without_running(received, *unfinished)
+            for each in received.consumers:
+                self.count(item, each.name, disposition, received.message)
+            return [(received, disposition)]
         self._source.flush()
         attempt = received.message.attempt
         # A crash in the last attempt dead-letters the message, so no other handler may cause one.
@@ -396,11 +412,11 @@ class Handlers:
         for part in [batch] if consumer.batch else [[each] for each in batch]:
             began, first, known = monotonic(), part[0], len(dispositions)
             queue = self._queue_names.get(first.item.queue, self._only_queue)
-            self.activity.begin(queue, consumer.name, _age(first.message))
+            messages = [each.message for each in part]
+            self.activity.begin(queue, consumer.name, _age(first.message), messages)
             self._delivering = consumer, part
             with self._acking_in_transaction(consumer, part):
                 if consumer.batch:
-                    messages = [each.message for each in part]
                     stops = any(each.item.retries_durably for each in part)
                     dispositions += deliver_batch(
                         consumer, messages, in_order=in_order, stop_at_dead=stops

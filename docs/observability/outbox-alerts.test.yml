@@ -342,6 +342,8 @@ tests:
     input_series:
       - series: 'django_outbox_problems{job="billing", code="queue_missing", level="error", subject="ledger"}'
         values: 1x70
+      - series: 'django_outbox_problems{job="billing", code="subscription_missing", level="error", subject="ledger"}'
+        values: 1x70
       - series: 'django_outbox_problems{job="billing", code="worker_killed", level="error", subject="ledger"}'
         values: 1x70
       - series: 'django_outbox_problems{job="billing", code="handler_hangs", level="warning", subject="ledger"}'
@@ -356,6 +358,10 @@ tests:
         values: 1x70
     promql_expr_test:
       - expr: count by (job) (ALERTS{alertname="OutboxQueueMissing", alertstate="firing"})
+        eval_time: 6m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }
+      - expr: count by (job) (ALERTS{alertname="OutboxSubscriptionMissing", alertstate="firing"})
         eval_time: 6m
         exp_samples:
           - { labels: '{job="billing"}', value: 1 }

@@ -166,6 +166,16 @@ groups:
           description: >-
             Run manage.py outbox_topology, and then replay the messages that the queue has missed.
 
+      - alert: OutboxSubscriptionMissing
+        expr: max by (job, subject) (django_outbox_problems{code="subscription_missing"}) > 0
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-topic-is-not-subscribed
+          summary: "{{ $labels.subject }} is not subscribed to one of its topics, and misses those messages."
+          description: >-
+            Run manage.py outbox_topology or migrate, and then replay the messages that were missed.
+
       - alert: OutboxWorkerKilled
         expr: max by (job, subject) (django_outbox_problems{code="worker_killed"}) > 0
         for: 30s

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import json
 import sys
+import threading
 from collections.abc import Callable, Iterator
+from contextlib import ExitStack
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
 from io import StringIO
 from typing import Any
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import pytest
 from celery import Celery
@@ -22,8 +24,10 @@ from django.test import Client, RequestFactory
 from prometheus_client import CollectorRegistry
 
 from django_outbox import enqueue
+from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
+from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.history.figures import TOTAL, Series
@@ -41,8 +45,8 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.support import services
 from tests.support.history import recorded
-from tests.support.plants import plant
-from tests.support.threads import wait_until
+from tests.support.plants import Plant, plant
+from tests.support.threads import PATIENCE, elsewhere, wait_until
 from tests.support.workers import Process, Workers, workers
 from tests.transports.events import InvoiceSent
 
@@ -58,29 +62,45 @@ pytestmark = pytest.mark.usefixtures("database")
 QUICKLY = {"CHILD_HEARTBEAT": "0.3", "CHILD_EVENTS": "1"}
 DATABASE = {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}
 RETRIES = {"BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}
+ISSUED, SENT, INVOICE = "invoice.issued", "invoice.sent", ("invoice", "7")
 
 
 deep = partial(pytest.param, marks=pytest.mark.deep)
+
+
+def everywhere(*transports: Any) -> Any:
+    """Run the test on these transports, or on all. Celery uses Redis unless the name says otherwise."""
+    chosen = transports or ("database", "rabbitmq", "kafka", "celery")
+    return pytest.mark.parametrize("stage", chosen, indirect=True)
 
 
 @dataclass
 class Stage:
     """A transport with one queue or consumer, and the way to start a process for it."""
 
-    start: Callable[[], Process]
+    transport: str
+    outbox: dict[str, Any]
+    """The settings of the next process that is started."""
+    launch: Callable[..., Process]
     served: str
     """The queue, or the consumer if the transport has no queues."""
     consumer: str = "ledger"
 
-    def send(self, *payloads: dict[str, Any], topic: str = "invoice.issued") -> None:
+    def send(self, *payloads: dict[str, Any], topic: str = ISSUED, **more: Any) -> UUID:
+        """Publish the events, and return the id of the first."""
         with transaction.atomic():
-            for payload in payloads:
-                enqueue(topic, payload)
+            sent = [enqueue(topic, payload, **more) for payload in payloads]
         Relay().drain()
+        return sent[0].message_id
 
-    def running(self) -> Process:
-        process = self.start()
-        wait_until(lambda: "running" in states(), "a consumer is connected", every=0.1)
+    def running(self, *arguments: str) -> Process:
+        process = self.launch(self.outbox, *arguments)
+
+        def is_connected() -> bool:
+            seen = (each for each in collect_status().consumers if each.state == "running")
+            return any(each.name.endswith(f":{process.pid}") for each in seen)
+
+        wait_until(is_connected, "the consumer is connected", every=0.1)
         return process
 
     def row(self) -> FlowRow:
@@ -92,33 +112,47 @@ def stage(
     request: Any, workers: Workers, outbox_settings: Any, monkeypatch: Any
 ) -> Iterator[Stage]:
     transport = getattr(request, "param", "database")
-    if transport == "celery":
-        with services.own_redis() as url:
-            queue = f"ledger.{uuid4().hex[:8]}"
+    outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
+    with ExitStack() as stack:
+        if transport == "kafka":
+            group = Group(request.getfixturevalue("kafka"), partitions=1)
+            outbox, served = group.outbox, group.queue
+        elif transport.endswith("rabbitmq"):
+            made = Plant(
+                request.getfixturevalue("rabbitmq"), TYPE="classic", BINDINGS=[ISSUED, SENT]
+            )
+            stack.callback(made.remove)
+            outbox, served, url = made.outbox, made.queue, made.broker.url
+            to_tasks = {"URL": url, "EXCHANGE": made.exchange}
+        elif transport == "celery":
+            url, served = stack.enter_context(services.own_redis()), f"ledger.{uuid4().hex[:8]}"
             app = Celery("project", broker=url, set_as_current=False)
             monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
-            options = {"APP": f"{__name__}:app", "QUEUE": queue, "TASKS": {"#": "ledger.book"}}
+            outbox, to_tasks = {}, {"APP": f"{__name__}:app", "QUEUE": served}
+        if transport != "database":
+            arguments += ["--queue", served, "--prefetch", "2"]
+        outbox = {**outbox, "CONSUMERS": RETRIES}
+
+        def consume(outbox: dict[str, Any], *more: str) -> Process:
+            return workers.outbox_consume(outbox, *arguments, *more, **QUICKLY)
+
+        def celery(outbox: dict[str, Any], *more: str) -> Process:
+            return workers.celery(outbox, url, served, *more, CHILD_QUEUE_TYPE="classic", **QUICKLY)
+
+        if transport.startswith("celery"):
             backend = "django_outbox.publishers.celery.CeleryPublisher"
-            outbox_settings(PUBLISHERS={"default": {"BACKEND": backend, **options}}, ALERT_LAG=1)
-            yield Stage(
-                partial(workers.celery, {"CONSUMERS": RETRIES}, url, queue, **QUICKLY),
-                queue,
-                "ledger.book",
-            )
-        return
-    outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
-    if transport != "database":
-        is_kafka = transport == "kafka"
-        made = (
-            Group(request.getfixturevalue("kafka"), partitions=1)
-            if is_kafka
-            else request.getfixturevalue("plant")
-        )
-        outbox, served = made.outbox, made.queue
-        arguments += ["--queue", served, "--prefetch", "2"]
-    outbox = {**outbox, "CONSUMERS": RETRIES}
-    outbox_settings(**outbox, ALERT_LAG=1)
-    yield Stage(partial(workers.outbox_consume, outbox, *arguments, **QUICKLY), served)
+            publisher = {"BACKEND": backend, "TASKS": {"#": "ledger.book"}, **to_tasks}
+            outbox_settings(**{**outbox, "PUBLISHERS": {"default": publisher}}, ALERT_LAG=1)
+            yield Stage(transport, outbox, celery, served, "ledger.book")
+        else:
+            outbox_settings(**outbox, ALERT_LAG=1)
+            yield Stage(transport, outbox, consume, served)
+
+
+def problems() -> list[str]:
+    """The codes of the errors and warnings. Other tests' transactions can block PostgreSQL's vacuum."""
+    found = (each for each in diagnose(collect_status()) if each.level != "info")
+    return [each.code for each in found if each.code != "vacuum_blocked"]
 
 
 def states() -> list[str]:
@@ -156,7 +190,7 @@ def assert_told_everywhere(code: str) -> None:
     (problems,) = (each for each in registry.collect() if each.name == "django_outbox_problems")
     assert code in {sample.labels["code"] for sample in problems.samples}
     assert code in health(whole_flow=True)
-    assert not health()
+    assert code not in health()
 
 
 def let_silence_pass(model: Any, silence: timedelta) -> None:
@@ -164,42 +198,153 @@ def let_silence_pass(model: Any, silence: timedelta) -> None:
     model.objects.update(seen_at=F("seen_at") - silence)
 
 
-@pytest.mark.parametrize("stage", ["database", "rabbitmq", deep("kafka"), "celery"], indirect=True)
-def test_a_handler_fails_then_hangs_and_then_its_process_is_killed(stage: Stage, workers: Workers):
+@everywhere()
+def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, outbox_settings):
+    outbox_settings(ALERT_AGE=2)
+    process, released = stage.running("--concurrency", "2"), workers.folder / "released"
+    hanging = stage.send({"do": "wait", "file": str(released)}, aggregate=INVOICE)
+    found = diagnosed("handler_hangs", "warning")
+    assert (found.subject, found.message) == (stage.consumer, hanging)
+    assert f":{process.pid}" in found.details
+    assert_told_everywhere("handler_hangs")
+
+    for _ in range(4):
+        stage.send({}, aggregate=INVOICE)
+    if stage.transport == "celery":  # Its other process takes them all.
+        workers.diary.wait_for("handled", times=4)
+        assert diagnosed("handler_hangs").level == "warning"
+    else:
+        assert diagnosed("handler_hangs", "error").message == hanging
+
+    released.touch()
+    workers.diary.wait_for("handled", times=5)
+    wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
+
+
+@everywhere()
+def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
+    outbox_settings(ALERT_AGE=2)
     process = stage.running()
-    stage.send({"do": "raise", "name": "Jane Doe"}, {"do": "raise", "name": "Jane Doe"})
-    if stage.row().transport == "database":
-        diagnosed("dead_letters")  # From then on, only the heartbeat reports the failures.
+    postponed = stage.send({"do": "postpone", "seconds": 0.5}, aggregate=INVOICE)
+    found = diagnosed("postponed", "warning")
+    assert (found.subject, found.message) == (stage.consumer, postponed)
+    assert "too early" in found.details
+    assert_told_everywhere("postponed")
+    assert not {"consumer_failing", "consumer_blocked"} & set(problems())
+
+    if stage.transport in ("database", "kafka"):  # These keep the order.
+        stage.send({}, aggregate=INVOICE)
+        assert diagnosed("consumer_blocked", "error").message == postponed
+
+    assert process.stop() == 0
+    assert diagnosed("postponed").message == postponed
+
+
+@everywhere()
+def test_a_poison_message_fails_until_it_is_dead(stage: Stage):
+    stage.running()
+    stage.send({"do": "raise", "name": "Jane Doe"})
+    wait_until(
+        lambda: ConsumerProcess.objects.get().failed == 3, "every attempt is counted", every=0.1
+    )
+    if stage.transport != "celery":  # Redis has no dead-letter queue.
+        diagnosed("dead_letters", "error")
     failing = diagnosed("consumer_failing", "error")
     assert failing.subject == stage.consumer
     assert "ValueError" in failing.details
     assert "Jane" not in str(ConsumerProcess.objects.values().get())
     assert_told_everywhere("consumer_failing")
-    wait_until(
-        lambda: ConsumerProcess.objects.get().failed == 6, "every attempt is counted", every=0.1
-    )
     assert stage.row().failed_per_minute > 0
 
-    stage.send(*[{"do": "wait", "file": str(workers.folder / "never")}] * 30)
-    assert diagnosed("consumer_behind").subject == stage.served
-    seen_at = ConsumerProcess.objects.get().seen_at
-    wait_until(
-        lambda: ConsumerProcess.objects.get().seen_at > seen_at, "the heartbeat goes on", every=0.1
-    )
-    assert stage.row().attached == 1
 
+@everywhere(*map(deep, ["database", "rabbitmq", "kafka", "celery on rabbitmq"]))
+def test_a_poison_message_kills_its_worker(stage: Stage):
+    stage.outbox |= {"LEASE": 6, "CONFIRM_TIMEOUT": 2, "CONSUMERS": {"BACKOFF_BASE": 4}}
+    stage.outbox |= {"LEASE": 60} if stage.transport == "kafka" else {}
+    process = stage.running()
+    poison = stage.send({"do": "die"})
+
+    def is_reported() -> bool:
+        if not process.is_alive:
+            process.restart()
+        return "worker_killed" in problems()
+
+    wait_until(is_reported, "the crashes are reported", every=0.1)
+    found = diagnosed("worker_killed", "error")
+    assert (found.subject, found.message) == (stage.consumer, poison)
+
+
+@everywhere()
+def test_no_worker_is_left(stage: Stage):
+    process = stage.running()
     process.close()
     let_silence_pass(ConsumerProcess, CONSUMER_SILENCE)
-    dead = diagnosed("no_consumer", "error")
-    assert dead.subject == stage.served
-    assert f":{process.pid} " in dead.details
     assert states() == ["killed"]
-    # The Kafka broker of the tests reports the end of a partition as if its last batch had one record.
-    assert stage.row().backlog.number >= (1 if stage.row().transport == "kafka" else 20)
+    stage.send({})
+    found = diagnosed("no_consumer", "error")
+    assert found.subject == stage.served
+    assert f":{process.pid} " in found.details
+    assert stage.row().backlog.number == 1
     assert_told_everywhere("no_consumer")
 
 
-@pytest.mark.parametrize("stage", ["database", deep("rabbitmq")], indirect=True)
+@everywhere("database", "rabbitmq", "kafka", "celery on rabbitmq")
+def test_a_release_adds_a_topic_and_nobody_subscribes_it(
+    stage: Stage, workers: Workers, outbox_settings
+):
+    with isolated_registry():
+        consumer("invoice.*", name="ledger")(lambda message: None)
+        if stage.transport == "database":
+            store_destinations("consumer", {"ledger": (ISSUED,)})
+        elif stage.transport != "kafka":
+            call_command("outbox_topology", stdout=StringIO())
+            assert not problems()
+            stage.outbox["TOPOLOGY"]["QUEUES"][stage.served]["BINDINGS"] = ["invoice.*"]
+            outbox_settings(TOPOLOGY=stage.outbox["TOPOLOGY"])
+
+        if stage.transport == "kafka":  # It keeps the event for a group that subscribes later.
+            paid = stage.send({}, topic="invoice.paid")
+            stage.running()
+        else:
+            found = diagnosed("subscription_missing", "error")
+            assert (found.subject, "invoice.*" in found.summary) == (stage.served, True)
+            assert_told_everywhere("subscription_missing")
+            stage.running()
+            paid = stage.send({}, topic="invoice.paid")
+        workers.diary.wait_for("handled", paid)
+        wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
+
+
+@everywhere("database", "rabbitmq", deep("kafka"), "celery")
+def test_nothing_is_reported_for_healthy_work_during_a_deployment(
+    stage: Stage, workers: Workers, outbox_settings
+):
+    outbox_settings(ALERT_LAG=120)
+    seen, has_ended = set(), threading.Event()
+
+    def watch() -> None:
+        while not has_ended.wait(0.2):
+            seen.update(problems())
+
+    watching = elsewhere(watch)
+    try:
+        old = stage.running()
+        stage.send({"do": "raise", "until": 2}, {"do": "sleep", "seconds": 0.5}, {})
+        workers.diary.wait_for("handled", times=3)
+        assert old.stop() == 0
+        stage.send({})
+        new = stage.running()
+        workers.diary.wait_for("handled", times=4)
+        assert new.stop() == 0
+    finally:
+        has_ended.set()
+        watching.result(PATIENCE)
+    assert seen == set()
+    assert states() == ["stopped", "stopped"]
+    assert sum(ConsumerProcess.objects.values_list("handled", flat=True)) >= 4
+
+
+@everywhere("database", deep("rabbitmq"))
 def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     process = stage.running()
     stage.send(*[{"do": "sleep", "seconds": 0.2}] * 300)
@@ -215,7 +360,7 @@ def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     assert ConsumerProcess.objects.get().handled > 0
 
 
-@pytest.mark.parametrize("stage", ["database", "rabbitmq", deep("kafka"), "celery"], indirect=True)
+@everywhere("database", "rabbitmq", deep("kafka"), "celery")
 def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage: Stage):
     process = stage.running()
     stage.send({}, {}, {"do": "raise"})
@@ -233,17 +378,7 @@ def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage
     assert measure("default")[TOTAL].backlog == 1
 
 
-@pytest.mark.parametrize("stage", [deep("celery")], indirect=True)
-def test_a_celery_worker_that_shuts_down_is_stopped_and_not_killed(stage: Stage, workers: Workers):
-    process = stage.running()
-    stage.send({})
-    workers.diary.wait_for("handled")
-    assert process.stop() == 0
-    assert states() == ["stopped"]
-    assert ConsumerProcess.objects.get().handled == 1
-
-
-@pytest.mark.parametrize("stage", ["database", deep("rabbitmq")], indirect=True)
+@everywhere("database", deep("rabbitmq"))
 def test_a_consumer_lacks_the_key_that_the_producer_uses(stage: Stage, settings: Any, request: Any):
     event_type("invoice.sent")(InvoiceSent)
     request.addfinalizer(partial(forget_event_type, "invoice.sent", 1))
@@ -251,7 +386,7 @@ def test_a_consumer_lacks_the_key_that_the_producer_uses(stage: Stage, settings:
     newer = "2027a:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**keyrings, "default": newer}}
     stage.running()
-    stage.send({"to": "Jane Doe"}, topic="invoice.sent")
+    stage.send({"to": "Jane Doe"}, topic=SENT)
     # While it is retried, the problem comes from the delivery, and afterwards from the next heartbeat.
     diagnosed("dead_letters")
     found = diagnosed("missing_key", "error")

@@ -14,6 +14,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import audited
+from django_outbox.operations.monitoring.subscriptions import record_bindings
 from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import configured_brokers
@@ -110,6 +111,8 @@ def _recorded() -> Iterator[list[Finding[object]]]:
     finally:
         created = [" ".join(str(f.item).split()) for f in findings if f.state is State.CREATED]
         bound = sum(each.state is State.BOUND for each in findings)
+        if bound:
+            record_bindings([each.item for each in findings if each.state is State.BOUND])
         if created or bound:
             with audited("topology.declare", ", ".join(created) or "bindings") as entry:
                 entry.count, entry.skipped = len(created), sum(each.is_bad for each in findings)

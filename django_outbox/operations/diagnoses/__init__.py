@@ -37,6 +37,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.broker_down,
     publishing.broker_unreachable,
     consuming.queue_missing,
+    consuming.subscription_missing,
     consuming.no_consumer,
     publishing.missing_key,
     deliveries.worker_killed,

@@ -64,6 +64,26 @@ def queue_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
 
 
+def subscription_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue or consumer that does not receive a topic which the code lists for it."""
+    for row in stats.flow:
+        if not row.unsubscribed or row.is_missing:
+            continue
+        summary = _("'%(name)s' is not subscribed to %(topics)s, so it misses those messages.")
+        advice = _(
+            "Run manage.py migrate, or start a worker with the new code. Then replay the messages that it"
+            " has missed: manage.py outbox_replay --new-consumer %s --since TIME."
+        )
+        if row.kind == QUEUE:
+            advice = _(
+                "Run manage.py outbox_topology. Then replay the messages that the queue has missed, in"
+                " the service that publishes them: manage.py outbox_replay --new-consumer NAME"
+                " --queue %s --since TIME."
+            )
+        summary %= {"name": row.name, "topics": ", ".join(row.unsubscribed)}
+        yield Diagnosis("subscription_missing", Level.ERROR, row.name, summary, advice % row.name)
+
+
 def _is_unserved(row: FlowRow, stats: Stats, limits: Limits) -> bool:
     """Return whether messages have waited for so long without a process that it is an outage."""
     if row.attached != 0 or row.kind == PUBLISHER:
@@ -177,6 +197,7 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     stored = list(deliveries.failing(stats))
     yield from stored
     reported = {each.subject for each in stored}
+    reported |= {f"queue {row.queue}" for row in stats.flow if row.name in reported}
     # A queue is reported only for failures that belong to none of its consumers, such as malformed messages.
     for row in [*(each for each in stats.flow if each.kind == CONSUMER), *queues.values()]:
         if row.name in reported or (row.kind == QUEUE and f"queue {row.name}" in reported):
@@ -292,8 +313,13 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each queue whose length the broker refuses to report or cannot report."""
+    """Report each queue whose length or bindings cannot be found out."""
     for row in stats.flow:
+        if row.unconfirmed:
+            summary = _("It is unknown whether the queue '%(name)s' is bound to %(topics)s.")
+            summary %= {"name": row.name, "topics": ", ".join(row.unconfirmed)}
+            advice = _("RabbitMQ did not let the workers bind it. Run manage.py outbox_topology.")
+            yield Diagnosis("queue_unknown", Level.INFO, row.name, summary, advice)
         if row.unknown and not row.is_missing:
             yield Diagnosis(
                 "queue_unknown",

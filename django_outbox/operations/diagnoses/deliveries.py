@@ -1,6 +1,6 @@
-"""Detect problems of consumers and tasks in their stored deliveries.
+"""Detect problems of consumers and tasks in their unfinished messages, and name a message to look at.
 
-These problems outlast a restart of the workers, and each names a message to look at.
+The same rules apply to stored deliveries, and to the messages on a broker that workers report.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from datetime import timedelta
 from typing import Any, Final
+from uuid import UUID
 
 from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
@@ -38,7 +39,7 @@ _NONE: Final = timedelta(0)
 
 def _handlers(stats: Stats) -> Iterator[Tallies]:
     """Yield the tallies of each consumer and task that is not paused. No delivery is in two of them."""
-    for each in stats.tallies.values():
+    for each in (*stats.tallies.values(), *stats.reported):
         is_own = each.kind == TASK or (each.kind == CONSUMER and each.name != TASK_CONSUMER)
         if is_own and not each.is_paused:
             yield each
@@ -63,8 +64,8 @@ def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
         "details": details,
         "consumer": TASK_CONSUMER if is_task else tallies.name,
         "task": tallies.name if is_task else "",
-        "state": _NAMES[cohort.state],
-        "message": example and example.message_id,
+        "state": "" if tallies.queue else _NAMES[cohort.state],
+        "message": example.message_id if example and isinstance(example.message_id, UUID) else None,
     }
 
 
@@ -118,6 +119,11 @@ def worker_killed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "Check the worker's log for a crash or an out-of-memory kill. Fix the handler, or discard"
                 " the message. It becomes a dead letter after its last attempt."
             )
+            if tallies.queue:
+                advice = _(
+                    "Check the worker's log for a crash or an out-of-memory kill, and fix the handler."
+                    " The message becomes a dead letter after its last attempt."
+                )
             yield _problem("worker_killed", Level.ERROR, tallies, cohort, summary, advice)
 
 
@@ -141,8 +147,10 @@ def _succeeds(stats: Stats, tallies: Tallies, failed: list[Cohort]) -> bool:
     if any(e.state is State.DONE and e.since_last_attempt < within for e in tallies.cohorts):
         return True
     # Only the latest done deliveries were read, and they may all belong to busier consumers.
-    row = next((e for e in stats.flow if (e.kind, e.name) == (tallies.kind, tallies.name)), None)
-    return row is not None and bool(row.handled_per_minute)
+    # On a broker, no done messages are known, and the rates of all tasks are counted together.
+    name = TASK_CONSUMER if tallies.queue and tallies.kind == TASK else tallies.name
+    own = (e for e in stats.flow if (e.kind, e.name, e.queue) == (CONSUMER, name, tallies.queue))
+    return any(each.handled_per_minute for each in own)
 
 
 def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
@@ -258,6 +266,14 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice = _(
                 "The earlier message is dead. Requeue or discard it. The others then follow."
             )
+        elif tallies.queue:
+            summary = _(
+                "Messages for '%(name)s' have waited for %(time)s behind an earlier one of their partition."
+            ) % {"name": tallies.name, "time": in_words(waited)}
+            advice = _(
+                "Fix what the earlier message waits for, or make the handler raise RejectMessage for it."
+                " The others then follow."
+            )
         level = Level.ERROR if waited > limits.age else Level.WARNING
         yield _problem("consumer_blocked", level, tallies, cohort, summary, advice)
 
@@ -279,4 +295,9 @@ def postponed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " postpones it, fix the reason or discard the message. If it waits for another transaction,"
                 " end the database session that holds the lock, which may be that of a lost worker."
             )
+            if tallies.queue:
+                advice = _(
+                    "A postponed message uses no attempts, so it never becomes a dead letter. Fix what it"
+                    " waits for, or make the handler raise RejectMessage for it."
+                )
             yield _problem("postponed", Level.WARNING, tallies, cohort, summary, advice)

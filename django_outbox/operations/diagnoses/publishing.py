@@ -18,6 +18,7 @@ from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.parts import uses_celery
@@ -183,9 +184,11 @@ def broker_unreachable(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "Check the broker and your credentials. New messages wait in the outbox until it is back."
             )
             summary, advice = _without_broker(alias) or (summary, advice)
-        yield Diagnosis(
-            "broker_unreachable", level, alias, summary % alias, advice, _relays(), problem
-        )
+        if name := broker_name(alias):
+            summary = _("The broker of the %s queues is unreachable.")
+            advice = _("Check the broker, your credentials, and that this host can reach it.")
+        summary %= name or alias
+        yield Diagnosis("broker_unreachable", level, alias, summary, advice, _relays(), problem)
 
 
 def missing_key(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -215,6 +215,13 @@ def _name_of(broker: Broker) -> str:
     return broker.alias or ("TOPOLOGY" if has_url else "default")
 
 
+def broker_name(key: str) -> str:
+    """Return what to call the broker with this key in the statistics, or "" if the key is a publisher."""
+    if key in outbox_settings().publishers:
+        return ""
+    return {"TOPOLOGY": "RabbitMQ", CELERY_TASKS: "Celery"}.get(key, "")
+
+
 def _monitor_of(broker: Broker, unlisted: Sequence[str]) -> QueueMonitor | None:
     try:
         return broker.monitor(unlisted)

@@ -172,6 +172,10 @@ class FlowRow:
     """Why the backlog could not be read, although the broker answered."""
     is_missing: bool = False
     """Whether the queue does not exist, and the broker therefore drops its messages."""
+    unsubscribed: tuple[str, ...] = ()
+    """The topic patterns that the code lists for this queue or consumer, but that nobody has subscribed."""
+    unconfirmed: tuple[str, ...] = ()
+    """The topic patterns that workers may not bind, and of which it is unknown whether they are bound."""
     paused: str = ""
     """Who paused this queue or consumer and why, or an empty string if it is not paused.
 

@@ -403,6 +403,8 @@ class Stats:
     """The backlog, rates and failures of each queue, consumer and other destination."""
     tallies: Mapping[tuple[str, str], Tallies] = field(default_factory=dict, kw_only=True)
     """The stored deliveries of each consumer, task and publisher by state. The keys are ``(kind, name)``."""
+    reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
+    """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     connector: ConnectorState | None = field(default=None, kw_only=True)
     """The state of the Debezium connector, or None if no route uses Debezium."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)

@@ -14,15 +14,19 @@ from django_outbox.models import PauseKind
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.flow import (
+    CONSUMER,
     QUEUE,
+    ConsumerSeen,
     FlowRow,
     consumer_processes,
     reported_queues,
     with_reports,
 )
 from django_outbox.operations.monitoring.queues import with_configured_queues
+from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
+from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.pauses.targets import broker_queues
 from django_outbox.routing import Kind
@@ -40,12 +44,14 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     """
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), tallies=count_deliveries(database=alias))
-    return complete_status(stats, alias, with_brokers=with_brokers)
+    stats = complete_status(stats, alias, with_brokers=with_brokers)
+    return replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
 
 
 def complete_status(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
     """Add the rest of the status to statistics that have the counts of messages and the tallies."""
-    stats = replace(stats, consumers=consumer_processes(alias))
+    processes = tuple(_with_stored_consumers(each, stats) for each in consumer_processes(alias))
+    stats = replace(stats, consumers=processes)
     deliveries = delivery_rows(stats)
     reported = reported_queues(stats.consumers, stats.taken_at)
     brokers = read_brokers(reported) if with_brokers else BrokerReadings()
@@ -65,6 +71,21 @@ def complete_status(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
     for extension in extensions():
         stats = extension.extend(stats, alias)
     return stats
+
+
+def _with_stored_consumers(process: ConsumerSeen, stats: Stats) -> ConsumerSeen:
+    """Return the process without its reports on consumers that get no deliveries.
+
+    By default, a worker of the database transport offers every consumer, even those of a broker.
+    """
+    if process.state == "disconnected":  # It may not have stored its consumers yet.
+        return process
+    reports = tuple(
+        each
+        for each in process.reports
+        if each.transport != "database" or (CONSUMER, each.consumer) in stats.tallies
+    )
+    return replace(process, reports=reports)
 
 
 def _with_queues(pause: PauseSeen) -> PauseSeen:

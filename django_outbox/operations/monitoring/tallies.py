@@ -85,7 +85,8 @@ _Rows: TypeAlias = QuerySet[Any, Any]
 class Example(NamedTuple):
     """The details of one delivery, by which a problem names it."""
 
-    message_id: UUID
+    message_id: UUID | str
+    """It is a string if a Celery task was called with an id that is not a UUID."""
     topic: str
     attempts: int
     worker: str
@@ -155,6 +156,8 @@ class Tallies:
     """Whether the consumer is paused. Its due deliveries then count as paused."""
     capped: frozenset[str] = frozenset()
     """The states whose counts are lower bounds, because counting stopped at a limit."""
+    queue: str = ""
+    """The broker's queue, if these are not stored deliveries but the messages that workers report."""
 
     def __getitem__(self, state: str) -> Tally:
         states = _states_of(state, is_paused=self.is_paused)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from contextlib import closing
 from io import StringIO
 from pathlib import Path
 from unittest.mock import Mock
@@ -18,7 +19,8 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.broker import State
 from django_outbox.rabbitmq.options import ConnectionOptions, read_connection_options
-from django_outbox.rabbitmq.topology import declare
+from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource
+from django_outbox.rabbitmq.topology import declare, topology
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.publishing import make_message
@@ -114,6 +116,33 @@ def test_events_are_consumed_with_the_rights_that_are_listed(
     plant.wait_for_dead(1)
     [(properties, _)] = plant.broker.take(plant.dead_letter_queue)
     assert "LookupError" in reason_of(properties)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("may_bind", [True, False])
+def test_a_worker_binds_a_new_topic_if_it_may_and_starts_anyway(
+    database, rabbitmq, url_with, outbox_settings, request, may_bind
+):
+    plant = Plant(rabbitmq, TYPE="classic", BINDINGS=["order.placed"])
+    request.addfinalizer(plant.remove)
+    url = rabbitmq.url if may_bind else url_with("^$", "^$", f"^{plant.queue}")
+    plant.settings["QUEUES"][plant.queue]["BINDINGS"] += ["order.paid", "order.cancelled"]
+    outbox_settings(TOPOLOGY={**plant.settings, "URL": url})
+    ledger = Consumer(name="ledger", patterns=("#",), handler=Mock())
+    options = ConsumerOptions((plant.queue,), (ledger,), topology(), connection_to(url))
+    received = []
+    with closing(RabbitMQSource(options)) as source:
+        wait_until(lambda: source.fetch(1, 0.05) or source.bindings, "it has subscribed")
+        assert list(source.bindings.values()) == [may_bind] * 3
+        for topic in ("order.cancelled", "order.placed"):
+            plant.send(b"{}", pika.BasicProperties(), topic)
+
+        def has_the_last() -> bool:
+            received.extend(each.handle.routing_key for each in source.fetch(2, 0.05))
+            return "order.placed" in received
+
+        wait_until(has_the_last, "the old topic is received")
+    assert ("order.cancelled" in received) == may_bind
 
 
 @pytest.mark.slow

@@ -8,27 +8,35 @@ from dataclasses import asdict, replace
 from datetime import timedelta
 from io import StringIO
 from typing import Any
+from unittest.mock import Mock
 from uuid import uuid4
 
 import pytest
 from django.core.management import call_command
-from django.db import connection
+from django.db import OperationalError, connection
 from django.test import RequestFactory
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.activity import Activity, Report
+from django_outbox.consumers.activity import Activity, Attempted, Report, Unfinished
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.exceptions import RejectMessage
-from django_outbox.models import ConsumerProcess, Delivery, Destination, OutboxMessage, RelayProcess
+from django_outbox.models import (
+    ConsumerProcess,
+    Delivery,
+    Destination,
+    OutboxMessage,
+    Pause,
+    RelayProcess,
+)
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.messages.changes import requeue
-from django_outbox.operations.monitoring import backlog, stats
+from django_outbox.operations.monitoring import backlog, stats, subscriptions
 from django_outbox.operations.monitoring.extensions import (
     Gauge,
     StatusExtension,
@@ -40,6 +48,7 @@ from django_outbox.operations.monitoring.stats import Count
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
+from django_outbox.routing import DJANGO_TASKS
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, browse, hours, make
 from tests.support.messages import received
@@ -245,7 +254,7 @@ def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_s
 @pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
-    first, second = Activity("database", [("", "ledger")]), Activity("database", [("", "mail")])
+    first, second = Activity("memory", [("", "ledger")]), Activity("memory", [("", "mail")])
 
     def work() -> None:
         with heartbeat(first):
@@ -340,7 +349,10 @@ def test_a_broker_that_hangs_makes_its_figures_unknown_and_not_zero(
             assert problems() == [("broker_unreachable", "error", "TOPOLOGY")]
             assert scraped("flow_backlog") == scraped("dead_letters") == {}
             assert scraped("broker_up") == {("TOPOLOGY",): 0}
-            assert browse("view").get(f"{LIST}dashboard/").content.count(b"outbox-unknown") >= 7
+            page = browse("view").get(f"{LIST}dashboard/").content
+            assert page.count(b"outbox-unknown") >= 7
+            assert b"Broker</span> RabbitMQ" in page
+            assert b"TOPOLOGY" not in page
         proxy.flow()
         assert scraped("broker_up") == {("TOPOLOGY",): 1}
         backlog.close_monitors()
@@ -377,3 +389,110 @@ def test_a_long_task_is_no_problem_while_others_finish(last_result_ago, is_stuck
     deliver()
     process(running_for=100, last_result_ago=last_result_ago)
     assert problems() == [("consumer_behind", "warning", "ledger")] * is_stuck
+
+
+def test_a_database_worker_does_not_list_the_consumers_of_a_broker():
+    deliver(number=0)
+    offered = [asdict(Report(transport="database", consumer=each)) for each in ("ledger", "stock")]
+    ConsumerProcess.objects.create(name="host:1", reports=offered, is_connected=True)
+    status = collect_status()
+    assert [row.name for row in status.flow] == status.consumers[0].consumes == ["ledger"]
+    assert problems() == []
+
+
+# What workers on a broker report about single messages.
+
+MESSAGE = Attempted(str(uuid4()), "invoice.issued", 1)
+
+
+def on_broker(name: str = "host:1", row: Any = None, **report: Any) -> None:
+    process(name, row, **{"transport": "rabbitmq", "queue": "work", **report})
+
+
+def waiting(first_at: float, due_at: float, **fields: Any) -> dict[str, Any]:
+    usual = {"cause": Cause.HANDLER_POSTPONED, "error": "", "is_blocking": False}
+    times = {"first_at": first_at, "last_at": min(due_at, 0) - 1, "due_at": due_at}
+    return {"unfinished": (Unfinished(**{**MESSAGE._asdict(), **usual, **times, **fields}),)}
+
+
+def of_ledger() -> list[tuple[str, str]]:
+    return [(code, level) for code, level, subject in problems() if subject == "ledger"]
+
+
+@pytest.mark.parametrize(
+    ("report", "expected"),
+    [
+        ({"running_for": 200}, []),
+        ({"running_for": 900}, [("handler_hangs", "warning")]),
+        ({"running_for": 900, "time_limit": 1000}, []),
+        ({"running_for": 900, "running_message": None}, []),  # Another Celery task.
+        ({"running_for": 200, "prefetched_for": 10}, []),
+        ({"running_for": 200, "prefetched_for": 100}, [("handler_hangs", "warning")]),
+        ({"running_for": 900, "prefetched_for": 800}, [("handler_hangs", "error")]),
+        (waiting(-200, 3600), []),
+        (waiting(-900, 3600), [("postponed", "warning")]),
+        (waiting(-900, -10), [("postponed", "warning")]),
+        (waiting(-900, -100), []),  # Another worker has handled it.
+        (waiting(-310, -20), []),  # It may have been handled in time.
+        ({**waiting(-100, 5, is_blocking=True), "prefetched": 1}, []),
+        (
+            {**waiting(-100, 5, is_blocking=True), "prefetched": 2},
+            [("consumer_blocked", "warning")],
+        ),
+        (waiting(-10, 5, cause=Cause.RAISED), []),
+        (waiting(-100, 5, cause=Cause.RAISED), [("retrying", "warning")]),
+        (waiting(-100, 5, cause=Cause.RAISED, attempt=5), [("consumer_failing", "error")]),
+        (
+            {**waiting(-100, 5, cause=Cause.RAISED, attempt=5), "recently_handled": 9},
+            [("retrying", "warning")],
+        ),
+        (waiting(-1, 5, cause=Cause.CRASHED), []),
+        (waiting(-1, 5, cause=Cause.CRASHED, attempt=2), [("worker_killed", "error")]),
+        (waiting(-900, 5, id="not a UUID"), [("postponed", "warning")]),
+    ],
+)
+def test_the_diagnosis_of_a_message_on_a_broker(report, expected):
+    on_broker(**{"running_message": MESSAGE, **report})
+    assert of_ledger() == expected
+
+
+def test_a_postponement_counts_from_the_first_attempt_of_any_process_but_not_during_a_pause():
+    on_broker("new:1", **waiting(-5, 5))
+    assert of_ledger() == []
+    stopped_at = timezone.now() - 10 * MINUTE
+    hung = {"running_message": MESSAGE, "running_for": 900}
+    on_broker("old:1", {"seen_at": stopped_at, "stopped_at": stopped_at}, **waiting(-5, 5), **hung)
+    assert of_ledger() == [("postponed", "warning")]
+    Pause.objects.create(kind="queue", name="work")
+    assert of_ledger() == []
+
+
+def test_a_django_task_on_a_broker_is_named():
+    call = MESSAGE._replace(topic=f"{DJANGO_TASKS}.default.shop.tasks.export")
+    on_broker(consumer="django-tasks", running_message=call, running_for=900)
+    (found,) = (each for each in diagnose(collect_status()) if each.code == "handler_hangs")
+    assert (found.task, str(found.message)) == ("shop.tasks.export", call.id)
+
+
+@pytest.mark.slow
+def test_a_topic_that_workers_may_not_bind_is_reported_until_the_command_has_bound_it(
+    plant: Plant, outbox_settings, monkeypatch, caplog
+):
+    def release(*patterns: str) -> None:
+        plant.settings["QUEUES"][plant.queue]["BINDINGS"] = list(patterns)
+        outbox_settings(**plant.outbox)
+        ConsumerProcess.objects.all().delete()
+        on_broker(queue=plant.queue, consumer="", bindings=dict.fromkeys(patterns, False))
+
+    release("order.placed")
+    assert problems() == [("queue_unknown", "info", plant.queue)]
+    call_command("outbox_topology", stdout=StringIO())
+    assert problems() == []
+    release("order.placed", "order.cancelled")
+    assert problems() == [("subscription_missing", "error", plant.queue)]
+    with monkeypatch.context() as patched:
+        patched.setattr(subscriptions, "store_destinations", Mock(side_effect=OperationalError))
+        call_command("outbox_topology", stdout=StringIO())
+    assert "bindings_not_recorded" in [getattr(each, "event", "") for each in caplog.records]
+    call_command("outbox_topology", stdout=StringIO())
+    assert problems() == []

@@ -2,13 +2,17 @@
 
 from __future__ import annotations
 
+import json
+from dataclasses import asdict
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.activity import Activity
+from django_outbox.consumers.activity import Activity, Report, attempted
 from django_outbox.consumers.heartbeat import _Heartbeat
+from django_outbox.consumers.policy import Postpone
 
 
 @pytest.fixture
@@ -72,3 +76,33 @@ def test_a_handler_that_hangs_is_reported_while_it_runs(clock):
     activity.begin("queue", "ledger", 0)
     clock.now += 90
     assert handle(activity, clock).running_for == 90
+
+
+def test_prefetched_messages_wait_from_the_heartbeat_that_first_sees_them(clock):
+    subscriber = SimpleNamespace(unacknowledged=1, bindings={})
+    activity = Activity("memory", subscriber=subscriber)
+    activity.begin("queue", "ledger", 0, [SimpleNamespace(id=1, topic="a\x00", attempt=1)])
+    clock.now += 90
+    assert handle(activity, clock).prefetched == 0
+    subscriber.unacknowledged = 3
+    assert handle(activity, clock).prefetched_for == 0
+    clock.now += 10
+    report = handle(activity, clock)
+    assert (report.prefetched, report.prefetched_for) == (2, 10)
+    assert "\x00" not in report.running_message.topic
+    assert Report.from_json(json.loads(json.dumps(asdict(report)))) == report
+
+
+def test_the_oldest_unfinished_messages_are_reported_until_they_are_finished_or_forgotten(clock):
+    activity, key = Activity("memory"), ("queue", "ledger")
+    again = Postpone(timedelta(seconds=5), "too early", cause=Cause.HANDLER_POSTPONED)
+    for number in [*range(20), 0]:
+        activity.expect_again(key, attempted(number, "a.b", 1), again)
+        clock.now += 1
+    activity.finish(key, 1)
+    report = handle(activity, clock)
+    assert [int(each.id) for each in report.unfinished] == [0, *range(2, 11)]
+    assert (report.unfinished[0].first_at, report.unfinished[0].due_at) == (-21, 4)
+    assert Report.from_json(json.loads(json.dumps(asdict(report)))) == report
+    clock.now += 7200
+    assert handle(activity, clock).unfinished == ()
