@@ -47,18 +47,16 @@ DATABASES: dict[str, dict[str, Any]] = {
 if answers(POSTGRESQL_URL):
     DATABASES["postgresql"] = _database(POSTGRESQL_URL)
 if answers(MYSQL_URL):
-    import pymysql
-
-    pymysql.install_as_MySQLdb()
     DATABASES["mysql"] = {
         **_database(MYSQL_URL),
-        # With TLS, PyMySQL reads all of the system's certificates for each connection: 0.1 s.
-        "OPTIONS": {
-            "charset": "utf8mb4",
-            "isolation_level": "read committed",
-            "ssl_disabled": True,
-        },
+        "OPTIONS": {"charset": "utf8mb4", "isolation_level": "read committed"},
     }
+    if os.environ.get("TEST_MYSQL_DRIVER") != "mysqlclient":
+        import pymysql
+
+        pymysql.install_as_MySQLdb()
+        # With TLS, PyMySQL reads all of the system's certificates for each connection: 0.1 s.
+        DATABASES["mysql"]["OPTIONS"]["ssl_disabled"] = True
     DATABASES["mysql"]["TEST"]["CHARSET"] = "utf8mb4"
 
 TEST_DEFAULT_DATABASE = os.environ.get(

@@ -12,7 +12,7 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from datetime import tzinfo
 from typing import Any, Final, NoReturn, TypeVar
 
@@ -25,7 +25,11 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import compat
 from django_outbox.databases.errors import lost_connection
-from django_outbox.databases.interrupting import has_open_transaction, is_autocommit_off
+from django_outbox.databases.interrupting import (
+    has_open_transaction,
+    is_autocommit_off,
+    labelled_statements,
+)
 from django_outbox.exceptions import (
     PostponeMessage,
     RejectMessage,
@@ -76,7 +80,8 @@ def guarded(
     call.is_committed = is_committed
     signals = _stop_handlers()
     try:
-        returned = call.run(handler, *arguments)
+        with labelled_statements() if call.limit else nullcontext():
+            returned = call.run(handler, *arguments)
     except BaseException as error:
         if os.getpid() != pid:
             _exit_child(error)

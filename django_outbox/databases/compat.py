@@ -9,6 +9,7 @@ directly.
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import Any
@@ -145,6 +146,36 @@ def wrap_round_trips(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any
     connection.execute_wrappers.insert(0, wrapper)
     for name in ("_commit", "_rollback", "_set_autocommit", "is_usable"):
         wrap_method(connection, name, wrapper)
+
+
+#: By module, the functions in which MySQL's drivers block on their socket. Django calls some of
+#: mysqlclient's compiled methods directly.
+_MYSQL_IO = {
+    "pymysql.connections": {"_read_bytes", "_write_bytes"},
+    "MySQLdb.connections": {"query", "autocommit"},
+    "MySQLdb.cursors": {"_get_result", "_discard", "_execute_multi_statement_batch"},
+    "django.db.backends.base.base": {"_commit", "_rollback"},
+    "django.db.backends.mysql.base": {"is_usable"},
+}
+
+
+def awaits_answer(driver: Any, thread: int) -> bool:
+    """Return whether the thread waits for the server, instead of converting parameters or rows.
+
+    Any thread may call this. MySQL's drivers do not tell, so the thread's stack is examined.
+    """
+    frame = sys._current_frames().get(thread)
+    while frame and frame.f_globals.get("__name__") in {"socket", "ssl", "selectors"}:
+        frame = frame.f_back
+    if frame is None:
+        return False
+    module = str(frame.f_globals.get("__name__"))
+    if hasattr(driver, "thread_id"):
+        return frame.f_code.co_name in _MYSQL_IO.get(module, ())
+    # During executemany(), psycopg's pipeline is active even while it asks for the next parameters.
+    is_pipelined = hasattr(driver, "pgconn") and driver.pgconn.pipeline_status
+    is_active: bool = driver.info.transaction_status == 1  # libpq's PQTRANS_ACTIVE
+    return is_active and (not is_pipelined or module.startswith("psycopg"))
 
 
 def connect_in_time(

@@ -5,17 +5,23 @@ These functions use the driver directly, because Django lets only one thread use
 
 from __future__ import annotations
 
-import socket
 import sqlite3
-from contextlib import closing, suppress
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from secrets import token_hex
+from time import monotonic
 from typing import Any, Final
 
+from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat
 from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.sessions import SESSIONS
+from django_outbox.databases.watchdog import cut, session_of
 
 #: libpq's PQTRANS_ACTIVE, PQTRANS_INTRANS and PQTRANS_INERROR.
+_POSTGRESQL_ACTIVE: Final = 1
 _POSTGRESQL_OPEN: Final = (1, 2, 3)
 #: MySQL's error "Transaction characteristics can't be changed while a transaction is in progress".
 _MYSQL_IN_PROGRESS: Final = 1568
@@ -23,22 +29,59 @@ _MYSQL_IN_PROGRESS: Final = 1568
 _MYSQL_AUTOCOMMITS: Final = 0b10
 
 
+@contextmanager
+def labelled_statements() -> Iterator[None]:
+    """In the block, add a comment to this thread's statements if their session is unknown.
+
+    ``cancel_statement()`` finds a statement by that comment. Behind a proxy such as RDS Proxy, the
+    driver does not know the server's session, and its own request to cancel is not passed on.
+    """
+    with ExitStack() as stack:
+        for connection in connections.all():
+            if connection.vendor in SESSIONS:
+                # execute_wrapper() would remove the last one, which a handler may have added.
+                connection.execute_wrappers.append(_add_label)
+                stack.callback(connection.execute_wrappers.remove, _add_label)
+        yield
+
+
+def _add_label(
+    execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: dict[str, Any]
+) -> Any:
+    __traceback_hide__ = True
+    connection = context["connection"]
+    # Planner hints must come first, and MySQL's drivers parse the statement of executemany().
+    is_plain = isinstance(sql, str) and not sql.lstrip().startswith("/*+")
+    if is_plain and not (many and connection.vendor == "mysql") and not session_of(connection):
+        sql = f"/* {_label(connection)} */ {sql}"
+    return execute(sql, params, many, context)
+
+
+def _label(connection: BaseDatabaseWrapper) -> str:
+    label: str = vars(connection).setdefault("_outbox_label", f"django_outbox {token_hex(8)}")
+    return label
+
+
 def cancel_statement(connection: BaseDatabaseWrapper) -> None:
     """Ask the server to cancel the statement that the connection is running, if there is one.
 
     This may block while the server is unreachable. Errors are ignored.
     """
-    driver = connection.connection
+    driver, asked = connection.connection, monotonic()
     with suppress(Exception):
-        if connection.vendor == "postgresql":
-            # psycopg's cancel() keeps all other threads from running while it waits.
-            getattr(driver, "cancel_safe", driver.cancel)()
-        elif connection.vendor == "sqlite":
+        if connection.vendor == "sqlite":
             driver.interrupt()
-        elif connection.vendor == "mysql":
-            statement = f"KILL QUERY {driver.thread_id():d}"
-            with closing(own_connection(connection.alias)) as other, other.cursor() as cursor:
-                cursor.execute(statement)
+        elif connection.vendor == "postgresql":
+            if driver.info.transaction_status != _POSTGRESQL_ACTIVE:
+                return
+            # psycopg's cancel() keeps all other threads from running while it waits.
+            driver.cancel_safe(timeout=1) if hasattr(driver, "cancel_safe") else driver.cancel()
+    if driver is None or connection.vendor not in SESSIONS:
+        return
+    with suppress(Exception), closing(own_connection(connection.alias)) as other:
+        other.set_autocommit(False)
+        session, label = session_of(connection), _label(connection)
+        SESSIONS[connection.vendor].cancel(other.connection, session, label, asked)
 
 
 def sever(connection: BaseDatabaseWrapper) -> None:
@@ -49,8 +92,7 @@ def sever(connection: BaseDatabaseWrapper) -> None:
             driver.set_authorizer(_only_rollback)
             driver.rollback()
         else:
-            with socket.socket(fileno=socket.dup(compat.socket_of(driver))) as borrowed:
-                borrowed.shutdown(socket.SHUT_RDWR)
+            cut(connection)
 
 
 def _only_rollback(action: int, operation: str | None, *_: object) -> int:

@@ -1,4 +1,4 @@
-"""Identify a connection's session on the server, ask what that session is doing, and end it.
+"""Identify a connection's session on the server, ask what that session is doing, and stop it.
 
 The functions take a connection of the driver, because they run while Django is still setting up a
 connection, or on a connection that Django does not manage.
@@ -27,9 +27,6 @@ class Sessions(Protocol):
     def identify(self, driver: Any) -> Session:
         """Return the session of this connection, which must be in autocommit mode."""
 
-    def awaits_answer(self, driver: Any) -> bool:
-        """Return False if the driver has certainly not sent a statement. Any thread may call this."""
-
     def is_between_transactions(self, driver: Any) -> bool:
         """Return False if the connection is certainly in a transaction."""
 
@@ -45,6 +42,12 @@ class Sessions(Protocol):
 
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         """End ``session`` if it still exists, which releases its locks."""
+
+    def cancel(self, driver: Any, session: Session, label: str, before: float) -> None:
+        """Cancel the statement of ``session``, or if that is unknown, the one that contains ``label``.
+
+        A statement that began after the monotonic time ``before`` is left alone.
+        """
 
     def is_refusal(self, error: Exception) -> bool:
         """Return whether a failure to connect is the server's answer, such as "too many clients"."""
@@ -75,16 +78,12 @@ class _PostgreSQL:
         "SELECT pg_backend_pid(), extract(epoch FROM pg_postmaster_start_time())::text,"
         " extract(epoch FROM clock_timestamp())::text"
     )
-    #: libpq's PQTRANS_ACTIVE, PQTRANS_INTRANS and PQTRANS_INERROR.
-    _ACTIVE: ClassVar = 1
+    #: libpq's PQTRANS_INTRANS and PQTRANS_INERROR.
     _IN_TRANSACTION: ClassVar = (2, 3)
 
     def identify(self, driver: Any) -> Session:
         [session] = _rows(driver, self._IDENTITY)
         return session if session[0] == driver.info.backend_pid else None
-
-    def awaits_answer(self, driver: Any) -> bool:
-        return bool(driver.info.transaction_status == self._ACTIVE)
 
     def is_between_transactions(self, driver: Any) -> bool:
         return bool(driver.closed) or driver.info.transaction_status not in self._IN_TRANSACTION
@@ -125,6 +124,16 @@ class _PostgreSQL:
         sql = f"SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE {self._same(session)}"
         self._activity(driver, sql, session)
 
+    def cancel(self, driver: Any, session: Session, label: str, before: float) -> None:
+        self._activity(
+            driver,
+            "SELECT pg_cancel_backend(pid) FROM pg_stat_activity"
+            f" WHERE {self._same(session) if session else 'strpos(query, %s) > 0'}"
+            " AND state = 'active' AND pid <> pg_backend_pid()"
+            " AND query_start < clock_timestamp() - %s * INTERVAL '1 second'",
+            [*(session or [label]), monotonic() - before],
+        )
+
     def is_refusal(self, error: Exception) -> bool:
         # libpq gives no SQLSTATE for a failure to connect.
         return "FATAL" in str(error)
@@ -141,9 +150,6 @@ class _MySQL:
     def identify(self, driver: Any) -> Session:
         sql = f"SELECT id, host, {self._SERVER} {self._SESSIONS} id = CONNECTION_ID()"
         return next((each for each in _rows(driver, sql) if each[0] == driver.thread_id()), None)
-
-    def awaits_answer(self, driver: Any) -> bool:
-        return True
 
     def is_between_transactions(self, driver: Any) -> bool:
         return True
@@ -163,6 +169,12 @@ class _MySQL:
     def end(self, driver: Any, session: tuple[Any, ...]) -> None:
         for (number,) in _rows(driver, f"SELECT id {self._SESSIONS} {self._SAME}", session):
             _rows(driver, f"KILL {number:d}")
+
+    def cancel(self, driver: Any, session: Session, label: str, before: float) -> None:
+        condition = self._SAME if session else "LOCATE(%s, info) AND id <> CONNECTION_ID()"
+        sql = f"SELECT id {self._SESSIONS} {condition} AND command <> 'Sleep' AND time >= %s"
+        for (number,) in _rows(driver, sql, [*(session or [label]), int(monotonic() - before)]):
+            _rows(driver, f"KILL QUERY {number:d}")
 
     def is_refusal(self, error: Exception) -> bool:
         number = error.args[0] if error.args else None

@@ -5,9 +5,10 @@ because the proxy's machine still answers, and the server's timeouts cannot reac
 
 A plain deadline would also end slow statements, such as a handler's report. So when a statement has
 had no answer for a quarter of the lease, a background thread asks the server, on a new connection,
-whether it is working on that statement. If it is not, or if the server cannot be reached, the thread
-shuts the socket down, and the waiting thread gets the driver's error for a lost connection. The
-thread also ends the session on the server, where it would keep its locks.
+whether it is working on that statement. If it is not, or if connecting times out, the thread shuts
+the socket down, and the waiting thread gets the driver's error for a lost connection. The thread also
+ends the session on the server, where it would keep its locks. A connection is never cut while its
+client is the slow side, or while data is still moving.
 
 Once connecting has timed out, only a background thread waits for further timeouts. Cleaning up takes
 several steps that each connect, so a process that is stopping would otherwise need minutes.
@@ -17,6 +18,7 @@ from __future__ import annotations
 
 import logging
 import os
+import selectors
 import socket
 import struct
 import sys
@@ -49,8 +51,12 @@ _SLOW_FAILURE: Final = 1.5
 _IDLE_TICKS: Final = 40
 #: For this many seconds, a thread tries to reach the server in order to end an abandoned session.
 _KEEP_TRYING: Final = 600.0
-#: Linux's ``struct tcp_info``, up to the milliseconds since data was last received.
-_TCP_INFO: Final = struct.Struct("52xI")
+#: From Linux's ``struct tcp_info``: the number of retransmissions, and the milliseconds since data
+#: was last sent and received.
+_TCP_INFO: Final = struct.Struct("2xB41xI4xI")
+#: Without this flag, which macOS and Windows lack, wrapping a descriptor in a socket object applies
+#: ``socket.setdefaulttimeout()`` to it. That makes the driver's socket non-blocking.
+_LEAVE_MODE: Final[int] = getattr(socket, "SOCK_NONBLOCK", 0)
 
 T = TypeVar("T")
 #: The alias, host and port of a database.
@@ -82,6 +88,22 @@ def note_transaction(connection: BaseDatabaseWrapper, identity: str) -> None:
         watched.note_transaction(identity)
 
 
+def session_of(connection: BaseDatabaseWrapper) -> Session:
+    """Return the session of a watched connection, or None if it is unknown, as behind a pooler."""
+    link = _link_of(connection)
+    return link.session if link else None
+
+
+def cut(connection: BaseDatabaseWrapper) -> None:
+    """Shut down the socket of a connection that another thread may be waiting for."""
+    driver = connection.connection
+    (_link_of(connection) or _Link(driver, compat.socket_of(driver))).cut()
+
+
+def _link_of(connection: BaseDatabaseWrapper) -> _Link | None:
+    return getattr(vars(connection).get("_outbox_watch"), "_link", None)
+
+
 def patience() -> float:
     """Return the seconds for which a process may fail to notice that its server has been replaced."""
     return max(outbox_settings().lease.total_seconds() / 4, _SHORTEST)
@@ -105,27 +127,40 @@ class _Link:
         return self.session or self.transaction
 
     def __post_init__(self) -> None:
-        with suppress(OSError), self._socket() as borrowed:
-            self.address = borrowed.getsockname()
+        if _LEAVE_MODE or socket.getdefaulttimeout() is None:
+            with suppress(OSError), self._socket() as borrowed:
+                self.address = borrowed.getsockname()
 
-    def quiet_for(self) -> float:
-        """Return the seconds since data last arrived, or zero if the system does not tell."""
-        if sys.platform == "linux":
-            with suppress(OSError, struct.error), self._socket() as borrowed:
-                info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-                return float(_TCP_INFO.unpack(info)[0] / 1000)
-        return 0.0
+    def quiet_for(self) -> float | None:
+        """Return the seconds since data last moved, or None if the system does not tell.
+
+        The result is zero while there is data that the client has not read yet.
+        """
+        with suppress(OSError, ValueError, struct.error):
+            with selectors.DefaultSelector() as selector:
+                selector.register(self.descriptor, selectors.EVENT_READ)
+                if selector.select(0):
+                    return 0.0
+            if sys.platform == "linux":
+                with self._socket() as borrowed:
+                    info = borrowed.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+                repeats, sent, received = _TCP_INFO.unpack(info)
+                if sent or received:  # Sandboxes such as gVisor leave them empty.
+                    return float(received if repeats else min(sent, received)) / 1000
+        return None
 
     def cut(self) -> None:
         """Shut the socket down, which ends a wait in another thread. The driver still closes it."""
         with suppress(OSError), self._socket() as borrowed:
-            if borrowed.getsockname() == self.address:  # The descriptor may have been reused.
+            if self.address in (
+                None,
+                borrowed.getsockname(),
+            ):  # The descriptor may have been reused.
                 borrowed.shutdown(socket.SHUT_RDWR)
 
-    @contextmanager
-    def _socket(self) -> Iterator[socket.socket]:
-        with socket.socket(fileno=socket.dup(self.descriptor)) as borrowed:
-            yield borrowed
+    def _socket(self) -> socket.socket:
+        kind = socket.SOCK_STREAM | _LEAVE_MODE
+        return socket.socket(type=kind, fileno=socket.dup(self.descriptor))
 
 
 @dataclass(frozen=True, slots=True)
@@ -142,6 +177,7 @@ class _Wait:
     """A call that is waiting for the server."""
 
     link: _Link
+    thread: int
     began: float
     since: float
     """The monotonic time at which it began, or at which the server was last asked about it."""
@@ -220,7 +256,7 @@ class _Watch:
         outer = waits.get(self)
         try:
             now = monotonic()
-            waits[self] = _Wait(link, now, now)
+            waits[self] = _Wait(link, threading.get_ident(), now, now)
             if not _watchdog.is_running:
                 _watchdog.start()
             return call(*args)
@@ -239,7 +275,10 @@ class _Watch:
 
     def is_overdue(self, wait: _Wait) -> bool:
         """Return whether it is time to ask the server about this wait."""
-        return monotonic() > wait.since + (_SHORTEST if self._is_suspect(wait) else self._patience)
+        return monotonic() > wait.since + self._allowance(wait)
+
+    def _allowance(self, wait: _Wait) -> float:
+        return _SHORTEST if self._is_suspect(wait) else self._patience
 
     def _is_suspect(self, wait: _Wait) -> bool:
         # Connections usually go silent together, and threads may use them one after the other.
@@ -259,31 +298,34 @@ class _Watch:
 
     def _is_known_silent(self, wait: _Wait) -> bool:
         """Return whether the tests of another connection have already failed to reach the server."""
-        with suppress(self._error):
-            return bool(self._is_suspect(wait) and self._silence and self._is_pending(wait))
-        return False
+        return bool(self._is_suspect(wait) and self._silence and self._is_pending(wait))
 
     def _is_in_vain(self, wait: _Wait) -> bool:
-        is_connected = False
+        if not self._is_pending(wait):
+            return False
+        link, is_connected = wait.link, False
         try:
-            if not self._is_pending(wait):
-                return False
             with self._second_connection() as driver:
-                is_connected = True
-                session, is_stalled = (
-                    wait.link.known_session,
-                    wait.link.quiet_for() > self._patience,
-                )
-                is_working = self._sessions.is_working(driver, session, wait.began, is_stalled)
+                is_connected, is_stalled = True, (link.quiet_for() or 0) > self._patience
+                if self._sessions.is_working(driver, link.known_session, wait.began, is_stalled):
+                    return False
         except self._error as error:
-            # If the server or a pooler is only too busy to answer, nothing is known.
-            is_working = is_connected or self._sessions.is_refusal(error)
-        with suppress(self._error):
-            return not is_working and self._is_pending(wait)
-        return False
+            # Only a timeout while connecting is evidence. A busy server, a proxy that takes no new
+            # clients or a failed DNS lookup says nothing about the open connection.
+            if is_connected or not self._silence or self._sessions.is_refusal(error):
+                return False
+        return self._is_pending(wait)
 
     def _is_pending(self, wait: _Wait) -> bool:
-        return _watchdog.waits.get(self) is wait and self._sessions.awaits_answer(wait.link.driver)
+        """Return whether the call still waits for the server, and nothing is being sent or received."""
+        if _watchdog.waits.get(self) is not wait:
+            return False
+        quiet = wait.link.quiet_for()
+        if quiet is not None and quiet < self._allowance(wait) / 2:
+            return False
+        with suppress(self._error):
+            return compat.awaits_answer(wait.link.driver, wait.thread)
+        return False
 
     def _abandon(self, link: _Link) -> None:
         alias, session = self._connection.alias, link.known_session

@@ -12,6 +12,7 @@ from types import TracebackType
 
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close by RST, whatever is in the buffers
 _CHUNK = 64 * 1024
+_CANCEL_REQUEST = struct.pack("!I", 80877102)
 
 
 @dataclass(eq=False)
@@ -39,6 +40,10 @@ class TcpProxy:
         self._is_rejecting = False
         self._cut_after: int | None = None
         self._pause = 0.0
+        self.trickle = False
+        """Whether clients receive only a few bytes at a time."""
+        self.drops_cancel_requests = False
+        """Whether PostgreSQL's unencrypted requests to cancel are dropped, as by RDS Proxy."""
         self.forwarded = 0
         """Bytes that clients have sent through."""
         self.accepted = 0
@@ -201,7 +206,9 @@ class TcpProxy:
             if events & selectors.EVENT_READ:
                 self._read(end)
             if end in self._ends and events & selectors.EVENT_WRITE and end.pending:
-                sent = end.sock.send(end.pending)
+                if is_slow := self.trickle and end.is_client:
+                    time.sleep(0.01)
+                sent = end.sock.send(end.pending[:4] if is_slow else end.pending)
                 del end.pending[:sent]
         except BlockingIOError:
             pass
@@ -214,7 +221,7 @@ class TcpProxy:
     def _read(self, end: _End) -> None:
         assert end.other is not None
         data = end.sock.recv(_CHUNK)
-        if not data:
+        if not data or (self.drops_cancel_requests and data[4:8] == _CANCEL_REQUEST):
             self._drop(end)
             return
         if end.is_silent:
