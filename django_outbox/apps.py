@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import sys
 from importlib import import_module
+from typing import Any
 
 from django.apps import AppConfig, apps
 from django.conf import settings
@@ -27,6 +29,12 @@ class OutboxConfig(AppConfig):
     label = "django_outbox"
     verbose_name = _("Transactional outbox")
     default_auto_field = "django.db.models.BigAutoField"
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        # Django loads the project before the command, and only runserver survives an error in that.
+        if sys.argv[1:2] == ["outbox_consume"] and "--reload" in sys.argv:
+            sys.excepthook = on_use("runtime.reloading.reload_after_failed_start")
 
     def ready(self) -> None:
         """Register the checks, and import the modules in ``DISCOVERED`` from every app."""

@@ -254,6 +254,14 @@ class MessageInProgress(PostponeMessage):
         )
 
 
+class HandlerInterrupted(BaseException):
+    """Raised inside a handler or task that must end now, for example at its time limit.
+
+    Catch it to clean up, and then raise it again. The attempt fails even if you do not. It is not
+    an ``Exception``, so that a retry loop does not catch it by accident.
+    """
+
+
 class TimeLimitExceeded(OutboxError):
     """A handler was interrupted because it ran for too long. The attempt counts as a failure.
 

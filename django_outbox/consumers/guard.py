@@ -16,6 +16,7 @@ from contextlib import nullcontext, suppress
 from datetime import tzinfo
 from typing import Any, Final, NoReturn, TypeVar
 
+from django.core.cache import caches
 from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -31,16 +32,19 @@ from django_outbox.databases.interrupting import (
     labelled_statements,
 )
 from django_outbox.exceptions import (
+    HandlerInterrupted,
     PostponeMessage,
     RejectMessage,
     TransactionMisused,
     is_interrupt,
 )
 from django_outbox.messages import Message
-from django_outbox.runtime.limits import Call, Interrupted, is_worker_process, running_in
+from django_outbox.runtime.limits import Call, process, running_in
+from django_outbox.runtime.stop import log_handlers
 
 T = TypeVar("T")
 
+_REENTRANT_LOCK: Final = type(threading.RLock())
 _LEFT_OPEN: Final = (
     "the handler left a transaction open on the database {!r}, so it was rolled back."
     " Commit it, or use transaction.atomic()"
@@ -87,9 +91,9 @@ def guarded(
             _exit_child(error)
         closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
         _clean_up(call, depths, language, zone)
-        if is_interrupt(error) and is_worker_process():
+        if is_interrupt(error) and process.is_owned:
             # The worker handles Ctrl-C itself, so this is a failure of the handler.
-            raise Interrupted().with_traceback(error.__traceback__) from error
+            raise HandlerInterrupted().with_traceback(error.__traceback__) from error
         is_symptom = isinstance(error, DatabaseError) or lost_connection(error)
         if closed and is_symptom and not isinstance(error, RejectMessage | PostponeMessage):
             raise TransactionMisused(_CLOSED.format(closed[0].alias)) from error
@@ -125,6 +129,8 @@ def _clean_up(
     call: Call, depths: dict[BaseDatabaseWrapper, int | None], language: str | None, zone: tzinfo
 ) -> str:
     """Restore the thread's state. Return the alias on which a transaction was left open, if any."""
+    if call.error:
+        _repair_after_interruption()
     if translation.get_language() != language:
         translation.deactivate()
         if translation.get_language() != language:
@@ -140,6 +146,16 @@ def _clean_up(
         if depth is not None and is_ours and _roll_back(connection, depth, call):
             left_open = connection.alias
     return left_open
+
+
+def _repair_after_interruption() -> None:
+    """Release the log handlers that this thread has locked, and drop answers that a cache still owes it."""
+    for handler in log_handlers():
+        with suppress(RuntimeError):  # This thread does not hold the lock.
+            while isinstance(handler.lock, _REENTRANT_LOCK):
+                handler.lock.release()
+    with suppress(Exception):
+        caches.close_all()
 
 
 def _roll_back(connection: BaseDatabaseWrapper, depth: int, call: Call) -> bool:

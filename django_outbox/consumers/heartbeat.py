@@ -13,6 +13,8 @@ import threading
 from collections.abc import Iterator
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict, replace
+from functools import partial
+from time import monotonic
 from typing import Any, Final
 
 from django.db import connections
@@ -26,6 +28,7 @@ from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
 from django_outbox.logs import class_name
 from django_outbox.models import ConsumerProcess
+from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import current_tenant
 
 logger = logging.getLogger("django_outbox.consumers")
@@ -55,6 +58,7 @@ def heartbeat(activity: Activity) -> Iterator[None]:
             _heartbeats[key].add(activity)
         else:
             _heartbeats[key] = _Heartbeat(*key[1:], activity)
+            _heartbeats[key].ticker.start()
         beating = _heartbeats[key]
     try:
         yield
@@ -65,7 +69,7 @@ def heartbeat(activity: Activity) -> Iterator[None]:
         with _lock:
             if not beating.remove(activity):
                 del _heartbeats[key]
-                beating.stop()
+                beating.ticker.stop()
 
 
 class _Heartbeat:
@@ -80,10 +84,12 @@ class _Heartbeat:
         """The last reports of this process's workers that have ended."""
         self._succeeded_at: dict[tuple[str, str], float] = {}
         self._has_begun = False
-        self._wake, self._stopping = threading.Event(), threading.Event()
+        self._wake, self._due = threading.Event(), 0.0
         self.add(first)
-        self._thread = threading.Thread(target=self._run, name="outbox heartbeat", daemon=True)
-        self._thread.start()
+        last = partial(self._beat, stopped=True)
+        self.ticker = Ticker(
+            "outbox heartbeat", self._beat, 0, last=last, timeout=_LAST_BEAT_TIMEOUT
+        )
 
     def add(self, activity: Activity) -> None:
         activity.has_changed, activity.succeeded_at = self._wake, self._succeeded_at
@@ -102,27 +108,19 @@ class _Heartbeat:
             self._ended[activity] = activity.reports()
         return bool(others)
 
-    def stop(self) -> None:
-        self._stopping.set()
-        self._wake.set()
-        self._thread.join(_LAST_BEAT_TIMEOUT)
-
-    def _run(self) -> None:
-        while True:
-            self._wake.wait(max(INTERVAL - _MIN_INTERVAL, 0))
+    def _beat(self, *, stopped: bool = False) -> float:
+        if stopped or self._wake.is_set() or monotonic() >= self._due:
             self._wake.clear()
-            is_last = self._stopping.is_set()
+            self._due = monotonic() + INTERVAL - _MIN_INTERVAL
             try:
-                self._write(self._row(stopped=is_last))
+                self._write(self._row(stopped=stopped))
             except Exception as error:  # If the database is down, the workers log that.
                 logger.debug(
                     "No heartbeat: %s",
                     class_name(error),
                     extra={"event": "presence_unsaid", "receiver": self._name},
                 )
-            if is_last:
-                return
-            self._stopping.wait(_MIN_INTERVAL)
+        return _MIN_INTERVAL
 
     def _row(self, *, stopped: bool) -> dict[str, Any]:
         activities = self._activities

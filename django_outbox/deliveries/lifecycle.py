@@ -54,6 +54,7 @@ from django.db.models import (
 from django.db.models.functions import Concat
 from django.db.models.lookups import IsNull
 
+from django_outbox.causes import Cause
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.claims import Lease, _storable
@@ -258,6 +259,10 @@ WHERE {{ids}} AND lease_token = %s
 _EXTEND: Final = (
     "UPDATE {table} {primary} SET lease_expires_at = {later} WHERE {ids} AND lease_token = %s"
 )
+_NOTE: Final = (
+    "UPDATE {table} {primary} SET last_error = %s, last_cause = %s WHERE {ids} AND lease_token = %s"
+)
+_OVERDUE: Final = "the handler ran for longer than CONSUMER_TIMEOUT, attempt {}"
 _HELD: Final = "SELECT id FROM {table} {primary} WHERE {ids} AND lease_token = %s"
 _LOCK_HELD: Final = _HELD + " {for_update}"
 _LOCK_HELD_IF_FREE: Final = _HELD + " {skip_locked}"
@@ -541,6 +546,17 @@ class Lifecycle(DeliveryTable):
     def extend(self, deliveries: Sequence[ClaimedDelivery], seconds: float) -> None:
         """Make the lease of the deliveries end this many seconds from now, unless they are locked."""
         self._change_unlocked(_EXTEND, deliveries, seconds)
+
+    def note_overdue(self, delivery: ClaimedDelivery) -> None:
+        """Store why the lease of a running delivery is about to end, so that nobody suspects a crash."""
+        reason = _OVERDUE.format(delivery.failures + 1)
+        self._change_unlocked(_NOTE, [delivery], reason, Cause.TIMED_OUT.value)
+
+    def overdue(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
+        """Return the ids of the deliveries for whose last attempt ``note_overdue()`` was called."""
+        reasons = {(each.id, _OVERDUE.format(each.failures)) for each in deliveries}
+        rows = self._rows.filter(pk__in=[each.id for each in deliveries])
+        return {pk for pk, _ in reasons.intersection(rows.values_list("pk", "last_error"))}
 
     def held(self, deliveries: Sequence[ClaimedDelivery], *, lock: bool = False) -> set[int]:
         """Return the ids of the deliveries that still belong to the claim which leased them.

@@ -14,12 +14,13 @@ from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
 from functools import partial
-from time import monotonic
+from time import monotonic, sleep
 from typing import Final
 
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.delivery import retry_policy, waiting_for_new_code
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
@@ -32,8 +33,10 @@ from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
-from django_outbox.runtime.limits import Call, running_in
+from django_outbox.runtime.board import Flag
+from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.threads import start_thread
+from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import TAKEN_OVER
@@ -170,8 +173,7 @@ class DatabaseSource(Source):
         """Whether a handler has run since the last error, and may have changed the session's settings."""
         self._has_suspect_turn = False
         self._settles_with_effect = False
-        self._keeper: threading.Thread | None = None
-        self._closing = threading.Event()
+        self._keeper = Ticker("outbox lease", self._tend, min(_KEEPER_INTERVAL, self._lease / 6))
 
     @property
     def busy_with(self) -> tuple[str, float] | None:
@@ -193,12 +195,12 @@ class DatabaseSource(Source):
         self._end_turns()
         skip = self._skipping()
         if len(skip) == len(self._dispatcher.consumers):
-            self._closing.wait(timeout)
+            sleep(timeout)
             return []
         with self._errors_as_outages():
             self._release_lost()
             if self._held:  # Their results could not be written. The worker is repeating that.
-                self._closing.wait(timeout)
+                sleep(timeout)
                 return []
             if self._has_worked:
                 self._has_worked = False
@@ -210,6 +212,8 @@ class DatabaseSource(Source):
             if claim is None:
                 return []
             self._settles_with_effect = self._store.can_settle_with_effect
+            interrupted = [each for each in claim.deliveries if each.was_interrupted]
+            overdue = self._store.overdue(interrupted) if interrupted else ()
         self._database.prepare_inbox(is_on=True)
         held = [
             _Held(each, self._database.alias, _State.STARTED if each.is_started else _State.CLAIMED)
@@ -231,6 +235,7 @@ class DatabaseSource(Source):
                 consumer=claim.consumer.name,
                 failures=each.delivery.failures,
                 crashed=each.delivery.was_interrupted,
+                cause=Cause.TIMED_OUT.value if each.delivery.id in overdue else "",
                 ordering_key=each.delivery.ordering_key if has_successors else None,
                 retries_durably=True,
             )
@@ -443,11 +448,7 @@ class DatabaseSource(Source):
         waiting_for_new_code.set({})
         self._end_turns()
         self._database.prepare_inbox(is_on=False)
-        self._closing.set()
-        if self._keeper is not None:
-            self._keeper.join()
-        self._keeper = None
-        self._closing.clear()
+        self._keeper.stop()
         self._lose(list(self._held))
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
@@ -503,19 +504,15 @@ class DatabaseSource(Source):
             self._dispatcher.ring()
 
     def _start_keeper(self) -> None:
-        # The thread ends at once if it cannot activate the tenant.
-        is_running = self._keeper is not None and self._keeper.is_alive()
         # Another thread could not see the rows of an open transaction, such as that of a test.
-        if not is_running and not self._database.is_in_transaction:
-            self._keeper = start_thread(self._keep_leases, "outbox lease", self._closing.wait)
+        if not self._database.is_in_transaction:
+            self._keeper.start(start_thread)
 
-    def _keep_leases(self) -> None:
-        self._database.notice_lost_server()
-        while not self._closing.wait(min(_KEEPER_INTERVAL, self._lease / 6)):
-            try:
-                self._keep_lease()
-            except DatabaseError:  # The worker's own statements report the outage.
-                connections.close_all()
+    def _tend(self) -> None:
+        try:
+            self._keep_lease()
+        except DatabaseError:  # The worker's own statements report the outage.
+            connections.close_all()
 
     def _keep_lease(self) -> None:
         """Extend this worker's leases once a third of the lease time has passed.
@@ -531,15 +528,18 @@ class DatabaseSource(Source):
                 self._lose([each for each in self._held if each.state is _State.CLAIMED])
             held = [each.delivery for each in self._held]
             is_due = now > self._extended + self._lease / 3
-        self._release_lost()
         call = running_in(self._thread)
         is_in_time = claim and now < max(claim.began, self._called) + self._longest_call
-        if held and is_due and (is_in_time or (call and not call.is_overdue(self._longest_call))):
+        may_go_on = call and (
+            process.has(Flag.KEEPS_LEASES) or not call.is_overdue(self._longest_call)
+        )
+        if held and is_due and (is_in_time or may_go_on):
             self._store.extend(held, self._lease)
             with self._lock:
                 self._extended = max(self._extended, now)
         elif is_due and call:
             self._watch_overdue(call)
+        self._release_lost()
         if not held:
             connections.close_all()
 
@@ -553,6 +553,7 @@ class DatabaseSource(Source):
         if call is not self._overdue:
             if len(running) == 1:  # start() may not have counted a last attempt.
                 self._store.start(deliveries)
+                self._store.note_overdue(deliveries[0])
             self._overdue = call
             logger.error(
                 "%s has been running for longer than CONSUMER_TIMEOUT (%g s). It will be interrupted"

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager, nullcontext, suppress
+import threading
+from collections.abc import Callable, Collection, Sequence
+from contextlib import AbstractContextManager, closing, nullcontext, suppress
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -13,9 +14,10 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import serving
 from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.deliveries.source import DatabaseSource
-from django_outbox.deliveries.stuck import Warden
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.runtime.recycling import Overtime, Quota, Until
+from django_outbox.runtime.limits import Call
+from django_outbox.runtime.recycling import Quota, Recycling, Until
+from django_outbox.runtime.stuck import StuckHandlers
 from django_outbox.runtime.threads import in_parallel
 from django_outbox.transports import Worker
 from django_outbox.transports.turns import Turns
@@ -61,8 +63,8 @@ class Workers:
         quota, before = self._quota, self.count
         most = None if quota.messages is None else quota.messages - before
         ended = dict.fromkeys(workers, 0)
-        overtime = Overtime(stop, set(workers))
-        warden = Warden(stop, self._around_thread, is_replaced_at_once=quota.is_replaced_at_once)
+        recycling = Recycling(stop, set(workers))
+        stuck = StuckHandlers(stop)
 
         def is_spent() -> bool:
             is_used = quota.is_used(before + sum(each.count for each in workers))
@@ -72,12 +74,20 @@ class Workers:
 
         def work(worker: Worker) -> None:
             first = Until(stop, is_spent) if quota.has_limits else stop
-            with self._around_thread(), warden.running(worker):
-                ended[worker] = worker.run(first, max_messages=most, until_empty=until_empty)
-                while not until_empty and (shift := overtime.next_shift(worker)):
-                    ended[worker] += worker.run(shift)
+            stuck.workers[threading.current_thread()] = worker.on_turn, partial(finish, worker)
+            try:
+                with self._around_thread():
+                    ended[worker] = worker.run(first, max_messages=most, until_empty=until_empty)
+                    while not until_empty and (again := recycling.wait_for_others(worker)):
+                        ended[worker] += worker.run(again)
+            finally:
+                del stuck.workers[threading.current_thread()]
 
-        with warden.watching() if self.owns_process else nullcontext():
+        def finish(worker: Worker, call: Call) -> None:
+            with self._around_thread():
+                worker.finish_for(call)
+
+        with stuck.watching() if self.owns_process else nullcontext():
             in_parallel([partial(work, each) for each in workers], stop)
         self.count += sum(ended.values())
         if self.is_spent:
@@ -143,10 +153,8 @@ class DeliveryWorkers(Workers):
         self._dispatcher.pauses.forget()
         return super().run_due(stop)
 
-    @contextmanager
-    def _around_thread(self) -> Iterator[None]:
-        with serving(self._alias):
-            yield
+    def _around_thread(self) -> AbstractContextManager[object]:
+        return serving(self._alias)
 
     def _not_for_spare(self) -> Collection[str]:
         """Return the names of the consumers for which the extra thread must not claim deliveries.

@@ -14,7 +14,7 @@ from collections import defaultdict, deque
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, nullcontext
 from contextvars import ContextVar
-from functools import lru_cache
+from functools import lru_cache, partial
 from itertools import count
 from math import inf
 from secrets import token_hex
@@ -33,6 +33,7 @@ from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, Minu
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.routing import DJANGO_TASKS
+from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant
 from django_outbox.text import printable
 
@@ -101,29 +102,22 @@ class Recorder:
             for each in _series_of("", consumer, task)[1:]:
                 times[each].add(seconds)
 
-    @contextmanager
-    def running(self, *, at_once: bool = False) -> Iterator[None]:
-        """Write regularly while the block runs, when it ends, and with ``at_once`` when it begins."""
-        stopping = threading.Event()
-        thread = threading.Thread(
-            target=self._run, args=[stopping, at_once], name="outbox history", daemon=True
-        )
-        thread.start()
-        try:
-            yield
-        finally:
-            stopping.set()
-            thread.join(_LAST_WRITE_TIMEOUT)
-
-    def _run(self, stopping: threading.Event, at_once: bool) -> None:
-        if at_once:
-            self.write()
+    def running(self, *, at_once: bool = False) -> Ticker:
+        """Return a block that writes regularly, when it ends, and with ``at_once`` when it begins."""
         second = random.uniform(1, SETTLING - 5)  # noqa: S311 - spreads load
-        wait = FIRST_WRITE
-        while not stopping.wait(wait):
+
+        def write() -> float:
             self.write()
-            wait = 60 - (time() - second) % 60
-        self.write(is_last=True)
+            return 60 - (time() - second) % 60
+
+        last = partial(self.write, is_last=True)
+        return Ticker(
+            "outbox history",
+            write,
+            0 if at_once else FIRST_WRITE,
+            last=last,
+            timeout=_LAST_WRITE_TIMEOUT,
+        )
 
     def write(self, *, is_last: bool = False) -> None:
         """Store the counts of past minutes and measure the backlogs, or store all counts.

@@ -64,6 +64,7 @@ from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, selected
 from django_outbox.mongodb.sessions import database_errors
 from django_outbox.routing import Ordering, TopicSelection
+from django_outbox.runtime.ticker import Ticker
 
 T = TypeVar("T")
 
@@ -552,20 +553,15 @@ class MongoDB(Database):
         if not _hold(state, key, token):
             yield False
             return
-        done = threading.Event()
 
         def renew() -> None:
-            while not done.wait(_LOCK_LEASE / 4):
-                with suppress(DatabaseError):
-                    _hold(state, key, token)
+            with suppress(DatabaseError):
+                _hold(state, key, token)
 
-        renewing = threading.Thread(target=renew, name=f"outbox-{name}", daemon=True)
-        renewing.start()
         try:
-            yield True
+            with Ticker(f"outbox-{name}", renew, _LOCK_LEASE / 4):
+                yield True
         finally:
-            done.set()
-            renewing.join()
             with suppress(DatabaseError), database_errors():
                 state.delete_one({"_id": key, "token": token})
 

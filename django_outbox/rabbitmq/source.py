@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from time import monotonic
@@ -27,6 +28,8 @@ from django_outbox.rabbitmq.options import ConnectionOptions
 from django_outbox.rabbitmq.retries import Republisher, first_routing_key
 from django_outbox.rabbitmq.subscription import Delivery, Subscription
 from django_outbox.rabbitmq.topology import WHERE, Topology, configured_connection, topology
+from django_outbox.runtime.board import Flag
+from django_outbox.runtime.limits import process
 from django_outbox.transports import (
     Incoming,
     Source,
@@ -308,8 +311,23 @@ class RabbitMQSource(Source):
 
     def close(self) -> None:
         """Send the collected acks and disconnect. RabbitMQ redelivers the unsettled messages."""
+        if self._subscription and not self._subscription.is_closed and process.has(Flag.MUST_END):
+            with suppress(SourceUnavailable):
+                self._reset_counts(self._subscription)
         self._unsubscribe()
         self._republisher.close()
+
+    def _reset_counts(self, subscription: Subscription) -> None:
+        """Replace the prefetched messages that have been returned before with copies.
+
+        Each interrupted process returns them, so they would reach the delivery limit without being tried.
+        """
+        for each in subscription.unsettled.copy().values():
+            returned = each.headers.get("x-delivery-count")
+            is_at_risk = isinstance(returned, int) and returned >= _POISON_REDELIVERIES
+            if is_at_risk and each.queue not in self._ordering_keys:
+                delay, attempts = still_to_wait(each.headers), failed_attempts(each.headers)
+                self._republisher.retry(each, delay, attempts, may_be_poison=True)
 
     def _subscribe(self) -> Subscription:
         self._choose_prefetch()

@@ -147,6 +147,8 @@ class Subscription(Connection):
         """The exchanges and queues that remain to be checked. The first is being checked now."""
         self._unchecked += (("queue", name) for name in (*needed_queues, *queues))
         self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
+        self.unsettled: dict[int, Delivery] = {}
+        """The deliveries that are neither done nor rejected, by tag. Copy it before iterating."""
         self._acks = threading.Lock()  # guards the window and the flag
         self._window = AckWindow()
         self._is_flush_scheduled = False
@@ -191,6 +193,7 @@ class Subscription(Connection):
         Acks are collected for up to 50 ms, because each send wakes the I/O thread, which takes the
         GIL from the handler thread.
         """
+        self.unsettled.pop(tag, None)
         with self._acks:
             is_urgent = self._window.done(tag) == max(self._prefetch // 2, 1)
             is_scheduled, self._is_flush_scheduled = self._is_flush_scheduled, True
@@ -207,6 +210,7 @@ class Subscription(Connection):
 
     def reject(self, tag: int) -> None:
         """Reject a delivery without requeueing it."""
+        self.unsettled.pop(tag, None)
         self.call(partial(self._reject, tag))
 
     def close(self, *, wait: bool = True) -> None:
@@ -273,18 +277,17 @@ class Subscription(Connection):
     def _on_delivery(self, raw: RawDelivery) -> None:
         with self._acks:
             self._window.received(raw.delivery_tag)
-        self._deliveries.put(
-            Delivery(
-                self,
-                raw.delivery_tag,
-                self._queues[raw.consumer_tag],
-                raw.exchange,
-                raw.routing_key,
-                raw.redelivered,
-                parse_properties(raw.properties),
-                raw.body,
-            )
+        delivery = self.unsettled[raw.delivery_tag] = Delivery(
+            self,
+            raw.delivery_tag,
+            self._queues[raw.consumer_tag],
+            raw.exchange,
+            raw.routing_key,
+            raw.redelivered,
+            parse_properties(raw.properties),
+            raw.body,
         )
+        self._deliveries.put(delivery)
 
     def _on_cancelled(self, frame: Any) -> None:
         # From RabbitMQ 4.3, a quorum queue also cancels a consumer that does not acknowledge in

@@ -197,24 +197,22 @@ Watcher: TypeAlias = Callable[[Condition], object]
 class _MarkerFile:
     """A file that signals a state to other programs by existing."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, path: Path | None) -> None:
+        """Use the file at ``path``. With None, do nothing."""
         self._path = path
 
     def touch(self) -> None:
         """Create the file, or update its modification time."""
-        self._try(self._path.touch)
-
-    def remove(self) -> None:
-        """Delete the file if it exists."""
-        self._try(lambda: self._path.unlink(missing_ok=True))
+        self._try(Path.touch)
 
     def close(self) -> None:
-        """Delete the file when the relay stops."""
-        self.remove()
+        """Delete the file if it exists."""
+        self._try(lambda path: path.unlink(missing_ok=True))
 
-    def _try(self, change: Callable[[], object]) -> None:
+    def _try(self, change: Callable[[Path], object]) -> None:
         try:
-            change()
+            if self._path:
+                change(self._path)
         except OSError as error:
             logger.error(
                 "Cannot write %s: %s. Health checks that use this file will fail. Check its"
@@ -296,7 +294,7 @@ class ReadinessFile(_MarkerFile):
     def __init__(self, path: Path, probes: BrokerProbes) -> None:
         super().__init__(path)
         self._probes = probes
-        self.remove()
+        self.close()
 
     def __call__(self, condition: Condition) -> None:
         """Create the file if the relay can publish and all brokers answer, or else delete it."""
@@ -304,7 +302,7 @@ class ReadinessFile(_MarkerFile):
         if condition.can_publish and self._probes.all_answer:
             self.touch()
         else:
-            self.remove()
+            self.close()
 
 
 class ServiceManager:

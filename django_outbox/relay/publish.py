@@ -41,6 +41,7 @@ from django_outbox.publishers.base import (
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
 from django_outbox.routing import Ordering
 from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import refusals
 
 NO_ROUTE = "no pattern of OUTBOX['ROUTES'] matches the topic"
@@ -344,31 +345,23 @@ class InFlightBatches:
         if a call to the publisher takes longer than ``CONSUMER_TIMEOUT`` per message, so that a
         message whose consumer hangs eventually runs out of attempts.
         """
-        is_over = threading.Event()
         self._call_ends = inf
 
-        def prolong() -> None:
-            due = batch.half_time + 0.01  # No sub-batch starts after this time.
-            while (
-                not is_over.wait(min(max(due - monotonic(), 0), INLINE_HEARTBEAT_INTERVAL))
-                and monotonic() < self._call_ends
-            ):
-                self._beat()
-                if monotonic() < due:
-                    continue
-                for part in (*self._in_flight, *self._held):
-                    kept = self._prolong(part.batch, set(part.waiting))
-                    part.released += len(part.batch) - len(kept)
-                    part.batch = kept
-                due = monotonic() + batch.lease.total_seconds() / 3
+        def prolong() -> float:
+            for part in (*self._in_flight, *self._held) if monotonic() < self._call_ends else ():
+                kept = self._prolong(part.batch, set(part.waiting))
+                part.released += len(part.batch) - len(kept)
+                part.batch = kept
+            return batch.lease.total_seconds() / 3
 
-        thread = threading.Thread(target=prolong, name="outbox lease", daemon=True)
-        thread.start()
-        try:
+        def beat() -> None:
+            if monotonic() < self._call_ends:
+                self._beat()
+
+        first = max(batch.half_time - monotonic(), 0) + 0.01  # No sub-batch starts after that.
+        beats = min(INLINE_HEARTBEAT_INTERVAL, batch.lease.total_seconds() / 3)
+        with Ticker("outbox lease", prolong, first), Ticker("outbox heartbeat", beat, beats):
             yield
-        finally:
-            is_over.set()
-            thread.join()
 
     def _is_blocked(self, claimed: Claimed, blocked: Set[tuple[tuple[str, str], str]]) -> bool:
         key = ordering_key(claimed, self._ordering_of) if blocked else None

@@ -1,4 +1,4 @@
-"""A worker process's side of the supervisor: how it is forked, what it reports, and how it ends."""
+"""A worker process's side of the supervisor: what it reports, and how it ends."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ import sys
 import threading
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
-from time import sleep
+from contextlib import nullcontext, suppress
+from dataclasses import dataclass, field
+from math import inf
+from time import monotonic
 from typing import Any, Final
 
 from django.core.management.base import CommandError
@@ -19,110 +21,83 @@ from django.db import connections
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.runtime.stop import STOP_SIGNALS, Stop, signal_handlers
+from django_outbox.runtime.board import Board
+from django_outbox.runtime.limits import process
+from django_outbox.runtime.stop import STOP_SIGNALS, Stop, stop_with_parent
+from django_outbox.runtime.ticker import Ticker
 
-#: The seconds between two reports to the supervisor.
-_INTERVAL: Final = 0.5
+#: The seconds between two reports of the state, and between two of the metrics.
+_INTERVAL: Final = 0.1
+_METRICS_INTERVAL: Final = 0.5
 
 
-def fork(run: Callable[[], int]) -> int:
-    """Start a process that calls ``run`` and exits with the code that it returns. Return its id.
+@dataclass(slots=True)
+class Child:
+    """A worker process, as it sees itself."""
 
-    SIGTERM and SIGINT are blocked in the new process, until it has handlers for them.
+    channel: socket.socket
+    board: Board
+    snapshot: Callable[[], Any] | None
+    may_linger: bool
+    """Whether it may finish its handlers beside its replacement when it is recycled.
+
+    It is False if many processes are already doing that.
     """
-    connections.close_all()  # The project may have used them while it was imported.
-    _flush()
-    mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-    try:
-        if pid := os.fork():
-            return pid
-        code = 1
-        try:
-            code = run()
-        except BaseException:
-            traceback.print_exc()
-        finally:
-            _flush()
-            os._exit(code)
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+    stop: Stop = field(init=False)
+    """Set when this process must take no new work. The supervisor then starts the next one."""
+    _sending: threading.Lock = field(default_factory=threading.Lock)
+    _has_left: bool = False
+    _ends_at: float = inf
 
-
-def _flush() -> None:
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(Exception):  # It may be closed, or None.
-            stream.flush()
-
-
-class Parent:
-    """The supervisor, as a worker process sees it."""
-
-    def __init__(
-        self,
-        pid: int,
-        channel: socket.socket,
-        *,
-        replaces_at_once: bool,
-        snapshot: Callable[[], Any] | None,
-    ) -> None:
-        self.stop = Stop()
-        """Set when this process must take no new work. The supervisor then starts the next one."""
-        self.replaces_at_once = replaces_at_once
-        """Whether this process may take its time to finish its handlers, beside its replacement.
-
-        It is False if many processes are already doing that.
-        """
-        self._pid, self._channel, self._snapshot = pid, channel, snapshot
-        self._sending = threading.Lock()
-        self._has_left = False
-
-    def run(self, work: Callable[[Parent], object]) -> int:
-        """Call ``work`` while a thread reports to the supervisor, and return the exit code."""
-        handlers = {
-            # A second SIGTERM changes nothing, because the process manager may send one too.
-            signal.SIGTERM: lambda number, frame: self.stop.set("SIGTERM"),
-            # A terminal sends this to all processes, and the supervisor acts on it. Programs that a
-            # handler starts would inherit SIG_IGN.
-            signal.SIGINT: lambda number, frame: None,
-        }
-        with signal_handlers(handlers):
+    def run(self, work: Callable[[Child], object]) -> None:
+        """Call ``work`` while other threads report to the supervisor, and then end the process."""
+        # The supervisor can then kill the programs that handlers start. In a mere process group, a
+        # program or a debugger that reads the terminal would be suspended.
+        os.setsid()
+        process.board = self.board
+        metrics = Ticker("outbox metrics", self._send_metrics, _METRICS_INTERVAL, timeout=1)
+        with (
+            stop_with_parent(self.board.supervisor) as self.stop,
+            Ticker("outbox supervisor", self._report, _INTERVAL),
+        ):
             signal.pthread_sigmask(signal.SIG_UNBLOCK, STOP_SIGNALS)
-            threading.Thread(target=self._watch, name="outbox supervisor", daemon=True).start()
+            code = 1
             try:
-                work(self)
+                with metrics if self.snapshot else nullcontext():
+                    work(self)
+                code = 0
             except CommandError as error:
+                code = error.returncode
                 if isinstance(error.__cause__, ImproperlyConfiguredOutbox):
                     self._send(error=str(error))
                 else:
                     sys.stderr.write(f"CommandError: {error}\n")
-                return error.returncode
+            except BaseException:
+                traceback.print_exc()
             finally:
                 self._report()
+                self._send_metrics()
                 connections.close_all()
-                signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
-        return 0
-
-    def _watch(self) -> None:
-        while os.getppid() == self._pid:
-            self._report()
-            if self.stop.is_set:
-                sleep(_INTERVAL)
-            else:
-                self.stop.wait(_INTERVAL)
-        self.stop.set("the end of its supervisor")
-        # Nobody is left who would kill this process if a handler does not return.
-        sleep(outbox_settings().shutdown_timeout.total_seconds())
-        os._exit(1)
+                process.exit(code)
 
     def _report(self) -> None:
         # After an error, the process is replaced when it has ended, and with a delay.
         if self.stop.is_set and not self.stop.is_error and not self._has_left:
             self._has_left = True
             self._send(leaving=self.stop.reason)
-        if self._snapshot:
+        if (
+            os.getppid() != self.board.supervisor
+        ):  # Nobody else would end a handler that does not return.
+            timeout = outbox_settings().shutdown_timeout.total_seconds()
+            self._ends_at = min(self._ends_at, monotonic() + timeout)
+            if monotonic() > self._ends_at:
+                process.exit(1)
+
+    def _send_metrics(self) -> None:
+        if self.snapshot:
             with suppress(Exception):  # A collector of the project has failed.
-                self._send(metrics=self._snapshot())
+                self._send(metrics=self.snapshot())
 
     def _send(self, **report: Any) -> None:
         with self._sending, suppress(OSError):  # The supervisor has ended.
-            self._channel.sendall(json.dumps(report).encode() + b"\n")
+            self.channel.sendall(json.dumps(report).encode() + b"\n")

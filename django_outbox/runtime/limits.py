@@ -3,7 +3,10 @@
 The main thread is interrupted with a signal, which also ends a sleep or a wait for a socket. Other
 threads get an asynchronous exception, which Python raises only when they run Python code again. In
 both cases, the handler's running query is cancelled. For a handler that still does not return, see
-deliveries/stuck.py.
+stuck.py.
+
+To interrupt a handler for another reason, find it with ``running_calls()`` and pass the exception
+that should become its outcome to ``Call.interrupt()``.
 """
 
 from __future__ import annotations
@@ -21,15 +24,17 @@ from math import inf
 from pathlib import PurePath
 from time import monotonic, sleep
 from types import FrameType, TracebackType
-from typing import Any, Final, TypeVar
+from typing import Any, Final, NoReturn, TypeVar
 
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from django_outbox.databases.interrupting import cancel_statement, sever
-from django_outbox.exceptions import TimeLimitExceeded, is_interrupt
+from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_interrupt
 from django_outbox.logs import raised_at
 from django_outbox.messages import Message
+from django_outbox.runtime.board import Board, Flag
+from django_outbox.runtime.stop import Stop, flush
 
 #: The seconds in which an interrupted handler must return.
 GRACE = 3.0
@@ -39,10 +44,6 @@ _TICK: Final = 0.05
 _SIGNAL: Final = getattr(signal, "SIGURG", None)
 
 T = TypeVar("T")
-
-
-class Interrupted(BaseException):
-    """Raised inside a handler. It is not an ``Exception``, so that a retry loop does not catch it."""
 
 
 class Call:
@@ -82,12 +83,12 @@ class Call:
         If this thread is already in a call, only the outer one can be interrupted.
         """
         __traceback_hide__ = True
-        if self.thread in _watch.calls:
+        if self.thread in process.calls:
             return function(*arguments)
         try:
             try:
                 self._is_inside = True
-                _watch.add(self)
+                process.add(self)
                 returned = function(*arguments)
             finally:
                 self._leave()
@@ -102,7 +103,9 @@ class Call:
     def _leave(self) -> None:
         with self._lock:
             self._is_inside = self._awaits_signal = False
-        _watch.calls.pop(self.thread, None)
+        process.calls.pop(self.thread, None)
+        if process.board:
+            process.board.remove(self.thread)
         if self._is_abandoned:
             # Another thread has taken this one's work over, and the process is about to exit.
             threading.Event().wait()
@@ -133,11 +136,17 @@ class Call:
             if not self._is_inside or self.error is not None:
                 return
             self.error, self._interrupted_at = error, monotonic()
-            if _watch.takes_signal(self.thread):
+            if process.stop:  # This comes first, because the interruption may damage the process.
+                process.set(Flag.MUST_END)
+                process.stop.set("an interrupted handler")
+            if process.takes_signal(self.thread):
                 self._awaits_signal = True
                 self._signal()
             else:
-                thread, exception = ctypes.c_ulong(self.thread), ctypes.py_object(Interrupted)
+                thread, exception = (
+                    ctypes.c_ulong(self.thread),
+                    ctypes.py_object(HandlerInterrupted),
+                )
                 ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, exception)
             self._cancelling = _in_background(self._cancel_work)
 
@@ -192,35 +201,15 @@ def _frames_of(coroutine: Any) -> Iterator[FrameType]:
 
 def running_in(thread: int) -> Call | None:
     """Return the call that the thread with this identifier is in, if any."""
-    return _watch.calls.get(thread)
+    return process.calls.get(thread)
 
 
 def running_calls() -> list[Call]:
     """Return the calls of all threads."""
-    return list(_watch.calls.values())
+    return list(process.calls.values())
 
 
-def is_worker_process() -> bool:
-    """Return whether ``outbox_consume`` is running its workers in this process."""
-    return _watch.may_exit
-
-
-@contextmanager
-def exiting_when_frozen() -> Iterator[None]:
-    """In the block, end the process if a handler is past its limit and lets no other thread run.
-
-    That happens in compiled code that keeps the interpreter's lock, such as a regular expression.
-    The stack of each thread is then written to the standard error stream.
-    """
-    _watch.may_exit = True
-    try:
-        yield
-    finally:
-        _watch.may_exit = False
-        _watch.set_fuse()
-
-
-class _Watch:
+class _Process:
     """The running calls of this process, and the thread that interrupts them at their limits."""
 
     def __init__(self) -> None:
@@ -230,13 +219,53 @@ class _Watch:
     def forget(self) -> None:
         """Start from scratch, as a forked process must."""
         self.calls: dict[int, Call] = {}
-        self.may_exit = False
+        self.is_owned = False
+        """Whether a command is running its workers in this process, and may end it."""
+        self.board: Board | None = None
+        """What the process shares with its supervisor, if it has one."""
+        self.stop: Stop | None = None
+        """If the process must be replaced after any interruption, the flag that stops its work."""
         self._lock = threading.Lock()
         self._is_running = False
         self._fuse = inf
 
+    @contextmanager
+    def owned(self) -> Iterator[None]:
+        """In the block, end the process if a handler is past its limit and lets no other thread run.
+
+        That happens in compiled code that keeps the interpreter's lock, such as a regular expression.
+        The stack of each thread is then written to the standard error stream.
+        """
+        self.is_owned = True
+        try:
+            yield
+        finally:
+            self.is_owned = False
+            self.set_fuse()
+
+    def exit(self, code: int) -> NoReturn:
+        """Flush what is buffered, and end the process without waiting for its threads."""
+        try:
+            flush()
+        finally:
+            is_orphan = self.board and self.board.supervisor != os.getppid()
+            if is_orphan and (code or self.has(Flag.MUST_END)):
+                os.killpg(0, signal.SIGKILL)  # The supervisor would have ended its programs.
+            os._exit(code)
+
+    def has(self, flag: Flag) -> bool:
+        """Return whether the process has a supervisor, and the flag is set."""
+        return bool(self.board and self.board.values[flag])
+
+    def set(self, flag: Flag) -> None:
+        """Set the flag for the supervisor, if there is one."""
+        if self.board:
+            self.board.values[flag] = 1
+
     def add(self, call: Call) -> None:
         self.calls[call.thread] = call
+        if self.board:
+            self.board.add(call.thread, call.began, call.deadline)
         if self._has_handler is None and call.thread == threading.main_thread().ident:
             self._has_handler = False
             if _SIGNAL and signal.getsignal(_SIGNAL) == signal.SIG_DFL:
@@ -258,7 +287,7 @@ class _Watch:
         call = self.calls.get(threading.get_ident())
         if call and call._awaits_signal:
             call._awaits_signal = False
-            raise Interrupted
+            raise HandlerInterrupted
 
     def _run(self) -> None:
         while True:
@@ -278,7 +307,7 @@ class _Watch:
         """Schedule the exit of a frozen process. ``faulthandler``'s timer needs no interpreter lock."""
         with self._lock:
             now, first = monotonic(), min((each.deadline for each in running_calls()), default=inf)
-            due = max(first, now) + 2 * GRACE if self.may_exit else inf
+            due = max(first, now) + 2 * GRACE if self.is_owned else inf
             if due == self._fuse or abs(due - self._fuse) < GRACE / 3:
                 return
             self._fuse = due
@@ -300,7 +329,7 @@ def _note_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
         call.connections.append(connection)
 
 
-_watch: Final = _Watch()
+process: Final = _Process()
 connection_created.connect(_note_connection)
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.
-    os.register_at_fork(after_in_child=_watch.forget)
+    os.register_at_fork(after_in_child=process.forget)

@@ -11,7 +11,11 @@ from contextlib import contextmanager
 from time import monotonic
 from typing import Final
 
+from django.conf import settings as django_settings
+from django.db import connections
+
 from django_outbox.conf import outbox_settings
+from django_outbox.runtime.stop import is_in_command
 
 #: A loop iteration may always take this many seconds, because a healthy relay reports that rarely.
 _SHORTEST: Final = 30.0
@@ -30,6 +34,7 @@ class Progress:
     def beat(self) -> None:
         """Record that the loop has finished an iteration, or is waiting for a handler that may run."""
         self.deadline = monotonic() + self._allowed
+        forget_queries()
 
     @contextmanager
     def expected(self) -> Iterator[None]:
@@ -40,6 +45,14 @@ class Progress:
             yield
         finally:
             _running.discard(self)
+
+
+def forget_queries() -> None:
+    """In a long-running command, empty the query log that Django keeps for this thread with ``DEBUG``."""
+    if django_settings.DEBUG and is_in_command():
+        for each in connections.all(initialized_only=True):
+            if not each.force_debug_cursor:  # A test is counting the queries.
+                each.queries_log.clear()
 
 
 def is_hanging() -> bool:

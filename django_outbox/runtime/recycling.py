@@ -5,7 +5,7 @@ from __future__ import annotations
 import mmap
 import sys
 import threading
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from math import inf
@@ -86,7 +86,7 @@ class Until:
 
 
 @dataclass(slots=True)
-class Overtime:
+class Recycling:
     """Keeps the free threads working while a long handler prevents the process from exiting.
 
     A thread whose worker has returned waits for the others. If that takes too long, it works on
@@ -101,7 +101,7 @@ class Overtime:
     _waiting_since: float = inf
     _changed: threading.Condition = field(default_factory=threading.Condition)
 
-    def next_shift(self, worker: Worker) -> Until | None:
+    def wait_for_others(self, worker: Worker) -> Until | None:
         """Wait until a worker that has returned should run again, and return its stop flag.
 
         Return None when the process can exit.
@@ -116,13 +116,9 @@ class Overtime:
                     return Until(self.stop, lambda: not awaited)
                 self._waiting_since = min(self._waiting_since, monotonic())
                 is_late = monotonic() > self._waiting_since + self._patience
-                if is_late and (busy := _in_handlers(self.working)):
+                if is_late and (busy := {each for each in self.working if each.is_in_handler}):
                     self._awaited, self._waiting_since = busy, inf
                     self._patience *= 2
                 else:
                     self._changed.wait(0.1)
         return None
-
-
-def _in_handlers(workers: Collection[Worker]) -> set[Worker]:
-    return {each for each in workers if each.is_in_handler}

@@ -13,6 +13,7 @@ import sys
 import sysconfig
 import threading
 from collections.abc import Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any, Final
 
@@ -49,7 +50,9 @@ def run_with_reloader() -> None:
     for folder, pattern in _project_files():
         reloader.watch_dir(folder, pattern)
     autoreload.file_changed.connect(note_change)
-    threading.Thread(target=reloader.run, args=[threading.current_thread()], daemon=True).start()
+    # run() would wait until the apps are loaded.
+    watch = partial(reloader.run, threading.current_thread()) if apps.ready else reloader.run_loop
+    threading.Thread(target=watch, daemon=True).start()
     child = _start()
     with stop_on_signals(before_exit=lambda: child.kill()) as stop:
         try:
@@ -63,11 +66,23 @@ def run_with_reloader() -> None:
             _end(child)
 
 
+def reload_after_failed_start(kind: type[BaseException], *details: Any) -> None:
+    """As ``sys.excepthook``, start the reloader although the project could not be loaded.
+
+    Its first child reports the same error.
+    """
+    if reloader_pid() is not None or not issubclass(kind, Exception):
+        sys.__excepthook__(kind, *details)
+        return
+    run_with_reloader()
+    os._exit(0)
+
+
 def _project_files() -> Iterator[tuple[Path, str]]:
     """Yield folders and patterns for the project's code, of which only the child imports some."""
     root = Path(sys.path[0] or ".").resolve()
     packages = {each.parent for each in root.glob("*/__init__.py")}
-    packages |= {Path(each.path) for each in apps.get_app_configs()}
+    packages |= {Path(each.path) for each in apps.app_configs.values()}
     installed = sysconfig.get_path("purelib")
     yield root, "*.py"
     yield from ((each, "**/*.py") for each in packages if not each.is_relative_to(installed))
@@ -79,6 +94,8 @@ def _start() -> subprocess.Popen[bytes]:
 
 
 def _end(child: subprocess.Popen[bytes]) -> None:
+    if child.poll() is not None:
+        return
     child.terminate()
     try:
         child.wait(outbox_settings().shutdown_timeout.total_seconds())

@@ -1,23 +1,32 @@
-"""Ask the loops of a process to stop."""
+"""Ask the loops of a process to stop, and send what it has buffered before it ends."""
 
 from __future__ import annotations
 
+import logging
 import os
 import selectors
 import signal
 import socket
+import sys
 import threading
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from math import inf
 from time import monotonic
-from typing import Any
+from typing import Any, Final
+
+from django_outbox.runtime.ticker import Ticker
 
 #: The exit code after a second signal.
-EXIT_AT_ONCE = 130
+EXIT_AT_ONCE: Final = 130
+#: Signals within this many seconds of the first count as one. A process manager may signal all processes
+#: of a service, while a wrapper such as ``uv run`` also passes its own signal on.
+SAME_SIGNAL: Final = 1.0
+#: The seconds for which a process that ends waits for ``flush()``.
+FLUSH_TIMEOUT: Final = 5.0
 #: Seconds between two checks of whether the parent process is still running.
-_PARENT_INTERVAL = 1.0
-STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT)
+_PARENT_INTERVAL: Final = 0.25
+STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
 class Stop:
@@ -48,7 +57,8 @@ class Stop:
         if not self.reason:
             self.asked_at = monotonic()
             self.reason = reason
-            self._writing.send(b"x")
+            with suppress(OSError):  # It has been closed.
+                self._writing.send(b"x")
 
     def fail(self, reason: str) -> None:
         """Request a stop because of an error, unless one has been requested already."""
@@ -79,19 +89,19 @@ class Stop:
 
 @contextmanager
 def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterator[Stop]:
-    """Yield a ``Stop`` that SIGTERM and SIGINT set. A second signal ends the process immediately.
+    """Yield a ``Stop`` that SIGTERM and SIGINT set. A later signal ends the process immediately.
 
     ``before_exit`` is called just before that. Only the main thread can handle signals, so in other
     threads no signal sets the ``Stop``.
     """
-    stop, is_first = Stop(), True
+    stop, first = Stop(), inf
 
     def handle(number: int, frame: object) -> None:
-        nonlocal is_first
-        if not is_first:  # The Stop may also be set for other reasons, such as recycling.
+        nonlocal first  # The Stop may also be set for other reasons, such as recycling.
+        first = min(first, monotonic())
+        if monotonic() > first + SAME_SIGNAL:
             before_exit()
             os._exit(EXIT_AT_ONCE)
-        is_first = False
         stop.set(signal.Signals(number).name)
 
     is_main = threading.current_thread() is threading.main_thread()
@@ -111,22 +121,54 @@ def stop_with_parent(pid: int) -> Iterator[Stop]:
     stop = Stop()
 
     def watch() -> None:
-        while not stop.wait(_PARENT_INTERVAL):
-            if os.getppid() != pid:
-                stop.set("the parent process has ended")
+        if os.getppid() != pid:
+            stop.set("the end of its parent process")
 
     handlers = {
         signal.SIGTERM: lambda number, frame: stop.set("SIGTERM"),
-        signal.SIGINT: signal.SIG_IGN,
+        signal.SIGINT: lambda number, frame: None,  # A handler's programs would inherit SIG_IGN.
     }
-    with closing(stop), signal_handlers(handlers):
-        watching = threading.Thread(target=watch, name="django_outbox parent", daemon=True)
-        watching.start()
-        try:
-            yield stop
-        finally:
-            stop.set()
-            watching.join()
+    with closing(stop), signal_handlers(handlers), Ticker("outbox parent", watch, _PARENT_INTERVAL):
+        yield stop
+
+
+def flush() -> None:
+    """Send the buffered output, log records, Sentry events and OpenTelemetry data.
+
+    Call this before ``os._exit()``. It does not run the ``atexit`` functions, because a forked process
+    has inherited those of its parent. A step that hangs or fails does not hold up the others.
+    """
+
+    def attempt(module: str, step: Callable[[Any], object]) -> None:
+        with suppress(Exception):  # Usually the library is not loaded or not configured.
+            step(sys.modules[module])
+
+    steps: dict[str, Callable[[Any], object]] = {
+        "sys": lambda _: [each.flush() for each in (sys.stdout, sys.stderr)],
+        "logging": lambda _: logging.shutdown(),
+        "sentry_sdk": lambda sentry: sentry.flush(FLUSH_TIMEOUT),
+        "opentelemetry.trace": lambda api: api.get_tracer_provider().force_flush(),
+        "opentelemetry.metrics": lambda api: api.get_meter_provider().force_flush(),
+    }
+    threads = [threading.Thread(target=attempt, args=each, daemon=True) for each in steps.items()]
+    deadline = monotonic() + FLUSH_TIMEOUT
+    for thread in threads:
+        thread.start()
+    for thread in threads:
+        thread.join(max(deadline - monotonic(), 0))
+
+
+def flush_output() -> None:
+    """Flush the standard streams and the log handlers."""
+    for each in (*log_handlers(), sys.stdout, sys.stderr):
+        with suppress(Exception):  # It may be closed, or None.
+            each.flush()
+
+
+def log_handlers() -> list[logging.Handler]:
+    """Return the handlers of all loggers."""
+    loggers = [logging.root, *logging.root.manager.loggerDict.values()]
+    return [handler for each in loggers for handler in getattr(each, "handlers", ())]
 
 
 #: The handlers that each open ``signal_handlers()`` block has replaced, outermost first.
@@ -145,6 +187,11 @@ def signal_handlers(handlers: Mapping[signal.Signals, Any]) -> Iterator[None]:
     finally:
         if previous and _replaced:
             _restore(_replaced.pop())
+
+
+def is_in_command() -> bool:
+    """Return whether this process runs a command that handles the stop signals."""
+    return bool(_replaced)
 
 
 def _restore(handlers: Mapping[signal.Signals, Any]) -> None:

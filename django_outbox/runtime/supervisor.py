@@ -1,7 +1,8 @@
-"""The supervisor, which forks worker processes and replaces those that end.
+"""The supervisor, which forks worker processes, replaces those that leave, and kills those that linger.
 
 It runs no handler, has one thread and never connects to a database or a broker. A child therefore
-inherits no held lock and no connection.
+inherits no held lock and no connection. It reads the deadlines of the handlers from shared memory, so it
+can end a child that no longer reports.
 """
 
 from __future__ import annotations
@@ -12,17 +13,22 @@ import os
 import select
 import signal
 import socket
+import traceback
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
+from math import inf
 from time import monotonic
 from typing import Any, Final, Protocol
 
 from django.core.management.base import CommandError
+from django.db import connections
 
-from django_outbox.runtime.child import Parent, fork
-from django_outbox.runtime.stop import Stop
+from django_outbox.conf import outbox_settings
+from django_outbox.runtime import limits
+from django_outbox.runtime.board import Board, Flag
+from django_outbox.runtime.child import Child
+from django_outbox.runtime.stop import FLUSH_TIMEOUT, STOP_SIGNALS, Stop, flush_output
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -32,8 +38,11 @@ _INTERVAL: Final = 0.1
 FIRST_DELAY, LONGEST_DELAY = 0.1, 10.0
 #: A child that has run for this many seconds ends a series of crashes.
 _STABLE_AFTER: Final = 10.0
-#: How many children for each of ``--processes`` may finish their handlers beside their replacements.
-_MOST_LEAVING: Final = 2
+#: How many children for each of ``--processes`` may finish their handlers beside their replacements
+#: when they are recycled.
+_MOST_RECYCLED: Final = 2
+#: How many handlers may run outside the worker threads, for example in a relay.
+_OTHER_HANDLERS: Final = 16
 
 
 class Metrics(Protocol):
@@ -63,12 +72,15 @@ class _Slot:
     delay: float = 0.0
 
 
-@dataclass(slots=True)
-class _Child:
+@dataclass(slots=True, eq=False)
+class _Process:
     pid: int
     channel: socket.socket
+    board: Board
     began: float
     unread: bytes = b""
+    lingered: float = 0.0
+    """For how many seconds it has been seen without a reason to live on."""
 
 
 class Supervisor:
@@ -78,12 +90,29 @@ class Supervisor:
     _MOST_SCRAPES, _SCRAPE_TIMEOUT = 4, 30
 
     def __init__(
-        self, processes: int, work: Callable[[Parent], object], metrics: Metrics | None = None
+        self,
+        processes: int,
+        threads: int,
+        work: Callable[[Child], object],
+        metrics: Metrics | None = None,
+        *,
+        has_leases: bool,
     ) -> None:
-        """Prepare to call ``work`` in each child. It must return soon after ``Parent.stop`` is set."""
-        self._work, self._metrics = work, metrics
+        """Prepare to call ``work`` in each child. It must return soon after ``Child.stop`` is set.
+
+        ``has_leases`` says that a child can keep its message beyond ``CONSUMER_TIMEOUT``.
+        """
+        settings = outbox_settings()
+        self._threads, self._work, self._metrics = threads, work, metrics
+        self._has_leases = has_leases
+        self._longest_call = settings.consumers.consumer_timeout.total_seconds()
+        self._patience = (
+            settings.shutdown_timeout.total_seconds() + 2 * limits.GRACE + FLUSH_TIMEOUT
+        )
+        # With this many, the leaving children run at least as many handlers as there are threads.
+        self._most = processes * (1 + max(threads, _MOST_RECYCLED + 1))
         self._slots = [_Slot() for _ in range(processes)]
-        self._children: dict[int, _Child] = {}
+        self._children: dict[int, _Process] = {}
         self._scrapes: set[int] = set()
         self._error = ""
 
@@ -95,27 +124,26 @@ class Supervisor:
         try:
             while not stop.is_set and not self._error:
                 self._fill_slots(stop)
+                self._unblock()
                 self._attend(stop)
         finally:
             stop.set()
-            self._signal(signal.SIGTERM)
+            for pid in (*self._children, *self._scrapes):
+                os.kill(pid, signal.SIGTERM)
             while self._children or self._scrapes:
                 self._attend(stop)
         if self._error:
             raise CommandError(self._error)
 
     def kill(self) -> None:
-        """End all children at once."""
-        self._signal(signal.SIGKILL)
-
-    def _signal(self, number: int) -> None:
+        """End all children and their programs at once."""
         for pid in (*self._children, *self._scrapes):
-            with suppress(ProcessLookupError):
-                os.kill(pid, number)
+            _kill(pid)
 
     def _fill_slots(self, stop: Stop) -> None:
         for slot in self._slots:
-            if slot.pid is None and monotonic() >= slot.start_at and not stop.is_set:
+            has_room = len(self._children) < self._most and not stop.is_set
+            if slot.pid is None and monotonic() >= slot.start_at and has_room:
                 try:
                     slot.pid = self._start()
                 except OSError as error:  # The machine is out of memory or of processes.
@@ -124,31 +152,83 @@ class Supervisor:
     def _start(self) -> int:
         leaving = len(self._children) - sum(each.pid is not None for each in self._slots)
         ours, theirs = socket.socketpair()
-        parent = partial(
-            Parent,
-            os.getpid(),
-            theirs,
-            replaces_at_once=leaving < _MOST_LEAVING * len(self._slots),
-            snapshot=self._metrics.snapshot if self._metrics else None,
-        )
+        board = Board(self._threads + _OTHER_HANDLERS)
+        snapshot = self._metrics.snapshot if self._metrics else None
+        may_linger = leaving < _MOST_RECYCLED * len(self._slots)
+        child = Child(theirs, board, snapshot, may_linger)
 
-        def run() -> int:
+        def run() -> None:
             ours.close()
-            self._close_inherited()
-            return parent().run(self._work)
+            child.run(self._work)
 
         with theirs:
-            pid = fork(run)
+            pid = self._fork(run)
         ours.setblocking(False)
-        self._children[pid] = _Child(pid, ours, monotonic())
+        self._children[pid] = _Process(pid, ours, board, monotonic())
         logger.info("Started process %d.", pid, extra={"event": "process_started", "pid": pid})
         return pid
 
-    def _close_inherited(self) -> None:
-        for child in self._children.values():
-            child.channel.close()
-        if self._metrics:
-            self._metrics.listener.close()
+    def _fork(self, run: Callable[[], None]) -> int:
+        """Start a process that calls ``run`` with SIGTERM and SIGINT blocked, and return its id."""
+        connections.close_all()  # The project may have used them while it was imported.
+        flush_output()  # Each child would write what is buffered again.
+        mask = signal.pthread_sigmask(signal.SIG_BLOCK, STOP_SIGNALS)
+        try:
+            if pid := os.fork():
+                return pid
+            try:
+                for child in self._children.values():
+                    child.channel.close()
+                if self._metrics:
+                    self._metrics.listener.close()
+                run()
+            except BaseException:
+                traceback.print_exc()
+            finally:
+                os._exit(1)
+        finally:
+            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _unblock(self) -> None:
+        """Make room for other work if every thread is in a handler that has outlasted ``CONSUMER_TIMEOUT``.
+
+        A lone handler runs on beside a new process. Several are interrupted.
+        """
+        began_before = monotonic() - self._longest_call
+        overdue = {
+            each: sum(began < began_before and end == inf for began, end in each.board.handlers())
+            for each in self._children.values()
+            if not each.board.values[Flag.MUST_END]
+        }
+        working = [each for each in self._children.values() if self._slot_of(each)]
+        if len(working) < len(self._slots) and len(self._children) < self._most:
+            return
+        if any(overdue.get(each, 0) < self._threads for each in working):
+            return
+        for child in filter(overdue.get, overdue):
+            if sum(overdue.values()) > 1:
+                child.board.values[Flag.MUST_END] = 1
+            elif self._has_leases and working:
+                child.board.values[Flag.KEEPS_LEASES] = 1
+            else:
+                continue
+            os.kill(child.pid, signal.SIGTERM)
+            self._vacate(child, "a handler that runs for longer than CONSUMER_TIMEOUT")
+
+    def _enforce(self, child: _Process, seconds: float) -> None:
+        """Kill a child that must end, or has missed a time limit, soon after its last healthy handler."""
+        now, handlers = monotonic(), child.board.handlers()
+        ends = [end if end < inf else began + self._longest_call for began, end in handlers]
+        must_end = child.board.values[Flag.MUST_END] or any(end < now for _, end in handlers)
+        child.lingered = child.lingered + seconds if must_end and max(ends, default=0) < now else 0
+        if child.lingered > self._patience:
+            child.lingered = -inf
+            _kill(child.pid)
+            logger.error(
+                "Killed process %d, because it has not ended after an interruption.",
+                child.pid,
+                extra={"event": "process_killed", "pid": child.pid},
+            )
 
     def _attend(self, stop: Stop) -> None:
         """Wait briefly, and then deal with the children's reports and exits, and with a scrape."""
@@ -159,17 +239,24 @@ class Supervisor:
         may_scrape = not stop.is_set and len(self._scrapes) < self._MOST_SCRAPES
         if self._metrics and may_scrape:
             poll.register(self._metrics.listener, select.POLLIN)
+        began = monotonic()
         poll.poll(_INTERVAL * 1000)
+        # If the whole machine was suspended meanwhile, the children have not had that time.
+        waited = min(monotonic() - began, 2 * _INTERVAL)
+        codes = _reap()
         for child in list(self._children.values()):
-            code = _exit_code(child.pid)
             self._read(child)
-            if code is not None:
-                self._bury(child, code, is_stopping=stop.is_set)
-        self._scrapes = {pid for pid in self._scrapes if _exit_code(pid) is None}
+            if child.board.values[Flag.MUST_END]:
+                self._vacate(child, "an interrupted handler")
+            if child.pid in codes:
+                self._bury(child, codes[child.pid], is_stopping=stop.is_set)
+            else:
+                self._enforce(child, waited)
+        self._scrapes -= codes.keys()
         if self._metrics and may_scrape:
             self._answer_scrape(self._metrics)
 
-    def _read(self, child: _Child) -> None:
+    def _read(self, child: _Process) -> None:
         with suppress(OSError):  # There is nothing more to read.
             while data := child.channel.recv(1 << 16):
                 child.unread += data
@@ -179,17 +266,23 @@ class Supervisor:
             if self._metrics and "metrics" in report:
                 self._metrics.update(child.pid, report["metrics"])
             self._error = self._error or report.get("error", "")
-            if "leaving" in report and (slot := self._slot_of(child)):
-                slot.pid, slot.delay = None, 0.0
-                logger.info(
-                    "Process %d takes no new work, because of %s.",
-                    child.pid,
-                    report["leaving"],
-                    extra={"event": "process_leaving", "pid": child.pid},
-                )
+            if "leaving" in report:
+                self._vacate(child, report["leaving"])
 
-    def _bury(self, child: _Child, code: int, *, is_stopping: bool) -> None:
+    def _vacate(self, child: _Process, reason: str) -> None:
+        if slot := self._slot_of(child):
+            slot.pid, slot.delay = None, 0.0
+            logger.info(
+                "Process %d takes no new work, because of %s.",
+                child.pid,
+                reason,
+                extra={"event": "process_leaving", "pid": child.pid},
+            )
+
+    def _bury(self, child: _Process, code: int, *, is_stopping: bool) -> None:
         del self._children[child.pid]
+        if code or child.board.values[Flag.MUST_END]:
+            _kill(child.pid, os.killpg)
         child.channel.close()
         if self._metrics:
             self._metrics.retire(child.pid)
@@ -211,28 +304,40 @@ class Supervisor:
             extra={"event": "process_died"},
         )
 
-    def _slot_of(self, child: _Child) -> _Slot | None:
+    def _slot_of(self, child: _Process) -> _Slot | None:
         return next((each for each in self._slots if each.pid == child.pid), None)
 
     def _answer_scrape(self, metrics: Metrics) -> None:
         """Answer a waiting request in a process of its own, because it reads the database."""
 
-        def answer() -> int:
-            self._close_inherited()
+        def answer() -> None:
             for number in (signal.SIGALRM, signal.SIGTERM, signal.SIGINT):
                 signal.signal(number, signal.SIG_DFL)
             signal.pthread_sigmask(signal.SIG_SETMASK, ())
             signal.alarm(self._SCRAPE_TIMEOUT)
             metrics.answer(connection)
-            return 0
+            os._exit(0)
 
         with suppress(OSError):  # Usually, no request is waiting.
             connection, _ = metrics.listener.accept()
             with connection:
-                self._scrapes.add(fork(answer))
+                self._scrapes.add(self._fork(answer))
 
 
-def _exit_code(pid: int) -> int | None:
-    """Return a child's exit code, which is negative after a signal, or None if it is still running."""
-    ended, status = os.waitpid(pid, os.WNOHANG)
-    return os.waitstatus_to_exitcode(status) if ended else None
+def _kill(pid: int, *senders: Callable[[int, int], None]) -> None:
+    """Kill a child and its process group, which a new child does not have yet."""
+    for send in senders or (os.kill, os.killpg):
+        with suppress(ProcessLookupError, PermissionError):  # macOS denies it for zombies.
+            send(pid, signal.SIGKILL)
+
+
+def _reap() -> dict[int, int]:
+    """Return the exit code of each child that has ended, which is negative after a signal.
+
+    As process 1 of a container, the supervisor also inherits every process whose parent has ended.
+    """
+    codes = {}
+    with suppress(ChildProcessError):
+        while (ended := os.waitpid(-1, os.WNOHANG))[0]:
+            codes[ended[0]] = os.waitstatus_to_exitcode(ended[1])
+    return codes

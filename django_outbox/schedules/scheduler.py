@@ -19,6 +19,7 @@ from django_outbox.error_details import error_summary
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageInProgress, RefusedMessage
 from django_outbox.logs import class_name, raised_at
 from django_outbox.models import Schedule, ScheduleTiming
+from django_outbox.runtime.liveness import forget_queries
 from django_outbox.schedules.registry import DeclaredSchedule
 from django_outbox.schedules.store import Store, store_for
 from django_outbox.schedules.timing import as_datetime
@@ -65,6 +66,7 @@ class Scheduler:
         while not stop.is_set:
             try:
                 refresh_all()
+                forget_queries()
                 self.run_due(stop)
                 if self._wakes_at - monotonic() > _KEEP_CONNECTIONS:
                     connections.close_all()

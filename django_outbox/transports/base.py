@@ -124,6 +124,7 @@ class Incoming:
     """The ``Cause`` code of the failure.
 
     The worker sets this before it calls ``Source.retry()`` or ``Source.dead_letter()``.
+    With ``crashed``, a source may set ``"timed_out"`` if it knows that the attempt only took too long.
     """
     details: str = field(default="", repr=False)
     """The exception's message if ``SHOW_ERROR_DETAILS`` is on. Never send it to a broker.

@@ -9,6 +9,7 @@ from time import monotonic
 
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
+from django_outbox.runtime.ticker import Ticker
 from django_outbox.transports.base import Extendable, Incoming, Source, SourceUnavailable
 
 
@@ -48,31 +49,24 @@ class Extender:
         if self._extendable is None:
             yield
             return
-        is_over = threading.Event()
-        thread = threading.Thread(
-            target=self._run, args=[self._extendable, is_over], name="outbox deadlines", daemon=True
-        )
-        thread.start()
         try:
-            yield
+            with Ticker("outbox deadlines", self._extend, self._extendable.extend_every):
+                yield
         finally:
-            is_over.set()
-            thread.join()
             self._items.clear()
 
-    def _run(self, source: Extendable, is_over: threading.Event) -> None:
-        while not is_over.wait(source.extend_every):
-            # After a handler has hung for this long, the transport may give its message to another worker.
-            if monotonic() > self.progressed_at + self._longest_call:
-                continue
-            try:
-                with self._lock, suppress(SourceUnavailable):  # The next fetch reports an outage.
-                    if self._items:
-                        source.extend(list(self._items))
-            except Exception as error:
-                self._source.logger.error(
-                    "%s.extend() raised %s, so messages may be redelivered while they are handled.",
-                    type(source).__name__,
-                    class_name(error),
-                    extra={"event": "extend_failed", "error": class_name(error)},
-                )
+    def _extend(self) -> None:
+        # After a handler has hung for this long, the transport may give its message to another worker.
+        if monotonic() > self.progressed_at + self._longest_call:
+            return
+        try:
+            with self._lock, suppress(SourceUnavailable):  # The next fetch reports an outage.
+                if self._items and self._extendable:
+                    self._extendable.extend(list(self._items))
+        except Exception as error:
+            self._source.logger.error(
+                "%s.extend() raised %s, so messages may be redelivered while they are handled.",
+                type(self._source).__name__,
+                class_name(error),
+                extra={"event": "extend_failed", "error": class_name(error)},
+            )

@@ -272,7 +272,8 @@ class Handlers:
         """
         item = received.item
         if item.crashed and item.failures >= received.max_attempts:
-            return [_without_running(received, item.failures, PROCESS_ENDED)]
+            result = _TAKEN_OVER if item.cause == Cause.TIMED_OUT else PROCESS_ENDED
+            return [_without_running(received, item.failures, result)]
         if self.turns and self._take_over(received):
             return [_without_running(received, received.message.attempt, _TAKEN_OVER)]
         if not item.redelivered:

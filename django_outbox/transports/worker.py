@@ -23,6 +23,7 @@ from django_outbox.history.recorder import recording
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.policies import retry_delay
 from django_outbox.runtime.limits import Call
+from django_outbox.runtime.liveness import forget_queries
 from django_outbox.transports.base import (
     Incoming,
     KeptAlive,
@@ -167,6 +168,9 @@ class Worker:
 
     def finish_for(self, call: Call) -> None:
         """Do what ``run()`` has left to do, in place of its thread, which is stuck in ``call``."""
+        if call.on_abandon and call.error:
+            with suppress(Exception):  # The failure must be recorded below in any case.
+                call.on_abandon(call.error)
         with self._background, closing(self.source):
             for received, disposition in self._handlers.abandoned(call):
                 if disposition is not None:
@@ -182,6 +186,7 @@ class Worker:
         outages, timeout = 0, 0.0
         while self._should_continue():
             self.on_turn()
+            forget_queries()
             if not self._wait_while_paused():
                 break
             try:
@@ -467,6 +472,7 @@ class Worker:
 
     def _between_messages(self, *, idle: bool) -> None:
         self.on_turn()
+        forget_queries()
         self._extender.progressed_at = monotonic()
         if self._kept_alive:
             try:  # noqa: SIM105 - suppress() is slower, and this runs for every message

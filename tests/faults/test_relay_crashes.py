@@ -111,7 +111,7 @@ def test_a_second_signal_ends_the_relay_at_once(database, rabbitmq, workers):
         relay.wait_for_line("A publish has begun")
         relay.signal(signal.SIGTERM)
         relay.wait_for_line("Stopping: SIGTERM")
-        relay.signal(signal.SIGINT)
+        relay.signal_again(signal.SIGINT)
         assert relay.wait() == EXIT_AT_ONCE
     assert in_flight(), "nothing was settled any more"
 

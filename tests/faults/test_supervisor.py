@@ -106,13 +106,12 @@ def test_a_child_is_recycled_above_the_memory_limit(workers):
     assert after not in before
 
 
-@pytest.mark.parametrize("signals", [[signal.SIGKILL], [signal.SIGTERM, signal.SIGINT]])
-def test_no_child_outlives_the_supervisor(workers, signals):
+@pytest.mark.parametrize("number", [signal.SIGKILL, signal.SIGINT])
+def test_no_child_outlives_the_supervisor(workers, number):
     order(do="sleep", seconds=600)
     supervisor = start(workers, "--processes=1")
     workers.diary.wait_for("handling")
-    for number in signals:
-        supervisor.signal(number)
+    supervisor.signal_again(number)
     assert supervisor.wait() in (-signal.SIGKILL, 130)
     wait_until(lambda: has_ended(pids(workers)[0]), "the child has ended")
 
@@ -124,13 +123,19 @@ def test_a_mistake_in_the_setup_ends_the_supervisor(workers, tmp_path):
     assert "migrate" in supervisor.text
 
 
-def test_a_first_signal_is_not_taken_for_a_second_one_while_the_process_recycles(monkeypatch):
+def test_only_a_signal_that_comes_a_second_after_the_first_ends_the_process(monkeypatch):
     exits = []
     monkeypatch.setattr(os, "_exit", exits.append)
+    monkeypatch.setattr("django_outbox.runtime.stop.monotonic", lambda: now)
+    now = 0
     with stop_on_signals() as stop:
         stop.set("the limit of 100 messages")
+        now = 10
+        signal.raise_signal(signal.SIGTERM)
+        now = 10.9
         signal.raise_signal(signal.SIGTERM)
         assert exits == []
+        now = 11.1
         signal.raise_signal(signal.SIGTERM)
     assert exits == [130]
 

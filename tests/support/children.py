@@ -13,12 +13,24 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from importlib import import_module
+from pathlib import Path
 from typing import Any, TypeAlias
 
 Say: TypeAlias = Callable[[str], None]
 
 PATIENCE = 60
+
+
+def signal_groups(pid: int, number: int) -> None:
+    """Signal the group of a process, and the groups of its children, such as a supervisor's workers."""
+    children = []
+    with suppress(OSError):
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    for each in (pid, *map(int, children)):
+        with suppress(ProcessLookupError):
+            os.killpg(each, number)
 
 
 def python_path(*folders: object) -> str:

@@ -11,7 +11,7 @@ import signal
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 from uuid import UUID
@@ -19,7 +19,7 @@ from uuid import UUID
 import pytest
 from django.db import connections
 
-from tests.support.children import python_path
+from tests.support.children import python_path, signal_groups
 from tests.support.threads import PATIENCE, wait_until
 
 _ROOT = Path(__file__).parents[2]
@@ -93,10 +93,14 @@ class Process:
         """Send it a signal that it may answer in its own way."""
         self._process.send_signal(number)
 
+    def signal_again(self, number: int) -> None:
+        """Keep sending it the signal until it has ended."""
+        wait_until(lambda: self.signal(number) or not self.is_alive, "it has ended", every=0.2)
+
     def close(self) -> None:
         """End it and everything it has started."""
-        with suppress(ProcessLookupError):
-            os.killpg(self._process.pid, signal.SIGKILL)
+        signal_groups(self._process.pid, signal.SIGSTOP)  # A supervisor would replace its children.
+        signal_groups(self._process.pid, signal.SIGKILL)
         self._process.wait(PATIENCE)
         self._file.close()
 

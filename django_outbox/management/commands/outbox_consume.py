@@ -6,7 +6,7 @@ import os
 import sys
 from argparse import ArgumentParser
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, closing, contextmanager
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -51,7 +51,8 @@ from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail
-from django_outbox.runtime.child import Parent
+from django_outbox.runtime.child import Child
+from django_outbox.runtime.limits import process
 from django_outbox.runtime.recycling import Quota
 from django_outbox.runtime.reloading import reloader_pid, run_with_reloader
 from django_outbox.runtime.stop import Stop, stop_on_signals, stop_with_parent
@@ -179,7 +180,7 @@ class Command(ProcessCommand):
             if options["reload"] and reloader_pid() is None:
                 run_with_reloader()
                 return
-            with _liveness(options["liveness_file"]) as on_turn:
+            with closing(LivenessFile(options["liveness_file"])) as on_turn:
                 self._start(options, on_turn)
 
     def _start(self, options: Mapping[str, Any], on_turn: Callable[[], object]) -> None:
@@ -194,13 +195,15 @@ class Command(ProcessCommand):
                 self._work(alias, workers, options, stop)
             return
 
-        def work(parent: Parent) -> None:
-            quota.is_replaced_at_once = parent.replaces_at_once
+        def work(child: Child) -> None:
+            quota.is_replaced_at_once = child.may_linger
+            process.stop = child.stop if _loses_nothing_by_exiting(first) else None
             with database_errors_in_words(), outbox_errors_in_words():
-                self._work(alias, _workers(alias, options, quota, on_turn), options, parent.stop)
+                self._work(alias, _workers(alias, options, quota, on_turn), options, child.stop)
 
         with metrics_port(options, of_children=True) as metrics:
-            supervisor = Supervisor(options["processes"], work, metrics)
+            size = options["processes"], options["concurrency"]
+            supervisor = Supervisor(*size, work, metrics, has_leases=_uses_database(options))
             with _stop(options, supervisor.kill) as stop:
                 supervisor.run(stop)
 
@@ -304,6 +307,15 @@ def _has_rabbitmq_partitions(worker: Worker) -> bool:
     return source.transport == "rabbitmq" and any(q.is_ordered for q in source.queues.values())
 
 
+def _loses_nothing_by_exiting(worker: Worker) -> bool:
+    """Return whether the worker's process can be replaced after each interruption.
+
+    On other transports, the retry of an ordered message and its count of attempts are kept in memory.
+    """
+    transport = worker.source.transport
+    return transport in ("database", "rabbitmq") and not _has_rabbitmq_partitions(worker)
+
+
 def _prefetch(worker: Worker, options: Mapping[str, Any]) -> int:
     """Return how many messages a worker should prefetch from each queue.
 
@@ -394,15 +406,3 @@ def _relay(alias: str, *, wanted: bool) -> Iterator[Relay | None]:
         yield RelayWithMail(database_for(alias))
     finally:
         close_publishers()
-
-
-@contextmanager
-def _liveness(path: Path | None) -> Iterator[Callable[[], object]]:
-    if path is None:
-        yield lambda: None
-        return
-    liveness = LivenessFile(path)
-    try:
-        yield liveness
-    finally:
-        liveness.close()

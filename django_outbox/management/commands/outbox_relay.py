@@ -8,9 +8,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
 from functools import partial
-from math import inf
 from pathlib import Path
-from time import monotonic
 from typing import Any
 
 from django.core.management.base import CommandError
@@ -21,7 +19,6 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import drain_together, run_together
-from django_outbox.deliveries.stuck import HandlerStuck
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_pika
@@ -58,7 +55,9 @@ from django_outbox.routing import (
     fitting_topic,
     pattern_regex,
 )
+from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import Stop, stop_on_signals
+from django_outbox.runtime.stuck import HandlerStuck
 
 
 class Command(ProcessCommand):
@@ -121,8 +120,7 @@ class Command(ProcessCommand):
         runs_tasks = options["tasks"] is not None
         try:
             settings, alias = outbox_settings(), options["database"] or outbox_alias()
-            pulse = _Pulse(settings)
-            workers = _task_workers(alias, options["tasks"], pulse) if runs_tasks else None
+            workers = _task_workers(alias, options["tasks"]) if runs_tasks else None
             if options["batch_size"] is not None:
                 settings = replace(settings, batch_size=options["batch_size"])
             elif runs_tasks and (workers is None or _runs_handlers(settings, _topics(options))):
@@ -141,7 +139,7 @@ class Command(ProcessCommand):
                     settings,
                     topics=_topics(options),
                     by_priority=runs_tasks,
-                    watcher=partial(_report, watchers, None if options["once"] else pulse),
+                    watcher=partial(_report, watchers, settings),
                     probes=probes,
                 )
                 if workers:
@@ -174,14 +172,14 @@ class Command(ProcessCommand):
             )
 
 
-def _task_workers(alias: str, queues: Sequence[str], pulse: _Pulse) -> DeliveryWorkers | None:
+def _task_workers(alias: str, queues: Sequence[str]) -> DeliveryWorkers | None:
     """Return the workers that run Django tasks from the database transport in this relay's process.
 
     Return None if no task is routed to the database transport.
     """
     if all(each.name != TASK_CONSUMER for each in routed_consumers()):
         return None
-    return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues, on_turn=pulse.beat)
+    return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues)
 
 
 def _runs_handlers(settings: OutboxSettings, topics: TopicSelection) -> bool:
@@ -217,33 +215,13 @@ def _watchers(
         yield watchers
 
 
-class _Pulse:
-    """Detects that the thread that runs Django tasks has hung for longer than ``CONSUMER_TIMEOUT``."""
-
-    def __init__(self, settings: OutboxSettings) -> None:
-        self._timeout = settings.consumers.consumer_timeout.total_seconds()
-        self._deadline = inf
-
-    def beat(self) -> None:
-        """Record that the task worker is not hanging, and restart the timeout.
-
-        The worker calls this between tasks, while it is idle and while it waits for an outage to
-        end.
-        """
-        self._deadline = monotonic() + self._timeout
-
-    @property
-    def has_stopped(self) -> bool:
-        """Return whether ``CONSUMER_TIMEOUT`` has passed since the last call of ``beat()``."""
-        return monotonic() > self._deadline
-
-
-def _report(watchers: Sequence[Watcher], pulse: _Pulse | None, condition: Condition) -> None:
+def _report(watchers: Sequence[Watcher], settings: OutboxSettings, condition: Condition) -> None:
     """Pass the relay's health, ``condition``, to each of the ``watchers``.
 
-    Report nothing if ``pulse`` shows that the task worker hangs, so that liveness checks fail.
+    Report nothing while a task has outlasted ``CONSUMER_TIMEOUT``, so that liveness checks fail.
     """
-    if pulse is None or not pulse.has_stopped:
+    timeout = settings.consumers.consumer_timeout.total_seconds()
+    if not any(each.is_overdue(timeout) for each in running_calls()):
         for watch in watchers:
             watch(condition)
 

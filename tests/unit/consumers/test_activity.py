@@ -50,8 +50,7 @@ def test_a_success_ends_the_streak_and_a_postponement_is_no_failure(clock):
     assert handle(activity, clock, 0).streak == 0
 
 
-def test_a_success_in_another_thread_of_the_process_ends_the_streak(clock, monkeypatch):
-    monkeypatch.setattr(_Heartbeat, "_run", lambda self: None)
+def test_a_success_in_another_thread_of_the_process_ends_the_streak(clock):
     failing, other = Activity("memory"), Activity("memory")
     _Heartbeat("default", None, failing).add(other)
     assert handle(failing, clock, 0, 0, 0, cause=Cause.RAISED).streak == 3

@@ -1,0 +1,108 @@
+"""End a process in which a handler has ignored its interruption, because no thread can be killed.
+
+Another thread records the handler's failure. The process takes no new work, lets its other handlers
+finish, and exits. All of that needs a process that still works. If it does not, only a supervisor
+can end it.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from datetime import timedelta
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Final
+
+from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import OutboxError, PostponeMessage
+from django_outbox.runtime.board import Flag
+from django_outbox.runtime.limits import Call, process, running_in
+from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.threads import give_up_on, join_workers, start_thread
+from django_outbox.runtime.ticker import Ticker
+
+logger = logging.getLogger("django_outbox.consumers")
+
+#: The seconds between two looks at the workers.
+_INTERVAL: Final = 0.2
+#: The seconds for which the process waits until the failure of a stuck handler has been recorded.
+_RECORDING_TIMEOUT: Final = 15.0
+_REASON: Final = "a handler that could not be interrupted"
+
+
+class HandlerStuck(OutboxError):
+    """The process must exit, because one of its threads is stuck in a handler."""
+
+
+class StuckHandlers:
+    """Watches the worker threads of a process, and takes over from those that are stuck."""
+
+    def __init__(self, stop: Stop) -> None:
+        settings = outbox_settings()
+        self._stop = stop
+        self._shutdown = settings.shutdown_timeout.total_seconds()
+        self._longest_call = settings.consumers.consumer_timeout.total_seconds()
+        self.workers: dict[threading.Thread, tuple[Callable[[], object], Callable[[Call], None]]]
+        """Two functions for each worker thread, which adds and removes its own entry.
+
+        The first reports that the thread is alive. The second finishes its work if it is stuck.
+        """
+        self.workers = {}
+        self._is_main_stuck = False
+        self._stuck_since = inf
+
+    @contextmanager
+    def watching(self) -> Iterator[None]:
+        """Watch during the block, and raise ``HandlerStuck`` after it if a handler got stuck."""
+        ticker = Ticker(
+            "outbox handlers", partial(self._look, threading.current_thread()), _INTERVAL
+        )
+        ticker.start(start_thread)
+        with ticker, process.owned():
+            yield
+        if self._stuck_since < inf:
+            raise HandlerStuck(f"Stopped by {_REASON}. Restart the command.")
+
+    def _look(self, main: threading.Thread) -> None:
+        for thread, (report_alive, finish) in list(self.workers.items()):
+            if (call := running_in(thread.ident or 0)) is None:
+                continue
+            if call.abandon_if_stuck():
+                self._take_over(call, finish)
+                self._is_main_stuck |= thread is main
+                del self.workers[thread]
+                give_up_on(thread)
+            elif self._stuck_since < inf or process.has(Flag.MUST_END):
+                self._hurry(call)
+            elif monotonic() < call.deadline < inf:
+                report_alive()  # A handler within its time limit counts as progress.
+        if self._is_main_stuck and not self.workers:
+            join_workers(self._shutdown)
+            process.exit(1)
+
+    def _hurry(self, call: Call) -> None:
+        if call.is_overdue(self._longest_call):
+            call.time_out("after CONSUMER_TIMEOUT, because its process is being replaced")
+        # Without a supervisor, all work waits until this process has ended.
+        elif process.board is None and monotonic() > self._stuck_since + self._shutdown:
+            call.interrupt(PostponeMessage(timedelta(seconds=1), "its process is being replaced"))
+
+    def _take_over(self, call: Call, finish: Callable[[Call], None]) -> None:
+        def record() -> None:
+            call.sever_connections()
+            logger.error(
+                "%s has not returned after its interruption (%s). This process will exit.",
+                call.consumer,
+                call.error,
+                extra={"event": "handler_stuck", "consumer": call.consumer},
+            )
+            finish(call)
+
+        self._stuck_since = min(self._stuck_since, monotonic())
+        start_thread(record, "outbox stuck").join(_RECORDING_TIMEOUT)
+        self._stop.set(_REASON)  # Only now, so that the next process finds the failure recorded.
+        process.set(Flag.MUST_END)
