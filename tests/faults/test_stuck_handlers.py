@@ -112,6 +112,40 @@ def test_without_a_limit_a_handler_that_is_taken_over_uses_up_its_attempts(worke
 
 
 @on_postgresql
+def test_a_last_attempt_that_is_taken_over_is_not_reported_as_a_crash(workers):
+    order(do="sleep", seconds=600)
+    outbox = {**OUTBOX, "CONSUMERS": {"CONSUMER_TIMEOUT": 0.5}}
+    workers.outbox_consume(outbox, "--once").wait()  # It stores the consumers.
+    assert workers.outbox_relay(outbox, "--once").wait() == 0
+    Delivery.objects.update(attempts=2)
+    workers.outbox_consume(outbox, "--processes=2")
+    wait_until(lambda: states() == [("dead", 3)], "its attempts are used up")
+    assert Delivery.objects.dead().get().last_cause == "timed_out"
+
+
+@on_postgresql
+def test_on_rabbitmq_interruptions_do_not_use_up_the_deliveries_of_prefetched_messages(
+    workers, rabbitmq
+):
+    plant = Plant(rabbitmq, DELIVERY_LIMIT=3)
+    try:
+        for _ in range(6):
+            plant.publish(received(body=json.dumps({"do": "sleep", "seconds": 600, "until": 2})))
+        outbox = {**plant.outbox, "CONSUMERS": {"TIMEOUT": 0.5, "BACKOFF_BASE": 0.1}}
+        workers.outbox_consume(outbox, f"--queue={plant.queue}", "--processes=1")
+
+        def has_ended():
+            dead = plant.broker.count(plant.dead_letter_queue)
+            return dead or len(workers.diary.entries("handled")) == 6
+
+        wait_until(has_ended, "all are handled, or one is dead", every=0.1)
+        assert plant.dead_letters() == []
+    finally:
+        plant.remove()
+    assert len({each["pid"] for each in workers.diary.entries("handling")}) > 6
+
+
+@on_postgresql
 def test_a_time_limit_above_consumer_timeout_keeps_the_lease(workers):
     order("patient.work", do="sleep", seconds=4)
     start(workers, "--concurrency=2", CONSUMER_TIMEOUT=0.5)

@@ -3,6 +3,7 @@
 import os
 import signal
 import socket
+from datetime import timedelta
 from pathlib import Path
 from urllib.request import urlopen
 
@@ -114,6 +115,105 @@ def test_no_child_outlives_the_supervisor(workers, number):
     supervisor.signal_again(number)
     assert supervisor.wait() in (-signal.SIGKILL, 130)
     wait_until(lambda: has_ended(pids(workers)[0]), "the child has ended")
+
+
+def impatient(workers, *arguments, **consumers):
+    outbox = {**OUTBOX, "CONSUMERS": {"BACKOFF_BASE": 0.1, **consumers}}
+    return workers.outbox_consume(outbox, "--relay", *arguments, CHILD_GRACE="0.7")
+
+
+def test_an_interrupted_process_is_replaced_and_its_programs_end_after_its_healthy_handlers(
+    workers, tmp_path
+):
+    wait = {"do": "start a program", "then": "wait", "file": str(tmp_path / "go on")}
+    with transaction.atomic():
+        enqueue("patient.work", wait)
+    supervisor = impatient(workers, "--processes=1", "--concurrency=2", TIMEOUT=1.5)
+    workers.diary.wait_for("program")
+    order(**{**wait, "detached": True, "until": 2})
+    workers.diary.wait_for("handled")
+    [old, also_old, new], [program, detached] = pids(workers), pids(workers, "program")
+    assert old == also_old != new
+    assert not has_ended(program)
+    (tmp_path / "go on").touch()
+    wait_until(lambda: has_ended(program), "the program has ended")
+    assert not has_ended(detached)
+    os.kill(detached, signal.SIGKILL)
+    assert (states(), states("patient")) == ([("done", 2)], [("done", 1)])
+    assert supervisor.stop() == 0
+
+
+def test_programs_end_with_a_worker_that_dies_but_not_with_one_that_is_recycled(workers):
+    order(do="start a program")
+    start(workers, "--processes=1", "--max-messages=1")
+    workers.diary.wait_for("handled")
+    order(do="start a program", then="die", until=2)
+    workers.diary.wait_for("program", times=2)
+    healthy, orphaned = pids(workers, "program")
+    wait_until(lambda: has_ended(orphaned) and has_ended(pids(workers)[0]), "both have ended")
+    assert not has_ended(healthy)
+    os.kill(healthy, signal.SIGKILL)
+
+
+def test_a_process_that_is_deadlocked_after_an_interruption_is_killed(workers):
+    order(do="break logging", until=2)
+    supervisor = impatient(workers, "--processes=1", TIMEOUT=1.5)
+    supervisor.wait_for_line("because of an interrupted handler")
+    order()
+    workers.diary.wait_for("handled")
+    assert supervisor.stop() == 0
+    assert "Killed process" in supervisor.text
+    assert has_ended(pids(workers)[0])
+
+
+def test_a_lone_long_handler_runs_on_beside_a_new_process_but_two_are_interrupted(workers):
+    order(do="sleep", seconds=600, until=2)
+    supervisor = impatient(workers, "--processes=1", CONSUMER_TIMEOUT=1)
+    supervisor.wait_for_line("because of a handler that runs for longer")
+    order()
+    workers.diary.wait_for("handled")
+    first = Delivery.objects.get(is_running=True)
+    later = Delivery.objects.filter(
+        lease_token=first.lease_token,
+        lease_expires_at__gt=first.lease_expires_at + timedelta(seconds=OUTBOX["LEASE"]),
+    )
+    wait_until(later.exists, "it has kept its delivery for a whole lease")
+    order(do="sleep", seconds=600, until=2)
+    wait_until(lambda: states() == [("done", 2), ("done", 1), ("done", 2)], "both were retried")
+
+
+def test_a_process_writes_its_buffered_log_records_when_it_is_recycled(workers, tmp_path):
+    log = tmp_path / "shop.txt"
+    order(do="log in batches", file=str(log))
+    start(workers, "--processes=1", "--max-messages=1")
+    wait_until(lambda: log.exists() and log.read_text() == "booked\n", "the record is written")
+
+
+def test_the_supervisor_reaps_children_that_it_has_not_started(workers, tmp_path):
+    (tmp_path / "with_a_child.py").write_text(
+        "from tests.transports.settings import *\n"
+        f"print(os.posix_spawnp('true', ['true'], {{}}), file=open({str(tmp_path / 'pid')!r}, 'w'))"
+    )
+    options = (f"--pythonpath={tmp_path}", "--settings=with_a_child")
+    start(workers, "--processes=1", *options).wait_for_line("Started process")
+    zombie = Path("/proc", (tmp_path / "pid").read_text().strip())
+    wait_until(lambda: not zombie.exists(), "it has been reaped")
+
+
+@pytest.mark.parametrize("module", ["models", "consumers"])
+def test_reload_survives_a_syntax_error_at_the_start(workers, tmp_path, module):
+    broken = tmp_path / "broken" / f"{module}.py"
+    broken.parent.mkdir()
+    broken.write_text("def (")
+    (tmp_path / "with_an_app.py").write_text(
+        "from tests.transports.settings import *\nINSTALLED_APPS += ['broken']"
+    )
+    order()
+    reloader = start(workers, "--reload", f"--pythonpath={tmp_path}", "--settings=with_an_app")
+    reloader.wait_for_line("SyntaxError")
+    broken.write_text("# repaired")
+    workers.diary.wait_for("handled")
+    assert reloader.stop() == 0
 
 
 def test_a_mistake_in_the_setup_ends_the_supervisor(workers, tmp_path):

@@ -23,14 +23,17 @@ Say: TypeAlias = Callable[[str], None]
 PATIENCE = 60
 
 
-def signal_groups(pid: int, number: int) -> None:
-    """Signal the group of a process, and the groups of its children, such as a supervisor's workers."""
-    children = []
+def signal_groups(pid: int, number: int) -> list[int]:
+    """Signal the groups of a process and of its children, such as a supervisor's workers. Return them."""
+    groups = [pid]
     with suppress(OSError):
-        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
-    for each in (pid, *map(int, children)):
+        if number == signal.SIGSTOP:  # It must not start a child after they have been listed.
+            os.killpg(pid, number)
+        groups += map(int, Path(f"/proc/{pid}/task/{pid}/children").read_text().split())
+    for each in groups:
         with suppress(ProcessLookupError):
             os.killpg(each, number)
+    return groups
 
 
 def python_path(*folders: object) -> str:

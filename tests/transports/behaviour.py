@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import ctypes
 import json
+import logging
 import os
 import signal
 import sys
 import time
 from contextlib import suppress
 from datetime import timedelta
+from logging.handlers import MemoryHandler
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +70,16 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
         case "freeze":  # Compiled code that keeps the interpreter's lock.
             while True:
                 ctypes.PyDLL(None).sleep(600)
+        case "start a program":
+            start_program(order, message)
+            misbehave(order.get("then", ""), order, message)
+        case "break logging":  # Like any lock that an interrupted library has left taken.
+            logging.getLogger("django_outbox.consumers").addFilter(lambda _: time.sleep(600))
+            time.sleep(PATIENCE)
+        case "log in batches":
+            log = logging.getLogger("shop")
+            log.addHandler(MemoryHandler(100, target=logging.FileHandler(order["file"])))
+            log.warning("booked")
         case "leak":
             _leaked.append(b"x" * order["megabytes"] * 2**20)
         case "wait":
@@ -78,6 +90,12 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
         case "wait and reject":
             wait_for_file(Path(order["file"]))
             raise RejectMessage("its account is closed")
+
+
+def start_program(order: dict[str, Any], message: Message) -> None:
+    command = ["sleep", str(PATIENCE)]
+    pid = os.posix_spawnp("sleep", command, os.environ, setsid=order.get("detached", False))
+    note("program", message, pid)
 
 
 def die_after_commit(message: Message) -> None:
@@ -107,7 +125,7 @@ def wait_for_file(path: Path) -> None:
         time.sleep(0.01)
 
 
-def note(what: str, message: Message) -> None:
+def note(what: str, message: Message, pid: int | None = None) -> None:
     """One line in the diary of the test: appended in one write, so that processes do not mix."""
     path = os.environ.get("CHILD_DIARY")
     if path:
@@ -115,7 +133,7 @@ def note(what: str, message: Message) -> None:
             "what": what,
             "id": str(message.id),
             "attempt": message.attempt,
-            "pid": os.getpid(),
+            "pid": pid or os.getpid(),
             "topic": message.topic,
         }
         descriptor = os.open(path, os.O_APPEND | os.O_CREAT | os.O_WRONLY)

@@ -4,13 +4,15 @@ import base64
 import json
 import os
 import signal
+import time
 from collections import defaultdict
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 
-from tests.faults.seeded.processes import Process, Service
+from tests.faults.seeded.processes import Process, Service, writing_to
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
 
@@ -25,6 +27,8 @@ class Deployment:
         self.options, self.folder = options, folder
         self.database, self.node, self.endpoints = database, node, endpoints
         self.services = []
+        self.killed_children = []
+        """The name of the service, for each time that a fault has killed one of its worker processes."""
         self.violations = defaultdict(list)
 
     def report(self, code, example):
@@ -91,6 +95,18 @@ class Deployment:
         self.services = [each for each in self.services if each not in closing]
         with ThreadPoolExecutor(len(closing) or 1) as threads:
             list(threads.map(Service.close, closing))
+        if role is None:
+            self._end_leftovers()
+
+    def _end_leftovers(self):
+        """Report and kill the processes that do not end by themselves, although all services have."""
+        deadline = time.monotonic() + 15
+        while (left := writing_to(self.folder)) and time.monotonic() < deadline:
+            time.sleep(0.2)
+        for pid, command in left.items():
+            self.report("leftover_process", f"{pid} {command}")
+            with suppress(ProcessLookupError):
+                os.kill(pid, signal.SIGKILL)
 
     def _add(self, roles, arguments, usual_codes=()):
         name = f"{roles[0]}-{len(self.with_role(roles[0]))}"

@@ -29,6 +29,7 @@ WEIGHTS = {
         if what != "silent"
     },
     "celery.child": 4,
+    "consumer.child": 4,
     "producer.kill": 1,
     "broker.unreachable": 2,
     "broker.crash": 0.5,
@@ -95,6 +96,8 @@ def _fits(kind, options):
     }
     if kind.startswith("consumer.broker") and options.on_database:
         return False
+    if kind == "consumer.child":
+        return bool(options.processes)
     if kind == "celery.database.silent":  # Celery's processes have only its own time limits.
         return False
     return all(present.get(part, True) for part in kind.split("."))
@@ -138,6 +141,10 @@ class Injector:
             case ["kill"]:
                 service.process.kill()
             case ["child"]:
+                if "celery" in service.roles:  # It gives up if that happens while its pool starts.
+                    service.process.expected_codes.add(1)
+                else:
+                    self._deployment.killed_children.append(service.name)
                 service.process.kill_child()
             case ["stop"]:
                 service.stop()

@@ -39,7 +39,7 @@ class Options:
     large_payloads: bool
     handler_seconds: float
     unruly: bool
-    """Whether some handlers hang, fork or close their connection. Handlers then have a time limit."""
+    """Whether some handlers hang, log, start programs, fork or close their connection. Handlers then have a time limit."""
     processes: int | None
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""

@@ -14,7 +14,7 @@ from tests.faults.seeded.options import MARKER, MAX_ATTEMPTS
 
 #: The topic that nobody handles. Its messages must end as dead messages in the outbox.
 _UNROUTABLE = "void.changed"
-_UNRULY = ("sleeping", "computing", "querying", "forking", "closing")
+_UNRULY = ("sleeping", "computing", "querying", "forking", "closing", "logging", "converting")
 # One statement, because work moves between the two tables.
 _OPEN_ROWS = """
 SELECT (SELECT count(*) FROM django_outbox_outboxmessage WHERE status = 'pending')
@@ -226,10 +226,11 @@ class Oracle:
         self._blame("too_many_calls", [each for each in counts.items() if each[1] > most])
 
     def _check_supervised(self):
-        """Check that no child of a supervisor has died, unless it was frozen beyond a time limit."""
+        """Check that no child of a supervisor has died, unless it was killed, or frozen beyond a time limit."""
         for log in self._deployment.folder.glob("consumer-*.log"):
             text = log.read_text(errors="replace")
-            if text.count("A worker process with the id") > text.count("Timeout (0:"):
+            explained = text.count("Timeout (0:") + self._deployment.killed_children.count(log.stem)
+            if text.count("A worker process with the id") > explained:
                 self._blame("unexpected_exit", [f"a child in {log.name}"])
 
     def _check_plaintext(self):

@@ -11,6 +11,8 @@ from contextlib import suppress
 from multiprocessing.connection import wait
 from pathlib import Path
 
+from tests.support.children import signal_groups
+
 #: The seconds in which a process must exit after SIGTERM.
 STOP_PATIENCE = 40
 #: For this many seconds after its start, a process may not have installed its signal handlers.
@@ -49,6 +51,16 @@ def _run_module(arguments, environment, log):
     runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
 
 
+def writing_to(folder):
+    """Return the command line, by process id, of each process whose output goes to a log in the folder."""
+    found = {}
+    for each in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if (each / "fd/2").readlink().parent == folder:
+                found[int(each.name)] = (each / "cmdline").read_text().replace("\0", " ")[:60]
+    return found
+
+
 class Process:
     """One run of ``python -m ARGUMENTS``, in its own process group."""
 
@@ -74,8 +86,7 @@ class Process:
         self._send(signal.SIGKILL)
 
     def kill_child(self):
-        """Kill one process of a Celery worker's pool."""
-        self.expected_codes.add(1)  # Celery gives up if that happens while its pool starts.
+        """Kill one process of a Celery worker's pool, or of a supervisor."""
         pid = self._child.pid
         with suppress(OSError):
             if children := Path(f"/proc/{pid}/task/{pid}/children").read_text().split():
@@ -83,9 +94,12 @@ class Process:
 
     def pause(self, seconds):
         """Freeze the process and its children, like a virtual machine that is suspended."""
-        self._send(signal.SIGSTOP, to=os.killpg)
-        time.sleep(seconds)
-        self._send(signal.SIGCONT, to=os.killpg)
+        if not self._ended.is_set():
+            groups = signal_groups(self._child.pid, signal.SIGSTOP)
+            time.sleep(seconds)
+            for group in groups:  # Their supervisor may have been killed meanwhile.
+                with suppress(ProcessLookupError):
+                    os.killpg(group, signal.SIGCONT)
 
     def terminate(self):
         """Send SIGTERM, and return whether the process has ended in time. Otherwise, kill it."""

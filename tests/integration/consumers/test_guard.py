@@ -1,5 +1,6 @@
 """Time limits, and what a handler can leave behind for the next one."""
 
+import logging
 import multiprocessing
 import os
 import re
@@ -12,6 +13,7 @@ from datetime import timedelta
 from importlib.metadata import version
 
 import pytest
+from django.core.cache import caches
 from django.db import close_old_connections, connection, transaction
 from django.utils import timezone, translation
 
@@ -19,7 +21,7 @@ from django_outbox.consumers import Consumer, Processed, consumer, lost_connecti
 from django_outbox.consumers.delivery import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.exceptions import HandlerInterrupted, ImproperlyConfiguredOutbox
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import stop_on_signals
 from django_outbox.transports.memory import InMemorySource
@@ -117,6 +119,26 @@ def test_a_handler_that_swallows_its_interruption_still_fails():
 
     assert_timed_out(run(swallows, book, timeout=0.2))
     assert_only_the_next_one_succeeds()
+
+
+@on_postgresql
+def test_an_interruption_can_be_caught_and_leaves_no_log_lock_or_cache_connection(monkeypatch):
+    def locks_and_sleeps():
+        monkeypatch.setattr(caches["default"], "close", lambda: steps.append("closed"))
+        handler.acquire()
+        try:
+            sleeps()
+        except HandlerInterrupted:
+            steps.append("caught")
+            raise
+
+    steps, handler = [], logging.Handler()
+    monkeypatch.setattr(logging.getLogger("shop"), "handlers", [handler])
+    assert_timed_out(run(locks_and_sleeps, timeout=0.2))
+    assert steps == ["caught", "closed"]
+    assert elsewhere(
+        lambda: handler.lock.acquire(blocking=False) and not handler.release()
+    ).result()
 
 
 @on_postgresql

@@ -1,5 +1,6 @@
 """``outbox_consume`` on deliveries: threads, slow handlers, stopping, crashes and outages."""
 
+import io
 import os
 import signal
 import threading
@@ -142,6 +143,19 @@ def test_a_stop_finishes_the_current_delivery_and_leaves_the_others_untouched():
         command.result()
     assert states() == [("done", 1), ("pending", 0), ("pending", 0)]
     assert Delivery.objects.filter(started_at=None, lease_token=None, is_running=False).count() == 2
+
+
+def test_the_query_log_is_emptied_between_messages(settings):
+    @consumer("order.#", name="ledger")
+    def count_earlier_bookings(message):
+        earlier.extend(each for each in connection.queries if "ledgerentry" in each["sql"])
+        book(message)
+
+    earlier, settings.DEBUG = [], True
+    send(1, 2, 3)
+    fan_out()
+    call_command("outbox_consume", "--once", stdout=io.StringIO(), stderr=io.StringIO())
+    assert (booked(), earlier) == ([1, 2, 3], [])
 
 
 def test_the_process_ends_after_max_messages():

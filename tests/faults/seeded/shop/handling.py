@@ -1,8 +1,10 @@
 """What all handlers do: fail as the event's ``fate`` says, or write an effect and enqueue a follow-up."""
 
+import logging
 import multiprocessing
 import os
 import random
+import subprocess
 import time
 from datetime import timedelta
 from pathlib import Path
@@ -14,6 +16,20 @@ from django_outbox import enqueue
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from tests.faults.seeded.options import MARKER
 from tests.faults.seeded.shop.models import Change, Effect
+
+
+class LogServer(logging.Handler):
+    """A slow log handler whose lock stays taken after an interruption, as up to Python 3.12 any may."""
+
+    def handle(self, record):
+        self.acquire()
+        time.sleep(0.001)
+        self.release()
+
+
+logger = logging.getLogger("shop")
+logger.propagate = False
+logger.addHandler(LogServer())
 
 
 def handle(consumer, message):
@@ -28,6 +44,11 @@ def misbehave(fate):
         time.sleep(3600)
     while fate == "computing":
         pass
+    while fate == "logging":
+        logger.info("A row was skipped.")
+        time.sleep(0.001)
+    if fate == "converting":
+        subprocess.run(["sh", "-c", "sleep 3600; echo done"], check=True)
     if fate == "querying":
         with connection.cursor() as cursor:
             cursor.execute(f"SELECT {'pg_' * (connection.vendor == 'postgresql')}sleep(3600)")
@@ -46,6 +67,8 @@ def work(consumer, message_id, attempt, fate, customer):
         "a"
     ) as calls:  # Unlike a row, this survives a rollback.
         calls.write(f"{consumer} {message_id} {attempt} {os.getpid()} {time.time():.3f}\n")
+    if settings.SHOP.unruly:
+        logger.info("Handling %s.", message_id)
     if customer != MARKER:
         raise RejectMessage("The customer was not decrypted.")
     # The effect comes first, so that a failure has something to roll back.
