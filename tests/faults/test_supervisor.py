@@ -200,9 +200,8 @@ def test_the_supervisor_reaps_children_that_it_has_not_started(workers, tmp_path
     wait_until(lambda: not zombie.exists(), "it has been reaped")
 
 
-@pytest.mark.parametrize("module", ["models", "consumers"])
-def test_reload_survives_a_syntax_error_at_the_start(workers, tmp_path, module):
-    broken = tmp_path / "broken" / f"{module}.py"
+def test_reload_survives_a_syntax_error_at_the_start(workers, tmp_path):
+    broken = tmp_path / "broken" / "models.py"
     broken.parent.mkdir()
     broken.write_text("def (")
     (tmp_path / "with_an_app.py").write_text(

@@ -7,6 +7,7 @@ import json
 import logging
 import os
 import signal
+import subprocess
 import sys
 import time
 from contextlib import suppress
@@ -94,8 +95,8 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
 
 def start_program(order: dict[str, Any], message: Message) -> None:
     command = ["sleep", str(PATIENCE)]
-    pid = os.posix_spawnp("sleep", command, os.environ, setsid=order.get("detached", False))
-    note("program", message, pid)
+    program = subprocess.Popen(command, start_new_session=order.get("detached", False))
+    note("program", message, program.pid)
 
 
 def die_after_commit(message: Message) -> None:
