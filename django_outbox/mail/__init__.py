@@ -1,8 +1,8 @@
 """Send e-mail through the outbox, so that a mail commits with the surrounding transaction.
 
 ``backend`` stores a mail in the form that ``content`` defines. A relay passes it to ``publisher``, which sends
-it through the project's real backend (``mailers``), and ``failures`` and ``refusals`` decide what an
-error means. ``recipients`` finds mail by an address.
+it through the project's real backend (``mailers``), and ``failures``, ``services`` and ``refusals`` decide
+what an answer means. ``recipients`` finds mail by an address.
 """
 
 from django_outbox.mail.backend import EmailBackend

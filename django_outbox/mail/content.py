@@ -20,6 +20,7 @@ from typing import Any, Final, TypeAlias
 from django.conf import settings
 from django.core.mail import DNS_NAME, EmailMessage, EmailMultiAlternatives
 from django.utils.encoding import force_str
+from django.utils.functional import Promise
 
 from django_outbox.mail.attachments import flattened, packed_attachment, unpacked_attachment
 from django_outbox.mail.options import packed_attributes
@@ -55,7 +56,7 @@ def to_content(message: EmailMessage, backend: type | None = None) -> Content:
     :raises UnstorableOption: If the backend reads an attribute that cannot be stored.
     """
     __traceback_hide__ = True
-    message = copy.copy(message)
+    message = _translated(message)
     added = _missing_identity(message.extra_headers)
     message.extra_headers = {**message.extra_headers, **added}
     recipients = [text_of(each) for each in message.recipients()]
@@ -97,15 +98,34 @@ def to_content(message: EmailMessage, backend: type | None = None) -> Content:
     return content
 
 
-def for_recipients(content: Content, recipients: Sequence[str]) -> Content:
-    """Return a copy of the stored mail that is sent only to these addresses.
+def for_recipients(content: Content, recipients: Sequence[str]) -> list[Content]:
+    """Return the copies of the stored mail that an SMTP server sends only to these addresses.
 
-    Its visible ``To`` and ``Cc`` headers stay the same.
+    That is one copy, if there is any address. Its visible ``To`` and ``Cc`` headers stay the same.
     """
     __traceback_hide__ = True
     shown = {name.title(): ", ".join(content[name]) for name in ("to", "cc") if content[name]}
     only = {"to": [], "cc": [], "bcc": list(recipients), "recipients": list(recipients)}
-    return {**content, **only, "headers": {**shown, **content["headers"]}}
+    return [{**content, **only, "headers": {**shown, **content["headers"]}}] if recipients else []
+
+
+def addressed_to(content: Content, recipients: Sequence[str]) -> list[Content]:
+    """Return the copies of the stored mail that a mail service sends only to these addresses.
+
+    A service sends to everybody in the headers, and needs an address in ``to``. If none is left
+    there, each recipient gets a copy of her own, so that those in ``bcc`` do not see each other.
+    """
+    __traceback_hide__ = True
+    wanted = set(recipients)
+    lists = {
+        name: [each for each in content[name] or () if each in wanted]
+        for name in ("to", "cc", "bcc")
+    }
+    if lists["to"]:
+        return [{**content, **lists, "recipients": list(recipients)}]
+    return [
+        {**content, "to": [each], "cc": [], "bcc": [], "recipients": [each]} for each in recipients
+    ]
 
 
 class StoredEmail(EmailMultiAlternatives):
@@ -182,6 +202,24 @@ class _Verbatim(email.message.EmailMessage):
 
 def _state(message: Message) -> object:
     return [(each.items(), each.get_payload(decode=True)) for each in message.walk()]
+
+
+def _translated(message: EmailMessage) -> EmailMessage:
+    """Return a copy whose parts have no lazy texts. Anymail accepts them, but Django cannot render them."""
+    __traceback_hide__ = True
+    message = copy.copy(message)
+    message.body = _resolved(message.body)
+    message.attachments = list(map(_resolved, message.attachments))
+    if alternatives := getattr(message, "alternatives", None):
+        vars(message)["alternatives"] = list(map(_resolved, alternatives))
+    return message
+
+
+def _resolved(value: Any) -> Any:
+    __traceback_hide__ = True
+    if isinstance(value, tuple):  # Django has named tuples for alternatives and attachments.
+        return getattr(value, "_make", tuple)(map(_resolved, value))
+    return str(value) if isinstance(value, Promise) else value
 
 
 def _text(value: Any) -> str | None:

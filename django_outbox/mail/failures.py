@@ -7,6 +7,7 @@ The exceptions of optional packages are recognised by their names, so that none 
 from __future__ import annotations
 
 import errno
+import json
 import re
 import smtplib
 import socket
@@ -65,6 +66,15 @@ _PERMANENT_ERRORS: Final = frozenset(
 _UNREADABLE: Final = frozenset({"JSONDecodeError", "KeyError", "TypeError"})
 
 
+class UnexplainedRefusal(Receipt):
+    """The receipt for a refusal that blames neither a recipient nor the account.
+
+    It holds for one mail. If several mails get the same answer, ``Refusals`` suspects the account.
+    """
+
+    __slots__ = ()
+
+
 def is_permanent(answer: Answer) -> bool:
     """Return whether an SMTP answer refuses the mail for good (RFC 5321, section 4.2.1).
 
@@ -109,18 +119,37 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
     reason = f"the mail server refused {what}: {codes_of(answers)}"
     if any(map(_may_concern_account, answers)):
         return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
+    is_explained = what == "the recipients" or _ABOUT_THE_MAIL.match(_words(answers[0][1]))
+    kind = Receipt if is_explained else UnexplainedRefusal
     if all(map(is_permanent, answers)):
-        return Receipt(message_id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True)
-    return Receipt(message_id, Outcome.FAILED, reason, Cause.MAIL_DEFERRED)
+        return kind(message_id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True)
+    return kind(message_id, Outcome.FAILED, reason, Cause.MAIL_DEFERRED)
 
 
 def receipt_for_status(message_id: UUID, status: int, response: object) -> Receipt:
     """Return the receipt for a mail that a service did not accept, given its HTTP status and response."""
     body = getattr(response, "content", None)
     reason = f"the mail service answered {status} and did not accept the mail"
-    if status in _ACCOUNT_STATUSES or (isinstance(body, bytes) and _ACCOUNT_CODES.search(body)):
+    said = _words(str(response.get("Error", ""))) if isinstance(response, dict) else ""  # boto3
+    if (
+        status in _ACCOUNT_STATUSES
+        or (isinstance(body, bytes) and _ACCOUNT_CODES.search(body))
+        or _ABOUT_THE_ACCOUNT.search(said)
+    ):
         return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
-    return Receipt(message_id, Outcome.FAILED, reason)
+    # After an error of the server, the mail may have been sent, so its attempts must run out.
+    return (UnexplainedRefusal if status < 500 else Receipt)(message_id, Outcome.FAILED, reason)
+
+
+def json_body(response: object) -> Any:
+    """Return the JSON value in the body of an HTTP response, or None if it has none."""
+    __traceback_hide__ = True
+    try:
+        return (
+            response if isinstance(response, dict) else json.loads(getattr(response, "content", ""))
+        )
+    except (TypeError, ValueError, RecursionError):
+        return None
 
 
 def http_status(source: Any) -> int | None:
@@ -147,8 +176,11 @@ def _receipt_without_answer(message_id: UUID, error: Exception) -> Receipt:
             return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
     status = next(filter(None, map(http_status, _chain(error))), None)
     # The error of Amazon SES has no status, but Anymail parses its answer only after a success.
-    succeeded = 200 <= status < 300 if status else "parse_recipient_status" in _functions(error)
-    if succeeded and any(_class_names(each) & _UNREADABLE for each in _chain(error)):
+    was_parsing = "parse_recipient_status" in _functions(error)
+    succeeded = 200 <= status < 300 if status else was_parsing
+    is_unreadable = any(_class_names(each) & _UNREADABLE for each in _chain(error))
+    response = getattr(error, "response", None)
+    if succeeded and (is_unreadable or (was_parsing and not _reports_failure(json_body(response)))):
         # Each retry would probably send the mail again, but the answer may also be a proxy's.
         reason = (
             f"the mail service answered {status or '2xx'} with an unreadable body, so the mail may"
@@ -156,15 +188,34 @@ def _receipt_without_answer(message_id: UUID, error: Exception) -> Receipt:
         )
         return Receipt(message_id, Outcome.REJECTED, reason, is_permanent=True)
     if status:
-        return receipt_for_status(message_id, status, getattr(error, "response", None))
+        return receipt_for_status(message_id, status, response)
     return Receipt(message_id, Outcome.FAILED, reason)
+
+
+def _reports_failure(body: Any) -> bool:
+    """Return whether the body of a 2xx answer says that the service has accepted nothing."""
+    entries = body.get("BulkEmailEntryResults", [body]) if isinstance(body, dict) else body
+    return isinstance(entries, list) and all(
+        isinstance(each, dict)
+        and (
+            each.get("ErrorCode")  # Postmark
+            or each.get("success") is False  # Mailtrap
+            or each.get("status") in ("error", "parameter-error")  # Postal
+            or each.get("Status", "SUCCESS") != "SUCCESS"  # Amazon SES
+        )
+        for each in entries
+    )
+
+
+def _words(text: bytes | str) -> str:
+    """Return the text of an answer in lowercase, without the addresses that it quotes."""
+    words = (text.decode("latin-1") if isinstance(text, bytes) else text).lower().split()
+    return " ".join(word for word in words if "@" not in word)
 
 
 def _may_concern_account(answer: Answer) -> bool:
     """Return whether an SMTP answer reports a used-up quota, demands a login or ends the session."""
-    code, text = answer
-    words = (text.decode("latin-1") if isinstance(text, bytes) else text).lower().split()
-    text = " ".join(word for word in words if "@" not in word)
+    code, text = answer[0], _words(answer[1])
     return code in (_SHUTTING_DOWN, *_LOGIN_CODES) or bool(
         _ABOUT_THE_ACCOUNT.search(text) and not _ABOUT_THE_MAIL.match(text)
     )

@@ -27,19 +27,25 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import Traceback, class_name
 from django_outbox.mail.backend import store_mail
 from django_outbox.mail.connection import Connection
-from django_outbox.mail.content import Content, StoredEmail, for_recipients
+from django_outbox.mail.content import Content, StoredEmail, addressed_to, for_recipients
 from django_outbox.mail.failures import (
-    Answer,
+    UnexplainedRefusal,
     codes_of,
-    http_status,
     is_permanent,
     outage_reason,
     receipt_for,
-    receipt_for_status,
 )
 from django_outbox.mail.mailers import real_backend
 from django_outbox.mail.recipients import take_tags
 from django_outbox.mail.refusals import Refusals
+from django_outbox.mail.services import (
+    PERMANENT,
+    has_recorded_statuses,
+    receipt_after_return,
+    receipt_for_recipients,
+    refused_recipients,
+    was_accepted,
+)
 from django_outbox.messages import Message
 from django_outbox.packed_messages import read_document
 from django_outbox.parts import DEFAULT_MAILER
@@ -51,8 +57,6 @@ logger = logging.getLogger("django_outbox.mail")
 
 #: The connection stays open for this long after a mail, in case another one follows.
 _IDLE_SECONDS = 1.0
-#: The statuses of a recipient with which Anymail says that the service may deliver the mail.
-_ACCEPTED = frozenset({"sent", "queued"})
 
 
 class MailPublisher(InProcessPublisher):
@@ -131,7 +135,9 @@ class MailPublisher(InProcessPublisher):
         __traceback_hide__ = True
         try:
             with in_tenant_of(message):
-                return self._send(message, read_document(message))
+                return self._refusals.make_way(message) or self._send(
+                    message, read_document(message)
+                )
         except (DecryptionFailed, KeyDestroyed) as error:
             return Receipt(message.id, Outcome.REJECTED, str(error), is_permanent=True)
         except (KeyringError, DatabaseError) as error:
@@ -157,7 +163,7 @@ class MailPublisher(InProcessPublisher):
         except Exception as error:  # A backend can raise anything.
             return Receipt(message.id, Outcome.BROKER_DOWN, outage_reason(error))
         receipt = self._attempt(connection, message, mail, content)
-        if receipt.cause is Cause.MAIL_ACCOUNT:
+        if receipt.cause is Cause.MAIL_ACCOUNT or isinstance(receipt, UnexplainedRefusal):
             return self._refusals.judge(message, receipt)
         if receipt.outcome is Outcome.CONFIRMED:
             self._refusals.accepted(message)
@@ -172,16 +178,16 @@ class MailPublisher(InProcessPublisher):
         try:
             refused = connection.send(mail)
         except Exception as error:
-            if _was_accepted(mail):
-                # One of Anymail's post_send receivers has failed. A retry would repeat the mail.
-                logger.error(
-                    "The mail %s was sent, but its backend then raised %s.\n%s",
-                    message.id,
-                    class_name(error),
-                    Traceback(error),
-                    extra={"event": "signal_receiver_failed", "error": class_name(error)},
-                )
-                return Receipt(message.id, Outcome.CONFIRMED)
+            if was_accepted(mail):  # A retry would repeat the mail.
+                if has_recorded_statuses(mail):  # One of Anymail's post_send receivers has failed.
+                    logger.error(
+                        "The mail %s was sent, but its backend then raised %s.\n%s",
+                        message.id,
+                        class_name(error),
+                        Traceback(error),
+                        extra={"event": "signal_receiver_failed", "error": class_name(error)},
+                    )
+                return _after_answer(message, mail, content, is_sent=True)
             self.close()
             failed = Failed(Failure.RAISED, class_name(error), report=report_of(error))
             store_failure(MAIL_BACKEND, message, failed)
@@ -196,8 +202,11 @@ class MailPublisher(InProcessPublisher):
                 )
             return receipt_for(message.id, error)
         if refused:
-            _store_for_refused(message, content, refused)
-        return _receipt_after_return(message, mail, is_sent=refused is not None)
+            permanent = [address for address, answer in refused.items() if is_permanent(answer)]
+            temporary = [address for address in refused if address not in permanent]
+            copies = for_recipients(content, permanent), for_recipients(content, temporary)
+            _store_for_refused(message, *copies, codes_of(refused.values()))
+        return _after_answer(message, mail, content, is_sent=refused is not None)
 
     def _connect(self, mailer: str) -> Connection:
         wanted = (mailer, current_tenant())
@@ -211,68 +220,42 @@ class MailPublisher(InProcessPublisher):
         return self._connection
 
 
-def _statuses(mail: StoredEmail) -> set[str]:
-    """Return the statuses that Anymail has recorded for the recipients. Other backends record none."""
-    return set(getattr(getattr(mail, "anymail_status", None), "status", None) or ())
+def _after_answer(
+    message: Message, mail: StoredEmail, content: Content, *, is_sent: bool
+) -> Receipt:
+    """Return the receipt for the answer of a service, and store copies for the recipients it refused."""
+    __traceback_hide__ = True
+    refused = refused_recipients(mail, content["recipients"])
+    if refused and refused.keys() >= set(content["recipients"]):
+        return receipt_for_recipients(message.id, refused)  # Each copy would lead to another.
+    if refused:
+        permanent = [address for address, status in refused.items() if status in PERMANENT]
+        temporary = [address for address in refused if address not in permanent]
+        copies = addressed_to(content, permanent), addressed_to(content, temporary)
+        _store_for_refused(message, *copies, ", ".join(sorted(set(refused.values()))))
+    return receipt_after_return(message.id, mail, is_sent=is_sent)
 
 
-def _http_status(mail: StoredEmail) -> int:
-    """Return the status of the response that Anymail has recorded, or 200 if there is none."""
-    return http_status(getattr(getattr(mail, "anymail_status", None), "esp_response", None)) or 200
+def _store_for_refused(
+    message: Message, permanent: Sequence[Content], temporary: Sequence[Content], answers: str
+) -> None:
+    """Store the copies of a partly accepted mail for the refused recipients, and log a warning.
 
-
-def _was_accepted(mail: StoredEmail) -> bool:
-    """Return whether Anymail reports that the service has accepted the mail for any recipient.
-
-    It reports ``unknown`` for a recipient that the answer does not mention, even if the answer is an error.
-    """
-    statuses = _statuses(mail)
-    return bool(statuses & _ACCEPTED) or ("unknown" in statuses and _http_status(mail) < 400)
-
-
-def _receipt_after_return(message: Message, mail: StoredEmail, *, is_sent: bool) -> Receipt:
-    """Return the receipt for a mail whose backend raised no exception."""
-    anymail, statuses = getattr(mail, "anymail_status", None), _statuses(mail)
-    if anymail is not None and not _was_accepted(mail):
-        # Anymail counts some refused mails as sent, as after a 400 from Mailjet or a 422 from Postmark.
-        status = _http_status(mail)
-        if status >= 400 and statuses & {"invalid", "rejected"}:
-            reason = (
-                f"the mail service answered {status} and refused the mail because of a recipient"
-            )
-            return Receipt(
-                message.id, Outcome.REJECTED, reason, Cause.MAIL_REFUSED, is_permanent=True
-            )
-        if status >= 400 or "failed" in statuses:
-            return receipt_for_status(message.id, status, anymail.esp_response)
-    if is_sent:
-        return Receipt(message.id, Outcome.CONFIRMED)
-    if anymail is not None and anymail.esp_response is None:
-        return Receipt(message.id, Outcome.EXPIRED, "a pre_send receiver has cancelled the mail")
-    return Receipt(message.id, Outcome.FAILED, "the mail backend has sent nothing")
-
-
-def _store_for_refused(message: Message, content: Content, refused: Mapping[str, Answer]) -> None:
-    """Store copies of a partly accepted mail for only the refused recipients, and log a warning.
-
-    The other recipients thus get no second mail. Temporarily and permanently refused recipients get
-    separate copies, so that only the copy for the latter is marked as dead if the server answers in
+    The other recipients thus get no second mail. Temporarily and permanently refused recipients have
+    separate copies, so that only those for the latter are marked as dead if the server answers in
     the same way again. If a database, encryption or size error prevents storing the copies, they
     are lost, and the warning says so.
     """
     __traceback_hide__ = True
-    permanent = [address for address, answer in refused.items() if is_permanent(answer)]
-    temporary = [address for address in refused if address not in permanent]
-    copies = ((permanent, timedelta(0)), (temporary, outbox_settings().mail.retry.base))
     database = database_for(outbox_alias())
+    delayed = ((permanent, timedelta(0)), (temporary, outbox_settings().mail.retry.base))
 
     def store() -> None:
         with database.transaction():
-            for addresses, delay in copies:
-                if addresses:
-                    copy = for_recipients(content, addresses)
+            for copies, delay in delayed:
+                for copy in copies:
                     # A search for them must find the copy, and not a mail that seems to be sent.
-                    tagged = take_tags(message.id, addresses, database.alias)
+                    tagged = take_tags(message.id, copy["recipients"], database.alias)
                     store_mail(database, message.payload["mailer"], copy, tagged, delay)
 
     outcome = "A copy for them was stored"
@@ -281,11 +264,12 @@ def _store_for_refused(message: Message, content: Content, refused: Mapping[str,
             database.retrying(store)
     except (DatabaseError, EncryptionError, MessageTooLarge) as error:
         outcome = f"They will not get the mail, because storing a copy raised {class_name(error)}"
+    count = sum(len(copy["recipients"]) for copy in (*permanent, *temporary))
     logger.warning(
         "The mail server accepted the mail %s, but refused %d of its recipients (%s). %s.",
         message.id,
-        len(refused),
-        codes_of(refused.values()),
+        count,
+        answers,
         outcome,
-        extra={"event": "recipients_refused", "message_id": str(message.id), "count": len(refused)},
+        extra={"event": "recipients_refused", "message_id": str(message.id), "count": count},
     )

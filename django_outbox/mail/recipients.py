@@ -171,13 +171,11 @@ def _write_tags(row: OutboxMessageQuerySet, headers: dict[str, Any], tags: set[s
 
 def _tags(keys: Iterable[Key], addresses: Iterable[str]) -> set[str]:
     __traceback_hide__ = True
-    normalised = set(filter(None, map(_normalised, addresses)))
-    return {
-        f"{key.kid}:{blind_tag(key.secret, _CONTEXT, each)}" for key in keys for each in normalised
-    }
+    texts = set(filter(None, map(normalised, addresses)))
+    return {f"{key.kid}:{blind_tag(key.secret, _CONTEXT, each)}" for key in keys for each in texts}
 
 
-def _normalised(address: str) -> str:
+def normalised(address: str) -> str:
     """Return the address without its display name, in lowercase and with its domain in ASCII."""
     __traceback_hide__ = True
     text = address.encode(errors="replace").decode().strip()

@@ -3,6 +3,8 @@
 An answer such as 429 does not say which, so it counts no attempt at first. If another mail is then accepted,
 the refused mails are *singled out*, and their further refusals count. That verdict is the ``last_cause`` of
 their rows, so that other relays and later runs of ``outbox_relay --once`` know it.
+
+Any other refusal of a whole mail is treated in the same way once several mails have got the same answer.
 """
 
 from __future__ import annotations
@@ -11,21 +13,27 @@ from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
+from datetime import timedelta
 from typing import Final
 from uuid import UUID
 
 from django.db import Error as DatabaseError
-from django.db.models import QuerySet
 
 from django_outbox.causes import Cause
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.mail.failures import UnexplainedRefusal
 from django_outbox.messages import Message
-from django_outbox.models import OutboxMessage
+from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.tenants import current_tenant
 
-#: After this many refusals in a row, the circuit breaker opens and makes the relay wait.
+#: After this many refusals in a row, the circuit breaker opens and makes the relay wait, unless new mail is due.
 _STREAK: Final = 10
+#: If this many mails have got the same unexplained refusal, it may concern the account.
+_ALIKE: Final = 3
+#: A dead mail counts among those for this long.
+_RECENT: Final = timedelta(days=1)
 #: The most mails whose verdict is changed at once.
 _AT_ONCE: Final = 500
 
@@ -41,17 +49,39 @@ class Refusals:
             lambda: deque(maxlen=_AT_ONCE)
         )
         self._streak = 0
+        self._reason = ""
+
+    def make_way(self, message: Message) -> Receipt | None:
+        """Return a receipt that postpones a refused mail without a request, if new mail waits behind it.
+
+        Return None if the mail should be tried.
+        """
+        if (
+            len(self._refused.get((message.topic, current_tenant()), ())) >= _STREAK
+            and _last_cause(message) == Cause.MAIL_ACCOUNT
+            and _is_new_mail_due(message)
+        ):
+            return Receipt(message.id, Outcome.POSTPONED, self._reason, Cause.MAIL_ACCOUNT)
+        return None
 
     def judge(self, message: Message, receipt: Receipt) -> Receipt:
         """Return the final receipt for a mail whose refusal may concern the whole account."""
         account = (message.topic, current_tenant())
         if not self._refused.get(account) and _last_cause(message) == Cause.MAIL_SINGLED_OUT:
             reason = f"{receipt.reason}, although other mail is accepted"
+            if receipt.is_permanent:
+                return replace(receipt, reason=reason, cause=Cause.MAIL_SINGLED_OUT)
             return Receipt(message.id, Outcome.FAILED, reason, Cause.MAIL_SINGLED_OUT)
+        if isinstance(receipt, UnexplainedRefusal) and not _suspects_account(message, receipt):
+            return receipt
         self._refused[account].append(message.id)
-        self._streak += 1
+        self._streak, self._reason = self._streak + 1, receipt.reason
+        # A wait would delay new mail, which may be accepted: it may have another sender, for example.
+        if self._streak < _STREAK or _is_new_mail_due(message):
+            return Receipt(message.id, Outcome.POSTPONED, receipt.reason, Cause.MAIL_ACCOUNT)
         # The other refused mails are postponed, so the relay gets further after each wait.
-        return receipt if self._streak % _STREAK else replace(receipt, outcome=Outcome.BROKER_DOWN)
+        self._streak = 0
+        return Receipt(message.id, Outcome.BROKER_DOWN, receipt.reason, Cause.MAIL_ACCOUNT)
 
     def accepted(self, message: Message) -> None:
         """Record that a mail was accepted, and draw the conclusion for the refused mails."""
@@ -67,8 +97,33 @@ class Refusals:
                 _change(rows, Cause.MAIL_ACCOUNT, Cause.MAIL_SINGLED_OUT)
 
 
-def _waiting(message: Message) -> QuerySet[OutboxMessage]:
-    return OutboxMessage.objects.using(outbox_alias()).pending().filter(topic=message.topic)
+def _of_mailer(message: Message) -> OutboxMessageQuerySet:
+    return OutboxMessage.objects.using(outbox_alias()).filter(topic=message.topic)
+
+
+def _waiting(message: Message) -> OutboxMessageQuerySet:
+    return _of_mailer(message).pending()
+
+
+def _is_new_mail_due(message: Message) -> bool:
+    """Return whether another mail of this mailer is due that has never been tried."""
+    with suppress(DatabaseError):
+        new = _waiting(message).ready().filter(last_cause="").exclude(message_id=message.id)
+        # From the end of the queue, because the refused mails are at its head.
+        return new.order_by("-available_at").values_list("pk").first() is not None
+    return False
+
+
+def _suspects_account(message: Message, receipt: Receipt) -> bool:
+    """Return whether other mails have got the same refusal, or are about to show if they do."""
+    if receipt.is_permanent and _is_new_mail_due(message):
+        return True  # Otherwise the first mails of a backlog would be dead before the rule applies.
+    alike = _of_mailer(message).filter(last_error__contains=receipt.reason)
+    alike = alike.exclude(message_id=message.id).exclude(last_cause=Cause.MAIL_SINGLED_OUT.value)
+    with suppress(DatabaseError):
+        recent = (alike.pending(), alike.dead().filter(available_at__gt=DatabaseNow() - _RECENT))
+        return 1 + sum(len(each.values_list("pk")[:_ALIKE]) for each in recent) >= _ALIKE
+    return False
 
 
 def _last_cause(message: Message) -> str | None:
@@ -78,7 +133,7 @@ def _last_cause(message: Message) -> str | None:
     return None
 
 
-def _change(rows: QuerySet[OutboxMessage], old: Cause, new: Cause) -> None:
+def _change(rows: OutboxMessageQuerySet, old: Cause, new: Cause) -> None:
     # The ids are read first, so that the update locks no other rows.
     ids: Sequence[int] = list(rows.filter(last_cause=old.value).values_list("pk", flat=True))
     for start in range(0, len(ids), _AT_ONCE):

@@ -6,7 +6,7 @@ for each consumer, and ``messages`` decrypts the webhook for it. ``senders`` rea
 
 from django_outbox.webhooks.incoming.messages import IncomingWebhook
 from django_outbox.webhooks.incoming.slack import Slack
-from django_outbox.webhooks.incoming.twilio import Twilio
+from django_outbox.webhooks.incoming.twilio import Twilio, TwilioMessaging
 from django_outbox.webhooks.incoming.verifiers import (
     GitHub,
     Shopify,
@@ -25,6 +25,7 @@ __all__ = [
     "StandardWebhooks",
     "Stripe",
     "Twilio",
+    "TwilioMessaging",
     "Verifier",
     "WebhookRequest",
     "webhook_view",

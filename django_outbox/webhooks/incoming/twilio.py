@@ -100,6 +100,18 @@ class Twilio(Verifier):
         return replace(request, headers=headers)
 
 
+class TwilioMessaging(Twilio):
+    """The verifier for Twilio that gives each status callback of a message a type such as ``message.read``.
+
+    On WhatsApp, some of these callbacks also have the field ``EventType``, which ``Twilio`` prefers.
+    """
+
+    def event_type(self, request: WebhookRequest) -> str:
+        """Return ``message.`` and the field ``MessageStatus``. Without it, return what ``Twilio`` does."""
+        status = None if _body_hash(request) else request.form.get("MessageStatus")
+        return f"message.{status}" if status else super().event_type(request)
+
+
 def _body_hash(request: WebhookRequest) -> str:
     """Return the hash of a JSON body, which Twilio adds to the signed URL. A form has none."""
     return parse_qs(urlsplit(request.url).query).get("bodySHA256", [""])[0]

@@ -97,6 +97,21 @@ def test_each_status_of_a_twilio_message_is_one_event(client, handled):
     assert (handled[0].payload["Body"], handled[0].payload["Media"]) == ("Grüße & a+b", ["b", "a"])
 
 
+@pytest.mark.parametrize(
+    ("verifier", "receipt"), [("Twilio", "READ"), ("TwilioMessaging", "message.read")]
+)
+def test_the_verifier_decides_the_type_of_a_whatsapp_receipt(
+    client, handled, senders, verifier, receipt
+):
+    senders["twilio"]["VERIFIER"] = f"{PACKAGE}.{verifier}"
+    for body in ("MessageStatus=read&EventType=READ", "EventType=onMessageAdded", SMS):
+        client.post(
+            "/twilio/", body, FORM, headers=twilio_headers("http://testserver/twilio/", body)
+        )
+    Outbox().drain()
+    assert [each.event_type for each in handled] == [receipt, "onMessageAdded", "message.received"]
+
+
 def test_twilio_can_send_a_query_or_json_and_sign_with_sha256(client, handled):
     path = f"/twilio/?{SMS}"
     assert client.get(path, headers=twilio_headers(f"http://testserver{path}")).status_code == 200

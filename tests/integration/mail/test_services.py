@@ -412,7 +412,7 @@ def test_a_backlog_survives_an_outage_and_a_rate_limit(service):
         send()
     outage = RelayWithMail()
     outage.drain()
-    assert (outage.is_any_broker_down, len(service.requests)) == (True, 10)
+    assert (outage.is_any_broker_down, len(service.requests)) == (True, 12)
     assert states() == [("pending", 0)] * 12
     for _ in range(7):
         allowed[:] = [True, True, False]
