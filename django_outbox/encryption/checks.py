@@ -17,6 +17,7 @@ from django import db
 from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage
+from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections, router, transaction
 from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 
@@ -27,10 +28,13 @@ from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState
-from django_outbox.encryption.keys.report import find_unreadable
+from django_outbox.encryption.keys.report import find_unreadable, unreadable
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
 from django_outbox.encryption.rotation import FieldSource
+from django_outbox.encryption.scanning.locations import Location, table_identity, tenants_to_check
+from django_outbox.encryption.scanning.survey import tables_of
 from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.rotation import SubjectKeySource
 
 
 def register() -> None:
@@ -116,12 +120,22 @@ def check_fingerprints(
         if not provider.local:
             found += messages
     found += _check_topic_keys(local=False)
-    for alias in databases:
+    seen: set[Any] = set()
+    for location in _locations(databases):
         # If the table of fingerprints does not exist yet, nothing has been encrypted.
-        with suppress(db.Error):
-            found += _check_known_keys(rings, alias)
-        found += _check_keys_of_values(rings, alias)
+        with suppress(db.Error), location.entered():
+            found += [m for m in _check_known_keys(rings, location.alias) if m not in found]
+        with suppress(db.Error), location.entered():
+            found += _check_keys_of_values(rings, location, seen)
     return found
+
+
+def _locations(databases: Sequence[str]) -> list[Location]:
+    """Return each of the databases without a tenant, and with each tenant."""
+    try:
+        return [Location(alias, tenant) for tenant in tenants_to_check() for alias in databases]
+    except ImproperlyConfigured:
+        return []  # The check E051 reports a wrong OUTBOX_TENANTS.
 
 
 def _is_open_to_all(provider: FileKeys) -> bool:
@@ -188,32 +202,48 @@ def _check_known_keys(rings: list[Keyring], alias: str) -> Iterator[CheckMessage
                 yield _message("E012", f"Keyring {error}", hint)
 
 
-def _check_keys_of_values(rings: list[Keyring], alias: str) -> Iterator[CheckMessage]:
-    """Report stored values whose key is missing from the keyring or has been replaced."""
+def _check_keys_of_values(
+    rings: list[Keyring], location: Location, seen: set[Any]
+) -> Iterator[CheckMessage]:
+    """Report stored values whose key is missing from the keyring or has been replaced.
+
+    ``seen`` collects the tables that have been inspected, because tenants may share them.
+    """
+    alias, where = location.alias, f" ({location})" if location.tenant else ""
     by_name = {ring.name: ring for ring in rings}
     try:
-        if not fingerprints.keys_are_missing(rings, alias):
-            return
+        is_missing = fingerprints.keys_are_missing(rings, alias)
     except db.Error:
         return  # The database is unreachable, which other checks report.
     for source in rotation.sources():
+        # Restoring one table or tenant brings back persons' keys under a key that the database has
+        # recorded as destroyed, so they are counted even if no key is missing.
+        may_be_restored = isinstance(source, SubjectKeySource) and conf.SUBJECTS in by_name
         try:
-            if not rotation.is_on(source, alias):
+            if not ((is_missing or may_be_restored) and rotation.is_on(source, alias)):
                 continue
+            if (tables := (source.name, frozenset(tables_of(source, alias)))) in seen:
+                continue
+            seen.add(tables)
             with transaction.atomic(using=alias):
-                unreadable = find_unreadable(source, alias, rings)
+                if is_missing:
+                    found = find_unreadable(source, alias, rings)
+                else:
+                    found = list(
+                        unreadable(source.name, Location(alias), source.census(alias), by_name)
+                    )
         except db.Error:
             continue  # A pending migration creates the table or column.
-        for each in unreadable:
+        for each in found:
             key = by_name[each.keyring].keys.get(each.kid)
             if key is not None and key.state is KeyState.DISABLED:
                 hint = (
                     "This is expected for a disabled key. If you need the values, change the"
                     " key's state to retired."
                 )
-                yield _message("W005", str(each), hint)
+                yield _message("W005", f"{each}{where}", hint)
             else:
-                yield _message("E013", str(each), _hint_for_missing_key(each.keyring, key))
+                yield _message("E013", f"{each}{where}", _hint_for_missing_key(each.keyring, key))
 
 
 def _hint_for_missing_key(ring: str, key: Key | None) -> str:
@@ -486,25 +516,43 @@ def check_stored(
     sealed_for = _recorded_contexts(partial(_field_in, planned))
     known = {field.seal_context for field in _fields_in(loader.disk_migrations.values())}
     found: list[CheckMessage] = []
-    for alias in databases:
+    states: dict[frozenset[Any], Any] = {}
+    seen: set[tuple[Any, tuple[str, ...]]] = set()
+    for location in _locations(databases):
+        alias = location.alias
         # Other checks and commands report a missing database, table, column or key.
-        with suppress(DatabaseError):
-            applied = MigrationLoader(connections[alias], ignore_no_migrations=True)
-            done = applied.graph.nodes.keys() & applied.applied_migrations.keys()
-            # Pass only the latest migrations, because Django collects the ancestors of each one.
-            children = {node: applied.graph.node_map[node].children for node in done}
-            last = [node for node in done if not any(c.key in done for c in children[node])]
-            state = applied.project_state(last) if last else None
+        with suppress(DatabaseError), location.entered():
+            state = _applied_state(alias, states)
             sealed_for |= _recorded_contexts(partial(_field_before_move, state, planned))
             for field in fields:
                 source = FieldSource(field)
                 with suppress(DatabaseError, EncryptionError), transaction.atomic(using=alias):
+                    if (table := (field, table_identity(field.model, alias))) in seen:
+                        continue
+                    seen.add(table)
                     context = _context_of_values(source, alias, known)
                     if context is not None:
                         sealed_for[field] = context
                     elif field.blind_index is not None:
-                        found += _check_tags(field.blind_index, source, alias, state)
+                        tags = _check_tags(field.blind_index, source, alias, state)
+                        found += [each for each in tags if each not in found]
     return [*_wrong_contexts(sealed_for), *found]
+
+
+def _applied_state(alias: str, states: dict[frozenset[Any], Any]) -> Any:
+    """Return the models as the applied migrations have left them. ``states`` caches the results."""
+    from django.db.migrations.loader import MigrationLoader
+    from django.db.migrations.recorder import MigrationRecorder
+
+    recorded = frozenset(MigrationRecorder(connections[alias]).applied_migrations())
+    if recorded not in states:
+        applied = MigrationLoader(connections[alias], ignore_no_migrations=True)
+        done = applied.graph.nodes.keys() & applied.applied_migrations.keys()
+        # Pass only the latest migrations, because Django collects the ancestors of each one.
+        children = {node: applied.graph.node_map[node].children for node in done}
+        last = [node for node in done if not any(c.key in done for c in children[node])]
+        states[recorded] = applied.project_state(last) if last else None
+    return states[recorded]
 
 
 def check_recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> list[CheckMessage]:

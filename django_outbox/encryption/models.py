@@ -107,6 +107,33 @@ class SubjectKey(models.Model):
         return self.subject
 
 
+class KeyMove(models.Model):
+    """A record that ``outbox_reencrypt`` moved values of a field from one person's key to another.
+
+    Older copies of the values still use the old key, so the report of an erasure names it.
+    """
+
+    # A hash of the other columns, so that dumps of different ages can be loaded over each other.
+    id = models.CharField(primary_key=True, max_length=32)
+    old_key = models.CharField(_("old key"), max_length=32)
+    new_key = models.CharField(_("new key"), max_length=32)
+    field = models.TextField(_("field"))
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        app_label = "django_outbox_encryption"
+        verbose_name = _("key move")
+        verbose_name_plural = _("key moves")
+        default_permissions = ()
+        indexes = [
+            models.Index(name="django_outbox_move_old", fields=["old_key"]),
+            models.Index(name="django_outbox_move_new", fields=["new_key"]),
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.field} {self.old_key} {self.new_key}"
+
+
 class DatabaseAddress(models.Model):
     """An address that this database has had, or that the database it was copied from has had.
 

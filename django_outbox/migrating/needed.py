@@ -98,6 +98,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.taskrun",
         "django_outbox_encryption.exportedkey",
         "django_outbox_encryption.keyfingerprint",
+        "django_outbox_encryption.keymove",
         "django_outbox_webhooks.attempt",
         "django_outbox_webhooks.declaredevent",
         "django_outbox_webhooks.ownerdeletion",

@@ -111,19 +111,28 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         rows. Nothing has changed, and the message says how to resolve the doubt.
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
     """
-    subject, using = Subject.of(subject), subject_keys.keys_alias()
+    return erase_in_tenant(Subject.of(subject), dry_run=dry_run, is_repeat=False)
+
+
+def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Erasure:
+    """Erase a person of the active tenant. With ``is_repeat``, they were erased before a restore."""
+    using = subject_keys.keys_alias()
     subject_keys.refuse_database(using)
     journal.storage()
     report = Erasure(subject, dry_run)
     with transaction.atomic(using=using):
         rows = _rows_of(subject, using, lock=not dry_run)
-        is_erased = _person(subject, rows, using).is_erased
+        is_erased, is_restored = _person(subject, rows, using).is_erased, False
         if not dry_run and subject_erasing.has_listeners(SubjectKey):
             # Receivers must not act on an erasure that is then refused.
             plan = Erasure(subject, dry_run=True, had_key=any(row.wrapped for row in rows))
             _clean_if_possible(_person(subject, rows, using), rows, plan)
-            if plan.erased or not is_erased:
-                subject_erasing.send(SubjectKey, subject=subject, using=using, is_repeat=is_erased)
+            is_restored = is_erased and bool(plan.erased)
+            if is_restored or not is_erased:
+                if (made := erasures_made.get()) is not None:  # A receiver may raise SubjectErased.
+                    made.append(partial(subject_keys.is_erased, subject))
+                is_repeat = is_repeat or is_erased
+                subject_erasing.send(SubjectKey, subject=subject, using=using, is_repeat=is_repeat)
                 rows = _rows_of(subject, using, lock=True)  # A receiver may have created a key.
         is_new = not rows and not dry_run
         if is_new:
@@ -138,6 +147,10 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         _clean_if_possible(person, rows, report)
         if not dry_run:
             record_on_commit(rows, using, report)
+            if is_restored or (is_erased and report.erased):
+                # The receivers have to clear what a restore has brought back with these values.
+                family = subject_keys.family_of(rows[-1].id)
+                living = [row for row in rows if subject_keys.family_of(row.id) == family]
             destroy(rows if is_new else living, using)
         report_uncovered(person, report)
     report.not_reached |= never_reached(rows)

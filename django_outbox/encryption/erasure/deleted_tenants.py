@@ -11,6 +11,7 @@ from contextlib import suppress
 from datetime import UTC, datetime
 
 from django.db import transaction
+from django.db.models import QuerySet
 from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption import conf
@@ -23,21 +24,36 @@ from django_outbox.encryption.erasure import (
     record_on_commit,
 )
 from django_outbox.encryption.erasure.places import Erasure, Person
-from django_outbox.encryption.exceptions import DecryptionFailed, KeyDestroyed
+from django_outbox.encryption.exceptions import DecryptionFailed, ErasureRefused, KeyDestroyed
+from django_outbox.encryption.fields import encrypted_fields
+from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
+from django_outbox.encryption.scanning.locations import (
+    every_tenant,
+    has_table,
+    in_tenant,
+    is_configured,
+    table_identity,
+)
+from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.keys import in_chunks, key_rows, keys_alias
+from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
+from django_outbox.encryption.subjects.fields import rows_with_keys
+from django_outbox.encryption.subjects.keys import (
+    RETIRED,
+    has_keys,
+    in_chunks,
+    key_rows,
+    keys_alias,
+)
 from django_outbox.encryption.tenancy import UnknownTenant
-
-_RETIRED = " (retired "
 
 
 def is_retired_name(stored: str, name: str) -> bool:
     """Return whether a key with the tenant ``stored`` is of a deleted tenant that had this name."""
-    return stored.startswith(name + _RETIRED)
+    return stored.startswith(name + RETIRED)
 
 
 def retire_keys(name: str) -> int:
@@ -50,9 +66,9 @@ def retire_keys(name: str) -> int:
     if conf.encryption_settings().erasure_journal and is_configured(using):
         # The deletion is committed by then, so an error is only logged.
         transaction.on_commit(lambda: _dismiss_erasures(name, using), using, robust=True)
-    if not _has_keys(using):
+    if not has_keys(using):
         return 0
-    retired, count = f"{name}{_RETIRED}{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ})", 0
+    retired, count = f"{name}{RETIRED}{datetime.now(UTC):%Y%m%dT%H%M%S.%fZ})", 0
     with transaction.atomic(using=using):
         ids = key_rows(using).filter(tenant=name).order_by("digest").values_list("pk", flat=True)
         for part in in_chunks(ids):
@@ -76,17 +92,12 @@ def _dismiss_erasures(name: str, using: str) -> None:
         return
     with in_tenant(None):
         shared: set[str] = set()
-        for part in in_chunks({each.key_id for each in entries}) if _has_keys(using) else ():
+        for part in in_chunks({each.key_id for each in entries}) if has_keys(using) else ():
             shared.update(key_rows(using).filter(pk__in=part).values_list("pk", flat=True))
         database = addresses.remember(using)
     for entry in entries:
         if entry.key_id not in shared and database.label not in entry.dismissed_by:
             entry.dismiss(database)
-
-
-def _has_keys(using: str) -> bool:
-    is_usable = is_configured(using) and subject_keys.database_problem(using) is None
-    return is_usable and has_table(SubjectKey, using)
 
 
 def move_key(row: SubjectKey, tenant: str, using: str) -> None:
@@ -118,7 +129,7 @@ def persons_of(name: str, subject: Subject | None = None) -> list[tuple[str, Sub
 
     If ``subject`` is given, return only that person. No tenant may be active.
     """
-    if not _has_keys(keys_alias()):
+    if not has_keys(keys_alias()):
         return []
     # The keys still have the name itself if the tenant was not retired, or if its schema was kept.
     plain = None if tenant_exists(name) else name
@@ -130,6 +141,32 @@ def persons_of(name: str, subject: Subject | None = None) -> list[tuple[str, Sub
         if (tenant == plain or is_retired_name(tenant, name))
         and (subject is None or stored == str(subject))
     ]
+
+
+def refuse_keys_in_use(keys: QuerySet[SubjectKey]) -> None:
+    """Raise ``ErasureRefused`` if the own tables of a living tenant need these deleted tenants' keys.
+
+    That is so after a tenant was restored, renamed or cloned. No tenant may be active.
+    """
+    living, shared = keys.exclude(wrapped=""), table_identity(SubjectKey, keys.db)
+    for tenant in filter(None, every_tenant()) if living.exists() else ():
+        with in_tenant(tenant):
+            if table_identity(SubjectKey, keys_alias()) != shared:
+                continue
+            for field in encrypted_fields():
+                if (
+                    not may_be_of_other_tenant(field.model)
+                    and has_table(field.model, keys.db)
+                    and not shows_another_field(field, keys.db)
+                    and rows_with_keys(field, living).exists()
+                ):
+                    raise ErasureRefused(
+                        f"the tenant {tenant!r} exists, and has values that are encrypted with the"
+                        " deleted tenant's keys, probably because it was restored, renamed or cloned."
+                        " These keys were not destroyed. Run outbox_reencrypt first, which gives the"
+                        " tenant's persons their own keys.",
+                        place=label_of(field),
+                    )
 
 
 def erase_person(tenant: str, subject: Subject, *, dry_run: bool, scrub: bool) -> Erasure:

@@ -17,23 +17,34 @@ from django_outbox.encryption.erasure import (
     addresses,
     clean,
     destroy,
-    erase,
+    erase_in_tenant,
     journal,
     subject_erasing,
 )
+from django_outbox.encryption.erasure.deleted_tenants import is_retired_name, refuse_keys_in_use
 from django_outbox.encryption.erasure.journal import Entry, in_tenant_if_known
+from django_outbox.encryption.erasure.leftovers import Leftover
 from django_outbox.encryption.erasure.places import Erasure, Person
+from django_outbox.encryption.erasure.uncovered import report_uncovered
 from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed, SubjectErased
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.keys import family_of, in_chunks, key_rows, keys_alias
+from django_outbox.encryption.subjects.keys import (
+    RETIRED,
+    family_of,
+    in_chunks,
+    key_rows,
+    keys_alias,
+)
 
 #: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
 #: after a restore, and that may belong to somebody else.
 ID_IN_USE = gettext_noop("id in use again")
+#: The name in ``Erasure.not_reached`` if a restored database has no trace of an erased person's id.
+NOT_FOUND = gettext_noop("other ids")
 
 
 @dataclass(slots=True, eq=False)
@@ -133,6 +144,27 @@ def _owner(family: list[SubjectKey]) -> str | None:
     return family[0].subject if family else None
 
 
+def without_keys_in_use(erasures: list[Undone]) -> tuple[list[Undone], list[str]]:
+    """Leave out the erasures of each deleted tenant whose keys a living tenant needs, and say why.
+
+    The backup may be from before ``outbox_reencrypt`` gave the living tenant its own keys.
+    """
+    by_tenant = defaultdict[str, list[Undone]](list)
+    for each in erasures:
+        if each.is_living and RETIRED in each.stored[0].tenant:
+            by_tenant[each.stored[0].tenant].append(each)
+    refused, reasons = set[Undone](), list[str]()
+    for of_tenant in by_tenant.values():
+        try:
+            with in_tenant(None):
+                for part in in_chunks(row.id for each in of_tenant for row in each.stored):
+                    refuse_keys_in_use(key_rows().filter(pk__in=part))
+        except ErasureRefused as error:
+            refused.update(of_tenant)
+            reasons.append(f"{error} Then run this command again.")
+    return [each for each in erasures if each not in refused], reasons
+
+
 def dismiss(erasure: Undone) -> None:
     """Record in the journal that another database's erasure does not apply to this database."""
     with in_tenant_if_known(erasure.entries[0].tenant):
@@ -153,8 +185,13 @@ def has_restored_data(erasure: Undone) -> bool:
     return report.had_key or bool(report.erased) or ID_IN_USE in report.not_reached
 
 
-def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
-    """Erase the family of these keys, which the journal or a fixture has as erased."""
+def repeat(
+    recorded: list[SubjectKey], *, dry_run: bool = False, has_leftovers: bool = False
+) -> Erasure:
+    """Erase the family of these keys, which the journal or a fixture has as erased.
+
+    With ``has_leftovers``, the signals are sent even if the keys are erased already.
+    """
     subject, tenant = Subject.of(recorded[0].subject), recorded[0].tenant
     report = Erasure(subject, dry_run, is_journalled=True)
     with in_tenant_if_known(tenant), transaction.atomic(using=(using := keys_alias())):
@@ -169,10 +206,14 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
         person = Person(subject, tenant, using, key_ids, is_current, is_erased=True)
         # If the tenant is deleted, receivers would take the subject for a person of no tenant.
         is_in_tenant = tenant == subject_keys.active_tenant()
-        announce = is_current and is_in_tenant and (report.had_key or not family)
-        if announce and not dry_run:
-            _send_erasing(person, family.values())
+        announce = is_current and is_in_tenant and (report.had_key or has_leftovers or not family)
+        has_values = announce and not dry_run and _send_erasing(person, family.values())
         clean(person, report)
+        if is_in_tenant and not (rows or family or has_values or report.erased):
+            report.not_reached[NOT_FOUND] = gettext(
+                "If the backup is from before the person got this id, their data is still there"
+                " under another id."
+            )
         if not dry_run:
             for row in recorded:
                 if row.id not in family:
@@ -180,10 +221,12 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
                 _take_over(family.setdefault(row.id, row), row)
             ordered = sorted(family.values(), key=lambda row: row.generation)
             destroy(ordered, using, announce=announce)
+        if announce and NOT_FOUND not in report.not_reached:
+            report_uncovered(person, report)
         # A key from begin_anew() has a higher generation, so this one was created after the restore.
         if any(row.wrapped and row.generation <= start for row in others):
             if has_uuid(subject) and is_in_tenant:
-                return erase(subject, dry_run=dry_run)
+                return erase_in_tenant(subject, dry_run=dry_run, is_repeat=True)
             report.not_reached[ID_IN_USE] = gettext(
                 "Data was stored under this id after the restore. A restore also resets sequences,"
                 " so the data may belong to another person. If it is the same person, erase them"
@@ -192,10 +235,29 @@ def repeat(recorded: list[SubjectKey], *, dry_run: bool = False) -> Erasure:
     return report
 
 
-def _send_erasing(person: Person, family: Collection[SubjectKey]) -> None:
+def repeat_leftover(leftover: Leftover, *, dry_run: bool) -> Erasure:
+    """Erase the values that a table has of a person whose keys are erased already."""
+    tenant, first = leftover.tenant, leftover.keys[0]
+    if tenant == first.tenant:
+        return repeat(leftover.keys, dry_run=dry_run, has_leftovers=True)
+    subject, key_ids = Subject.of(first.subject), frozenset(row.id for row in leftover.keys)
+    report = Erasure(subject, dry_run, is_journalled=True)
+    with in_tenant(tenant), transaction.atomic(using=(using := keys_alias())):
+        if is_retired_name(first.tenant, tenant) and not subject_keys.current_rows(
+            [subject], using
+        ):
+            # The tenant was deleted and restored, so the erasure is not known under its name.
+            report = erase_in_tenant(subject, dry_run=dry_run, is_repeat=True)
+        clean(Person(subject, tenant, using, key_ids, is_current=False, is_erased=True), report)
+    return report
+
+
+def _send_erasing(person: Person, family: Collection[SubjectKey]) -> bool:
+    """Send ``subject_erasing`` if it has receivers, and return whether they got values to erase."""
     if not subject_erasing.has_listeners(SubjectKey):
-        return
-    clean(person, Erasure(person.subject, dry_run=True))  # Raises if the erasure is refused.
+        return False
+    plan = Erasure(person.subject, dry_run=True)
+    clean(person, plan)  # Raises if the erasure is refused.
     for row in family:
         try:
             subject_keys.secret_of(row)
@@ -203,6 +265,7 @@ def _send_erasing(person: Person, family: Collection[SubjectKey]) -> None:
             # Receivers then read the values as erased, instead of failing on them.
             destroy([row], person.using, announce=False)
     subject_erasing.send(SubjectKey, subject=person.subject, using=person.using, is_repeat=True)
+    return bool(plan.erased)
 
 
 def _insert(row: SubjectKey, others: list[SubjectKey], start: int, using: str) -> None:

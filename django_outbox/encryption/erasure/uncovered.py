@@ -12,7 +12,7 @@ from typing import Any
 from django.apps import apps
 from django.core.exceptions import ValidationError
 from django.db import DatabaseError, router, transaction
-from django.db.models import CASCADE, Model, Q, QuerySet, TextField
+from django.db.models import Model, Q, QuerySet, TextField
 from django.db.models.functions import Cast
 from django.db.models.lookups import In, IsNull
 from django.utils.translation import gettext
@@ -31,6 +31,7 @@ _TEXT_TYPES = {
     *("GenericIPAddressField", "JSONField", "ArrayField", "HStoreField"),
 }
 _EMPTY = ["", "{}", "[]", "null", crypto.ERASED]
+_CASCADES = {"CASCADE", "DB_CASCADE"}
 #: How many foreign keys may lie between a row and the person.
 _DEPTH = 3
 
@@ -95,7 +96,7 @@ def _children(
         if relation.concrete or not relation.auto_created or relation.many_to_many:
             continue
         key, model = relation.field, relation.related_model
-        is_part = relation.on_delete is CASCADE or relation.one_to_one
+        is_part = getattr(relation.on_delete, "__name__", "") in _CASCADES or relation.one_to_one
         if model in path or not (any_key or is_part) or not key.concrete:
             continue
         having = {f"{key.attname}__in": parents.values(key.target_field.attname)}

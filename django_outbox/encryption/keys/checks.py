@@ -7,7 +7,6 @@ fingerprints may be missing, or ``migrate`` may have recorded them for the wrong
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from typing import Any
 
 from django.core import checks
@@ -22,7 +21,7 @@ from django_outbox.encryption.keys.report import undecryptable
 from django_outbox.encryption.scanning import locations, survey
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.schema_errors import is_missing_column
-from django_outbox.encryption.tenancy import configured, detected
+from django_outbox.encryption.tenancy import configured
 
 
 def register() -> None:
@@ -49,25 +48,12 @@ def check_values(
         return []  # The checks of the keyrings report it.
     found: list[CheckMessage] = []
     seen: set[tuple[str, frozenset[tuple[str, ...]]]] = set()
-    for tenant in _tenants():
+    for tenant in locations.tenants_to_check():
         with locations.in_tenant(tenant):
             for alias in filter(locations.is_configured, databases):
                 for source in rotation.sources():
                     found += _check_source(source, Location(alias, tenant), seen)
     return found
-
-
-def _tenants() -> list[str | None]:
-    """Return the tenants to check: only the active tenant if there is one, or else all tenants.
-
-    In the second case the list starts with None, which stands for data outside any tenant.
-    """
-    hook = detected()
-    if hook is not None and hook.current() is not None:
-        return [hook.current()]
-    with suppress(Error):  # The table of tenants does not exist before the first migrate.
-        return locations.every_tenant()
-    return [None]
 
 
 def _check_source(
@@ -86,8 +72,7 @@ def _check_source(
             yield _not_verified(source, location, "row-level security may hide rows")
         with transaction.atomic(using=alias):
             failed = undecryptable(source, location)
-        # The check E013 already reports keys that are missing according to the fingerprints, but it
-        # does not inspect each tenant's schema.
+        # The check E013 already reports keys that are missing according to the fingerprints.
         if failed and location.tenant is None:
             known = fingerprints.keys_are_missing([conf.keyring()], alias)
             failed = [] if known else failed

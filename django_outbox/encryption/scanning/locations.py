@@ -7,11 +7,11 @@ empty.
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import AbstractContextManager, nullcontext
+from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import DEFAULT_DB_ALIAS, DatabaseError, connections, router, transaction
+from django.db import DEFAULT_DB_ALIAS, DatabaseError, Error, connections, router, transaction
 from django.db.models import Model, QuerySet
 
 from django_outbox.encryption.schema_errors import is_missing_table
@@ -37,6 +37,19 @@ def every_tenant() -> list[str | None]:
     """Return ``[None, *tenant names]``, in which None stands for data outside any tenant."""
     hook = detected()
     return [None] if hook is None else [None, *hook.names()]
+
+
+def tenants_to_check() -> list[str | None]:
+    """Return the tenants to check: only the active tenant if there is one, or else all tenants.
+
+    In the second case the list starts with None, which stands for data outside any tenant.
+    """
+    hook = detected()
+    if hook is not None and hook.current() is not None:
+        return [hook.current()]
+    with suppress(Error):  # The table of tenants does not exist before the first migrate.
+        return every_tenant()
+    return [None]
 
 
 def in_tenant(name: str | None) -> AbstractContextManager[object]:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from functools import cache
 from typing import Any
 
 from django.core import checks
@@ -12,16 +13,17 @@ from django.db import Error, router
 from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddressField
 
 from django_outbox.encryption import conf
-from django_outbox.encryption.erasure import declared_kinds, journal, restores
+from django_outbox.encryption.erasure import declared_kinds, journal, leftovers, restores
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import database_identity
+from django_outbox.encryption.scanning.locations import database_identity, tenants_to_check
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import ids
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import subject_fields
 from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.tenancy import detected
 
 _AGAIN = "Run: manage.py outbox_erase --again"
 _RECIPE = 'See "Add a UUID to an existing table" in the guide "Erase a person".'
@@ -121,10 +123,14 @@ def check_journal(
     """
     if not databases or conf.settings_problems() or not conf.encryption_settings().erasure_journal:
         return []
-    if database_identity(subject_keys.keys_alias()) not in map(database_identity, databases):
+    if detected() is None and not _has_keys_in(databases, None):
         return []
     try:
-        entries = journal.entries()
+        # The database of the keys that belong to no tenant stands for all tenants.
+        is_checked = cache(
+            lambda tenant: _has_keys_in(databases, None) or _has_keys_in(databases, tenant)
+        )
+        entries = [each for each in journal.entries() if is_checked(each.tenant)]
         own, foreign = restores.undone(entries)
         living = [each for each in own if each.is_living] or _with_data(own)
         unknown = [each for each in own if not each.is_living and each not in living]
@@ -134,6 +140,12 @@ def check_journal(
     except Error:
         return []  # The database is down or not migrated, which other checks report.
     found = []
+    if entries and (count := _count_leftovers(filter(is_checked, tenants_to_check()))):
+        text = (
+            f"{count:,} erased persons have values or blind index tags in rows again, probably"
+            " because a table or a tenant was restored."
+        )
+        found.append(_message("W100", text, _AGAIN))
     if living:
         text = (
             f"{len(living):,} erased persons can be decrypted again, probably because a backup was"
@@ -158,6 +170,18 @@ def check_journal(
         text = f"{unrecorded:,} erasures are not in the journal, so a restore would undo them."
         found.append(_message("W089", text, f"Check the journal's storage. {_AGAIN}"))
     return found
+
+
+def _has_keys_in(databases: Sequence[str], tenant: str | None) -> bool:
+    with journal.in_tenant_if_known(tenant or ""):
+        return database_identity(subject_keys.keys_alias()) in map(database_identity, databases)
+
+
+def _count_leftovers(tenants: Iterable[str | None]) -> int:
+    try:
+        return len(leftovers.find(tenants, scan=False))
+    except (Error, ImproperlyConfigured):
+        return 0  # Migrations are pending, or other checks report the settings.
 
 
 def _with_data(undone: list[restores.Undone]) -> list[restores.Undone]:

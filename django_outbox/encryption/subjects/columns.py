@@ -32,14 +32,22 @@ from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
 from django_outbox.encryption.scanning.views import shows_another_field
-from django_outbox.encryption.subjects import Erased, Subject, history, ids
+from django_outbox.encryption.subjects import Erased, Subject, has_uuid, history, ids, moves
 from django_outbox.encryption.subjects.fields import subject_named
 from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.keys import database_problem, in_chunks, key_rows, secret_of
+from django_outbox.encryption.subjects.keys import (
+    RETIRED,
+    database_problem,
+    in_chunks,
+    key_rows,
+    secret_of,
+)
 from django_outbox.encryption.tenancy import detected
 
 #: The name in ``Erasure.not_reached`` for the keys of other persons that encrypted erased values.
 OTHER_KEYS = gettext_noop("other keys")
+#: The maximum number of persons or rows that a message lists.
+_NAMED = 20
 
 
 class _Owner(Enum):
@@ -138,6 +146,8 @@ class Columns:
             if _is_of_kind(field, person):
                 report.not_reached |= _not_reached(field, values, person)
         report.not_reached |= _other_keys(person, found)
+        for label, text in _moved_away(person).items():
+            report.not_reached[label] = f"{report.not_reached.get(label, '')} {text}".lstrip()
         if not report.dry_run:
             report.not_reached |= _left_in_views(person, views)
 
@@ -299,17 +309,42 @@ def _refuse_values_of_others(person: Person, found: _Found) -> None:
         if others := _of(values, _Owner.OTHER):
             if _is_of_kind(field, person):
                 why = "its row belongs to another person"
-                how = "encrypts each value with the key of the person in its row"
+                advice = (
+                    "If the values now describe that person, run outbox_reencrypt first, which"
+                    " encrypts each value with the key of the person in its row."
+                )
+                if _has_placeholder(subject_column(field)):
+                    advice = (
+                        "If on_delete gave the rows to a placeholder, do NOT re-encrypt them, because"
+                        f" the values would survive. Run update({field.name}=Erased()) on the rows"
+                        f" {_listed([each.pk for each in others])}, and erase again. {advice}"
+                    )
+                else:
+                    advice += (
+                        f" If that is only a placeholder, run update({field.name}=Erased()) on the"
+                        " rows instead."
+                    )
             else:
                 why = "the field no longer names this kind of subject"
-                how = "moves each value to the key that the field now uses"
-                how += ", if its row has the id of a person" if field.subject else ""
+                advice = (
+                    "Run outbox_reencrypt first, which moves each value to the key that the field"
+                    f" now uses{', if its row has the id of a person' if field.subject else ''}."
+                )
             raise ErasureRefused(
                 f"is encrypted with the key of {person.subject}, but {why} ({len(others):,} such"
-                f" rows). Run outbox_reencrypt first, which {how}.",
+                f" rows). {advice}",
                 place=label_of(field),
                 pk=others[0].pk,
             )
+
+
+def _has_placeholder(column: Any) -> bool:
+    """Return whether deleting a person gives their rows to somebody else."""
+    on_delete = column.remote_field.on_delete if column.is_relation else None
+    # Only the function that SET() returns has deconstruct(). Django 6.1 adds DB_SET_DEFAULT.
+    return hasattr(on_delete, "deconstruct") or getattr(on_delete, "__name__", "").endswith(
+        "SET_DEFAULT"
+    )
 
 
 def _refuse_other_spellings(person: Person, found: _Found, *, had_key: bool) -> None:
@@ -392,20 +427,46 @@ def _left_in_views(person: Person, views: list[Any]) -> dict[str, str]:
 
 
 def _other_keys(person: Person, found: _Found) -> dict[str, str]:
-    keys = (each.key for values in found.values() for each in _of(values, _Owner.PERSON))
     # A tenant that was renamed, restored or cloned has values under the keys of its former name.
-    others = {
-        f"{key.subject} of the tenant {key.tenant}"
-        if key.tenant not in ("", person.tenant)
-        else key.subject
-        for key in keys
-        if key and key.wrapped
-    } - {str(person.subject)}
+    keys = [v.key for values in found.values() for v in _of(values, _Owner.PERSON) if v.key]
+    if person.tenant and has_uuid(person.subject):
+        former = {"subject": str(person.subject), "tenant__startswith": person.tenant + RETIRED}
+        keys += key_rows(person.using).filter(**former)
+    keys += moves.former_keys({*person.key_ids, *(key.id for key in keys)}, person.using)
+    others = _owners([key for key in keys if key.wrapped], person)
     text = gettext(
         "Values in the person's rows were encrypted with the keys of %(subjects)s, for example"
         " before a merge. Their copies stay readable. If that is the same person, erase them too."
+    ) % {"subjects": others}
+    if RETIRED in others:
+        text += " " + gettext("For a retired tenant, pass --deleted-tenant to outbox_erase.")
+    return {OTHER_KEYS: text} if others else {}
+
+
+def _moved_away(person: Person) -> dict[str, str]:
+    text = gettext(
+        "outbox_reencrypt has moved values from this person's key to the keys of %(subjects)s, so"
+        " they stay readable. If those rows still describe this person, for example because"
+        " on_delete gave them to a placeholder, overwrite the values with Erased()."
     )
-    return {OTHER_KEYS: text % {"subjects": ", ".join(sorted(others))}} if others else {}
+    later = moves.later_keys(person.key_ids, person.using)
+    owners = {label: _owners(keys, person) for label, keys in later.items()}
+    return {label: text % {"subjects": names} for label, names in owners.items() if names}
+
+
+def _owners(keys: list[SubjectKey], person: Person) -> str:
+    """List the owners of these keys, except the person."""
+    names = {
+        key.subject
+        if key.tenant in ("", person.tenant)
+        else f"{key.subject} of the tenant {key.tenant}"
+        for key in keys
+    }
+    return _listed(sorted(names - {str(person.subject)}))
+
+
+def _listed(items: list[Any]) -> str:
+    return ", ".join(map(str, items[:_NAMED])) + (", …" if items[_NAMED:] else "")
 
 
 def _rows(model: type[Model], own: dict[Any, set[Any]], person: Person) -> Iterator[dict[str, Any]]:

@@ -15,15 +15,17 @@ from typing import Any
 
 from django.core.exceptions import ValidationError
 from django.db import connections, router, transaction
-from django.db.models import Model, QuerySet, Value
+from django.db.models import CharField, Func, Model, QuerySet, Value
+from django.db.models.lookups import In
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import compat, crypto
 from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
-from django_outbox.encryption.guards.queries import label_of
+from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue
 from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased, Subject, owners
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.ids import subject_column
@@ -353,13 +355,9 @@ def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[s
 
     The two are joined into one string, which ``split_selected()`` splits again.
     """
-    template = _KEY_ID.get(connection.vendor)
-    if template is None:
+    if connection.vendor not in _KEY_ID:
         return sql, params
-    prefix = crypto.SUBJECT_PREFIX
-    key_id = template.format(
-        value=sql, prefix=prefix, skip=len(prefix), length=crypto.KEY_ID_LENGTH
-    )
+    key_id = _key_id_sql(connection.vendor, sql)
     table = connection.ops.quote_name(SubjectKey._meta.db_table)
     row = f"FROM {table} outbox_key WHERE outbox_key.id = {key_id}"
     if connection.vendor == "mysql":
@@ -368,6 +366,29 @@ def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[s
     else:
         both = f"({sql} || COALESCE((SELECT '{_SEPARATOR}' || outbox_key.wrapped {row}), ''))"
     return both, (*params, *params, *params)
+
+
+class _KeyId(Func):
+    """The id of the person's key in a stored value. For any other value, it is no key's id."""
+
+    output_field = CharField()
+
+    def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
+        sql, params = compiler.compile(self.source_expressions[0])
+        return _key_id_sql(connection.vendor, sql), (*params, *params)
+
+
+def _key_id_sql(vendor: str, value: str) -> str:
+    prefix = crypto.SUBJECT_PREFIX
+    return _KEY_ID[vendor].format(
+        value=value, prefix=prefix, skip=len(prefix), length=crypto.KEY_ID_LENGTH
+    )
+
+
+def rows_with_keys(field: Any, keys: QuerySet[SubjectKey]) -> QuerySet[Any]:
+    """Return the rows whose value in this field is encrypted with one of these persons' keys."""
+    uses_key = In(_KeyId(stored_text(field)), keys.values("pk"))
+    return all_rows(field.model, keys.db).filter(uses_key)
 
 
 def split_selected(selected: str) -> tuple[str, str | None]:

@@ -31,7 +31,8 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import all_rows, database_identity
+from django_outbox.encryption.scanning import locations
+from django_outbox.encryption.scanning.locations import all_rows, database_identity, has_table
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import detected
 
@@ -39,8 +40,11 @@ WRAPPING_CONTEXT = "django_outbox_encryption.subjectkey.wrapped"
 #: The step that is missing if a restored backup has persons' keys that cannot be decrypted.
 LOAD_NEWEST_DUMP = (
     "If you have restored a backup, load the newest dump of django_outbox_encryption.SubjectKey"
-    " over it: manage.py loaddata keys.json"
+    " over it: manage.py loaddata keys.json. If a tenant has its own table of keys, load the"
+    " tenant's file while the tenant is active."
 )
+#: Follows the name of a deleted tenant in its persons' keys.
+RETIRED = " (retired "
 #: The number of values in one ``IN`` list. SQLite may allow only 999 parameters.
 _CHUNK = 900
 
@@ -53,6 +57,12 @@ def keys_alias() -> str:
 def key_rows(using: str | None = None) -> QuerySet[SubjectKey]:
     """Return all rows of the table of persons' keys."""
     return all_rows(SubjectKey, using or keys_alias())
+
+
+def has_keys(using: str) -> bool:
+    """Return whether this database has a usable table of persons' keys."""
+    is_usable = locations.is_configured(using) and database_problem(using) is None
+    return is_usable and has_table(SubjectKey, using)
 
 
 def active_tenant() -> str:

@@ -24,6 +24,7 @@ from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.fields import column_text
+from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.masking import VerifiedValue
@@ -41,7 +42,7 @@ from django_outbox.encryption.rotation import (
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with, in_tenant
 from django_outbox.encryption.scanning.survey import locations_of
-from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects import Subject, moves
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import (
     may_be_of_other_tenant,
@@ -115,6 +116,7 @@ class SubjectFieldSource(FieldSource):
             except (ValidationError, ValueError, TypeError):
                 reason = "the plaintext is not valid for the field's type."
                 failures.append(UnchangedRow(each.pk, reason))
+        moves.record(label_of(self.field), _moved(outdated, secrets), task.using)
         raced, refused = (0, []) if task.dry_run else self._write(changes, task.using)
         end = batch[-1][0] if len(batch) == task.limit else None
         return Step(end, len(changes) - raced - len(refused), raced, (*failures, *refused))
@@ -143,9 +145,9 @@ class SubjectFieldSource(FieldSource):
                 # No person is known for this value, so it stays encrypted with the default keyring.
                 if not self._is_current_under_ring(raw, task):
                     yield _Outdated(pk, raw, None, None)
-            elif key.wrapped and subject is not None and owner and key.tenant not in ("", owner):
+            elif key.wrapped and owner and key.tenant not in ("", owner):
                 # A clone's copy of a value must not depend on the key of the original's person.
-                yield _Outdated(pk, raw, key, (tenant, subject))
+                yield _Outdated(pk, raw, key, (tenant, subject or Subject.of(key.subject)))
             elif key.wrapped and subject is not None and str(subject) != key.subject:
                 yield _Outdated(pk, raw, key, (key.tenant, subject))
             elif key.wrapped and (last := newest.get(key.digest, key)).wrapped and last != key:
@@ -195,6 +197,16 @@ class SubjectFieldSource(FieldSource):
         stored = crypto.seal_for_subject(plaintext, secret, field.seal_context, tag)
         crypto.open_for_subject(stored, secret, field.seal_context)  # Verify before writing.
         return stored
+
+
+def _moved(outdated: list[_Outdated], secrets: dict[Any, Any]) -> set[tuple[str, str]]:
+    """Return the ids of the old and the new key of each value that goes to another person's key."""
+    __traceback_hide__ = True
+    return {
+        (each.key.id, secret.key_id)
+        for each in outdated
+        if each.key is not None and (secret := secrets.get(each.target))
+    }
 
 
 def _target_secrets(outdated: list[_Outdated], using: str) -> dict[Any, Any]:

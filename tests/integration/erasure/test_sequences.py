@@ -27,8 +27,16 @@ from hypothesis.stateful import (
     run_state_machine_as_test,
 )
 
-from django_outbox import enqueue
-from django_outbox.encryption import EncryptedTextField, Erased, erase, keyring
+from django_outbox import Message, enqueue
+from django_outbox.consumers import process_once
+from django_outbox.encryption import (
+    BlindIndexField,
+    EncryptedTextField,
+    Erased,
+    erase,
+    is_erased,
+    keyring,
+)
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     ErasureRefused,
@@ -38,6 +46,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.subjects.checks import check_journal
 from django_outbox.event_types.reading import read_message
+from django_outbox.exceptions import TransactionMisused
 from tests.conftest import empty_tables, point_default_at
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import OWN, SHARED, received, run
@@ -201,11 +210,43 @@ class Clinic(RuleBasedStateMachine):
         self.note.objects.filter(pk=instance.pk).update(uid=None)
         self.rows[instance.number] = replace(row, uid=None)
 
+    def is_refused(self, uid):
+        moved = [row for row in self.rows.values() if row.text and row.key == uid != row.owner]
+        return uid not in self.erased and bool(moved or self.members(uid)[1:])
+
+    @rule(person=choice, then=st.sampled_from(["return", "write", "raise"]))
+    def erase_in_a_handler(self, person, then):
+        """The message counts as handled if and only if the person is erased afterwards."""
+        uid = self.persons[person % len(self.persons)]
+        number = next(self.numbers)
+
+        def handler(message):
+            erase(("patient", uid))
+            if then == "write":
+                self.note.objects.create(number=number, uid=uid, text="closed")
+            elif then == "raise":
+                raise ZeroDivisionError
+
+        message = Message(id=uuid4(), topic="account.closed", body="{}", source="/")
+        try:
+            process_once("closer", message, handler)
+        except (ErasureRefused, TransactionMisused, ZeroDivisionError):
+            is_handled = False
+        else:
+            is_handled = True
+        if then == "return":
+            assert is_handled is not self.is_refused(uid)
+        else:
+            assert is_handled is (then == "write" and uid in self.erased)
+        if is_handled:
+            self.erased.add(uid)
+            self.expect_erasures()
+        assert is_erased(("patient", uid)) is (uid in self.erased)
+
     @rule(person=choice)
     def erase(self, person):
         uid = self.persons[person % len(self.persons)]
-        moved = [row for row in self.rows.values() if row.text and row.key == uid != row.owner]
-        if uid not in self.erased and (moved or self.members(uid)[1:]):
+        if self.is_refused(uid):
             with pytest.raises(ErasureRefused):
                 erase(("patient", uid))
         else:
@@ -259,16 +300,38 @@ class Clinic(RuleBasedStateMachine):
             for number, row in rows.items():
                 if row.key in self.erased:
                     self.rows[number] = replace(row, text=None)
+        self.erase_again()
+        if self.destroyed:
+            run("loaddata", str(self.folder / "keys.json"))
+        assert check_journal(databases=["default"]) == []
+        self.expect_erasures()
+
+    @precondition(lambda self: self.saved)
+    @rule(of_notes=st.booleans())
+    def restore_one_table(self, of_notes):
+        model = self.note if of_notes else self.member
+        table = model._meta.db_table
+        columns = "id, number, uid, text"
+        stored = self.backup.execute(f"SELECT {columns} FROM {table}").fetchall()
+        connection.connection.execute(f"DELETE FROM {table}")
+        connection.connection.executemany(
+            f"INSERT INTO {table} ({columns}) VALUES (?, ?, ?, ?)", stored
+        )
+        self.rows = {n: row for n, row in self.rows.items() if row.model is not model}
+        for number, row in self.saved[0].items():
+            if row.model is model:  # The erased keys do not come back, whoever needs them.
+                self.rows[number] = replace(row, text=None) if row.key in self.erased else row
+        self.erase_again()
+        assert check_journal(databases=["default"]) == []
+        self.expect_erasures()
+
+    def erase_again(self):
         try:
             run("outbox_erase", "--again")
         except CommandError:
             assert any(self.members(uid)[1:] for uid in self.erased)
             self.give_copies_their_own_ids()
             run("outbox_erase", "--again")
-        if self.destroyed:
-            run("loaddata", str(self.folder / "keys.json"))
-        assert check_journal(databases=["default"]) == []
-        self.expect_erasures()
 
     @invariant()
     def only_erased_persons_are_unreadable(self):
@@ -278,6 +341,9 @@ class Clinic(RuleBasedStateMachine):
             for number, text in model.objects.values_list("number", "text")
         }
         assert found == {number: row.text for number, row in self.rows.items()}
+        for model in (self.member, self.note):
+            indexed = model.objects.exclude(index=None).values_list("number", flat=True)
+            assert all(self.rows[number].text for number in indexed)
         for message, uid in self.events:
             name = read_message(received(message)).payload["name"]
             assert isinstance(name, Erased) if uid in self.erased else name == "a name"
@@ -303,6 +369,7 @@ def test_only_erased_persons_are_unreadable(define, topics, tmp_path):
             number=models.IntegerField(unique=True),
             uid=uid,
             text=EncryptedTextField(subject=("patient", "uid")),
+            index=BlindIndexField("text"),
         )
         for name, uid in (
             ("Member", models.UUIDField(default=uuid4)),

@@ -248,3 +248,24 @@ def test_the_life_of_tenants_with_a_database_each(databases):
     settings += 'OUTBOX_TENANTS = "tenancy.Existing"\n'
     template = "import shutil; shutil.copy('db.sqlite3', 'empty.sqlite3')"
     live(databases, settings, *MIGRATE[:2], template)
+
+
+def restore_a_tenant(project, settings, *steps):
+    write_shop(project, settings + LIFE)
+    project.write("shop/models.py", SHOP + LIFE_FILES["shop/models.py"])
+    project.write("shop/mail.py", LIFE_FILES["shop/mail.py"])
+    project.run(*steps, "from tests.integration.tenants import restores; restores.run_all()")
+
+
+@pytest.mark.thorough
+def test_restores_with_the_keys_in_each_schema(schemas):
+    settings = EXAMPLES["settings.py, with django-tenants"]
+    settings += "TENANT_APPS.append(SHARED_APPS.pop())\n"
+    migrate = ("$ makemigrations customers shop", "$ migrate_schemas")
+    restore_a_tenant(schemas, settings, *migrate, *scenarios("create_schemas"))
+
+
+@pytest.mark.thorough
+def test_restores_with_the_keys_in_each_database(databases):
+    settings = DATABASES + EXAMPLES["settings.py, with a database for each tenant"]
+    restore_a_tenant(databases, settings, *MIGRATE, "$ migrate --database acme")

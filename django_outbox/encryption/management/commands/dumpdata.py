@@ -4,10 +4,17 @@ from __future__ import annotations
 
 from typing import Any
 
-from django.core.management.base import CommandParser
+from django.core.management.base import CommandError, CommandParser
 from django.core.management.commands.dumpdata import Command as DumpData
+from django.db import router
 
 from django_outbox.encryption.masking import opened_values, stored_values
+from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.subjects.keys import active_tenant
+from django_outbox.encryption.tenancy import detected
+
+_KEYS = SubjectKey._meta.label_lower
 
 
 class Command(DumpData):
@@ -24,5 +31,22 @@ class Command(DumpData):
 
     def handle(self, *app_labels: Any, plaintext: bool = False, **options: Any) -> Any:
         """Dump the data. With ``--plaintext``, fail if any value cannot be decrypted."""
+        labels = {each.lower() for each in app_labels}
+        if labels & {_KEYS, SubjectKey._meta.app_label}:
+            self.check_keys(options["database"], are_named=_KEYS in labels)
         with opened_values() if plaintext else stored_values():
             return super().handle(*app_labels, **options)
+
+    def check_keys(self, database: str, *, are_named: bool) -> None:
+        """Refuse or warn if the dump would silently leave out persons' keys."""
+        advice = "To dump the keys of all databases and tenants, run: outbox_keys dump DIRECTORY"
+        is_left_out = not router.allow_migrate_model(database, SubjectKey)
+        if is_left_out and are_named:
+            raise CommandError(
+                f"The persons' keys are in another schema or database, so the dump would be empty. {advice}"
+            )
+        if is_left_out or (not active_tenant() and detected() and locations_of(SubjectKey)[1:]):
+            self.stderr.write(
+                f"Warning: This dump lacks the persons' keys of other schemas or databases. {advice}",
+                self.style.WARNING,
+            )

@@ -3,15 +3,17 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
+from collections.abc import Callable
+from functools import partial
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption.audit import Report, audited
-from django_outbox.encryption.erasure import deleted_tenants, erase, journal, restores
+from django_outbox.encryption.erasure import deleted_tenants, erase, journal, leftovers, restores
 from django_outbox.encryption.erasure.places import Erasure
-from django_outbox.encryption.erasure.restores import ID_IN_USE
+from django_outbox.encryption.erasure.restores import ID_IN_USE, NOT_FOUND
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.management import (
     add_tenant_arguments,
@@ -19,8 +21,9 @@ from django_outbox.encryption.management import (
     confirm,
     database_errors_in_words,
 )
-from django_outbox.encryption.scanning.locations import in_tenant
+from django_outbox.encryption.scanning.locations import every_tenant, in_tenant
 from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.subjects.keys import key_rows
 from django_outbox.encryption.tenancy import UnknownTenant, detected
 
 #: The maximum number of persons to list for another database.
@@ -49,6 +52,12 @@ class Command(BaseCommand):
             action="store_true",
             help="repeat the erasures in the journal that a restore has undone, for all tenants,"
             " and add missing erasures to the journal",
+        )
+        parser.add_argument(
+            "--all",
+            action="store_true",
+            help="with --again: also repeat the erasures of which no encrypted value is back, after"
+            " restoring only the outbox or tables that your receivers clear",
         )
         parser.add_argument(
             "--apply-from",
@@ -93,8 +102,9 @@ class Command(BaseCommand):
         if deleted is not None and (options["tenant"] is not None or options["no_tenant"]):
             raise CommandError("--deleted-tenant cannot be combined with --tenant or --no-tenant.")
         apply, dismiss = set(options["apply_from"]), set(options["dismiss_from"])
-        if (apply or dismiss) and not again:
-            raise CommandError("--apply-from and --dismiss-from need --again.")
+        self.repeats_all = options["all"]
+        if (apply or dismiss or self.repeats_all) and not again:
+            raise CommandError("--all, --apply-from and --dismiss-from need --again.")
         try:
             named = options["tenant"]
             if subject and named and detected() and not deleted_tenants.tenant_exists(named):
@@ -136,6 +146,8 @@ class Command(BaseCommand):
                     f"The tenant {name!r} {state}, and no deleted tenant of that name has left a key"
                     f" of {subject or 'any person'}. Nothing was erased. Check the spelling."
                 )
+            keys = key_rows().filter(tenant__in={tenant for tenant, _ in persons})
+            deleted_tenants.refuse_keys_in_use(keys.filter(subject=subject) if subject else keys)
             whom = f"{subject or f'all {len(persons):,} persons'} of the deleted tenant {name!r}"
             if options["interactive"] and not dry_run:
                 confirm(f"This erases {whom} permanently.")
@@ -162,6 +174,8 @@ class Command(BaseCommand):
         note = "" if report.had_key else " The person had no key: unknown, or erased before."
         if ID_IN_USE in report.not_reached:
             verb, note = "is NOT erased", ""
+        elif NOT_FOUND in report.not_reached:
+            verb, note = "was NOT found", ""
         self.stdout.write(f"{report.subject} {verb}.{note}")
         for place, count in report.erased.items():
             self.stdout.write(f"  {place}: {count:,}")
@@ -184,7 +198,7 @@ class Command(BaseCommand):
                 ' that OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] names, and run this command again.'
             )
         own, foreign = restores.undone(entries, apply)
-        problems = [problem for each in own if (problem := self.repeat(each, action, dry_run))]
+        problems = self.repeat_all(own, action, dry_run=dry_run)
         dismissed = [each for each in foreign if each.label in dismiss]
         for each in () if dry_run else dismissed:
             restores.dismiss(each)
@@ -193,6 +207,11 @@ class Command(BaseCommand):
         self.stdout.write(
             f"{action.count:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
         )
+        if entries and not self.repeats_all:
+            self.stdout.write(
+                "If you have restored only the outbox, or tables without a field that names a"
+                " subject, run this command with --all."
+            )
         if dismiss:
             self.stdout.write(f"{len(dismissed):,} erasures of other databases {verb} dismissed.")
         problems += (
@@ -202,23 +221,52 @@ class Command(BaseCommand):
         if problems:
             raise CommandError("\n".join(problems))
 
-    def repeat(self, undone: restores.Undone, action: Report, dry_run: bool) -> str | None:
+    def repeat_all(
+        self, undone: list[restores.Undone], action: Report, *, dry_run: bool
+    ) -> list[str]:
+        """Repeat the erasures whose keys are back, and then those whose rows are back.
+
+        Return what is left to do.
+        """
+        self.not_found = 0
+        undone, refusals = restores.without_keys_in_use(undone)
+        problems: list[str | None] = [*refusals]
+        for each in undone:
+            if rows := each.read():  # Otherwise complete_journal() reports the damaged files.
+                erase_again = partial(restores.repeat, rows, dry_run=dry_run)
+                problems.append(self.repeat(rows[0].subject, erase_again, action))
+        found = leftovers.find(every_tenant(), scan=True)
+        if self.repeats_all:
+            found += [each for each in leftovers.every_erasure(every_tenant()) if each not in found]
+        for leftover in found:
+            erase_again = partial(restores.repeat_leftover, leftover, dry_run=dry_run)
+            problems.append(self.repeat(leftover.keys[0].subject, erase_again, action))
+        if self.not_found:
+            self.warn(
+                f"{self.not_found:,} erased persons were not found. That is expected if they were"
+                " first stored after the backup. If the backup is from before their ids were assigned"
+                " or changed, they are still readable under other ids. Find them with your records of"
+                " their requests, and run outbox_erase for each. This warning is not repeated."
+            )
+        return list(dict.fromkeys(filter(None, problems)))
+
+    def repeat(
+        self, subject: str, erase_again: Callable[[], Erasure], action: Report
+    ) -> str | None:
         """Repeat one erasure and print its report. Return what is left to do, if anything."""
-        rows = undone.read()
-        if not rows:
-            return None  # complete_journal() reports the damaged files.
         try:
-            report = restores.repeat(rows, dry_run=dry_run)
+            report = erase_again()
         except Exception as error:  # Receivers and custom places raise their own errors.
             if self.shows_traceback:
                 raise
             reason = error if isinstance(error, EncryptionError) else type(error).__name__
             return (
-                f"{rows[0].subject} is NOT erased: {reason}\nFix the cause, and run this command"
+                f"{subject} is NOT erased: {reason}\nFix the cause, and run this command"
                 " again. With --traceback, it stops at the error and shows it."
             )
         self.show(report)
         action.count += 1
+        self.not_found += NOT_FOUND in report.not_reached
         if ID_IN_USE not in report.not_reached:
             return None
         return (

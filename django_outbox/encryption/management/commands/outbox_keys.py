@@ -1,4 +1,4 @@
-"""The ``outbox_keys`` command, which generates, wraps, lists, exports and destroys keys."""
+"""The ``outbox_keys`` command, which generates, wraps, lists, exports, dumps and destroys keys."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from argparse import ArgumentParser
 from collections.abc import Collection
 from dataclasses import asdict
 from datetime import UTC, datetime
+from pathlib import Path
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
@@ -29,13 +30,17 @@ from django_outbox.encryption.management import (
     database_errors_in_words,
 )
 from django_outbox.encryption.models import ExportedKey
-from django_outbox.encryption.subjects import topic_subjects
+from django_outbox.encryption.subjects import dumps, topic_subjects
 from django_outbox.encryption.tenancy import UnknownTenant
 
 _COST_OF_DESTROYING = (
     "After this key is destroyed, backups that were taken while it was in use cannot be decrypted"
     " for ANY person, unless you load a newer dump of django_outbox_encryption.SubjectKey over"
-    " them. Take such a dump now, and keep it."
+    " them."
+)
+_NOT_VERIFIED = (
+    "No dump was verified. To be safe, stop now, run outbox_keys dump DIRECTORY, and pass that"
+    " directory to this command with --dump."
 )
 
 
@@ -43,13 +48,13 @@ class Command(BaseCommand):
     """Manage encryption keys. System checks are skipped, so it can run before keys are set up."""
 
     help = (
-        "Generate a key, wrap keys with a KMS, show which keys are in use, export a topic's key, or"
-        " destroy a key."
+        "Generate a key, wrap keys with a KMS, show which keys are in use, export a topic's key, dump"
+        " the persons' keys, or destroy a key."
     )
     requires_system_checks: list[str] = []
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the subcommands ``generate``, ``wrap``, ``status``, ``export`` and ``destroy``."""
+        """Add the subcommands and their options."""
         actions = parser.add_subparsers(dest="action", required=True)
         generate = actions.add_parser("generate", help="print a new random key as a keyring entry")
         generate.add_argument("--kid", help="the id of the new key (default: today's date)")
@@ -101,12 +106,23 @@ class Command(BaseCommand):
             help="the service that receives the key; status then shows which keys that service"
             " lacks",
         )
+        dump = actions.add_parser(
+            "dump", help="write the persons' wrapped keys of all databases and tenants as fixtures"
+        )
+        dump.add_argument("directory", type=Path, metavar="DIRECTORY", help="a new directory")
+        add_ignore_argument(dump)
         destroy = actions.add_parser(
             "destroy", help="destroy a key permanently; refused while a stored value uses the key"
         )
         # This must not be named "kid", because call_command() would confuse it with --kid.
         destroy.add_argument("given_up", metavar="KID")
         destroy.add_argument("--ring", choices=conf.RINGS, default=conf.DEFAULT)
+        destroy.add_argument(
+            "--dump",
+            type=Path,
+            metavar="DIRECTORY",
+            help="with --ring subjects: refuse unless this result of outbox_keys dump is complete",
+        )
         destroy.add_argument(
             "--noinput",
             "--no-input",
@@ -137,9 +153,13 @@ class Command(BaseCommand):
                     self.status(as_json=options["json"], ignore=options["ignore"])
                 case "export":
                     self.export(options["topic"], options["kid"], options["recipient"])
+                case "dump":
+                    self.dump(options["directory"], options["ignore"])
                 case "destroy":
-                    if options["ring"] == conf.SUBJECTS and options["interactive"]:
-                        confirm(self.style.WARNING(_COST_OF_DESTROYING))
+                    if options["ring"] == conf.SUBJECTS:
+                        self.protect_backups(options)
+                    elif options["dump"]:
+                        raise CommandError("--dump needs --ring subjects.")
                     self.destroy(options["ring"], options["given_up"], options["ignore"])
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
@@ -218,6 +238,27 @@ class Command(BaseCommand):
             self.stdout.write("\n".join(report.lines()))
         if report.problems:
             raise CommandError("; ".join(report.problems))
+
+    def dump(self, directory: Path, ignore: Collection[str]) -> None:
+        """Write one fixture for each table of persons' keys, and print what each file contains."""
+        try:
+            for path, location, count in dumps.write(directory, ignore):
+                self.stdout.write(f"{path}: {count:,} keys ({location})")
+        except OSError as error:
+            raise CommandError(f"The dump could not be written: {error}") from None
+
+    def protect_backups(self, options: dict[str, Any]) -> None:
+        """Verify the dump or warn that there is none, before a key of ``subjects`` is destroyed."""
+        text = _COST_OF_DESTROYING
+        if options["dump"]:
+            dumps.verify(Path(options["dump"]), options["given_up"], options["ignore"])
+            text += f" The dump in {options['dump']} is complete. Keep it."
+        else:
+            text += f" {_NOT_VERIFIED}"
+        if options["interactive"]:
+            confirm(self.style.WARNING(text))
+        elif not options["dump"]:
+            self.stderr.write(f"Warning: {text}", self.style.WARNING)
 
     def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
         """Mark the key as destroyed, and print the entry that must replace it in the keyring.
