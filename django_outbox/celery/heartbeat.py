@@ -101,6 +101,17 @@ def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted |
     return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
 
 
+def _datagram_pair() -> tuple[socket.socket, socket.socket]:
+    """Return two connected datagram sockets. Windows has them only for UDP."""
+    if hasattr(socket, "AF_UNIX"):
+        return socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    reading, writing = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+    reading.bind(("127.0.0.1", 0))
+    writing.connect(reading.getsockname())
+    reading.connect(writing.getsockname())
+    return reading, writing
+
+
 class SendsHeartbeats(bootsteps.StartStopStep):
     """A Celery bootstep that sends the worker's heartbeats, with counts of task outcomes."""
 
@@ -118,7 +129,7 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         receivers.
         """
         self._activity = worker.outbox_activity = _WorkerActivity()
-        self._reading, self._writing = socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+        self._reading, self._writing = _datagram_pair()
         self._running.enter_context(self._writing).setblocking(False)
         consumer_failed.connect(self._note_failure)
         signals.task_postrun.connect(self._send_result)
