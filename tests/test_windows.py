@@ -76,6 +76,8 @@ def stop_afterwards(owner, wait):
 stop_afterwards(Stop, Stop.wait)
 """
 CELERY = """
+import sys
+del sys.modules["resource"], sys.modules["fcntl"]  # Celery decides by sys.platform.
 from django_outbox.celery.heartbeat import _datagram_pair
 reading, writing = _datagram_pair()
 writing.send(b"a"), writing.send(b"b")

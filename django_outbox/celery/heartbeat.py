@@ -130,6 +130,7 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         """
         self._activity = worker.outbox_activity = _WorkerActivity()
         self._reading, self._writing = _datagram_pair()
+        self._reading.settimeout(None)  # The project may have set a default timeout.
         self._running.enter_context(self._writing).setblocking(False)
         consumer_failed.connect(self._note_failure)
         signals.task_postrun.connect(self._send_result)

@@ -40,7 +40,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.runtime.limits import Call, process, running_in
-from django_outbox.runtime.stop import log_handlers
+from django_outbox.runtime.stop import is_in_command, log_handlers
 
 T = TypeVar("T")
 
@@ -91,8 +91,8 @@ def guarded(
             _exit_child(error)
         closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
         _clean_up(call, depths, language, zone)
-        if is_interrupt(error) and process.is_owned:
-            # The worker handles Ctrl-C itself, so this is a failure of the handler.
+        if is_interrupt(error) and (process.is_owned or is_in_command()):
+            # The command handles Ctrl-C itself, so this is a failure of the handler.
             raise HandlerInterrupted().with_traceback(error.__traceback__) from error
         is_symptom = isinstance(error, DatabaseError) or lost_connection(error)
         if closed and is_symptom and not isinstance(error, RejectMessage | PostponeMessage):

@@ -121,7 +121,8 @@ def stop_with_parent(pid: int) -> Iterator[Stop]:
     stop = Stop()
 
     def watch() -> None:
-        if os.getppid() != pid:
+        # On Windows, the parent may be a virtual environment's launcher, and its id never changes.
+        if sys.platform != "win32" and os.getppid() != pid:
             stop.set("the end of its parent process")
 
     handlers = {

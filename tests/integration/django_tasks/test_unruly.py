@@ -3,6 +3,7 @@
 import time
 
 import pytest
+from django.core.management import CommandError, call_command
 from django.db import close_old_connections
 
 from tests.support.deliveries import SETTINGS, consume, make_due
@@ -40,6 +41,15 @@ def test_each_attempt_counts_and_stores_its_error(project, outbox_settings, unru
 @task
 def interrupt():
     raise KeyboardInterrupt
+
+
+def test_a_keyboard_interrupt_from_a_task_does_not_end_the_relay(project, outbox_settings):
+    outbox_settings(MAX_ATTEMPTS=1)
+    result = interrupt.enqueue()
+    with pytest.raises((CommandError, KeyboardInterrupt)) as ended:
+        call_command("outbox_relay", "--once")
+    result.refresh()
+    assert (ended.type, result.status) == (CommandError, FAILED)
 
 
 def test_a_keyboard_interrupt_from_a_task_is_a_failed_attempt(project, outbox_settings):
