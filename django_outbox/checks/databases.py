@@ -380,7 +380,8 @@ def vacuum_blocked(pid: int, age: timedelta, application: str, is_active: bool) 
     else:
         problem = f"has been idle in a transaction for {in_words(age)}"
         hint = (
-            "Find out what left the transaction open. To end the session, run SELECT "
+            "Find out what left the transaction open. If it is a running task, wait for it. To end "
+            "the session, run SELECT "
             f"pg_terminate_backend({pid}). To end such sessions automatically, set "
             "idle_in_transaction_session_timeout."
         )

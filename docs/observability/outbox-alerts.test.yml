@@ -87,6 +87,36 @@ tests:
         exp_samples:
           - { labels: '{job="billing"}', value: 1 }
 
+  - name: one bad message pages once, postponements do not count, and the refusal of every mail pages
+    interval: 15s
+    input_series:
+      - series: 'django_outbox_problems{job="shop", code="consumer_failing", level="error", subject="ledger"}'
+        values: 1x20 stale _x20 1x4 stale
+      - series: 'django_outbox_retried_total{job="shop", topic="#", cause="postponed"}'
+        values: 0+5x100
+      - series: 'django_outbox_consumed_total{job="shop", consumer="ledger", outcome="postponed"}'
+        values: 0+5x100
+      - series: 'django_outbox_problems{job="billing", code="mail_refused", level="error", subject="django-mail.default"}'
+        values: 1x100
+      - series: 'django_outbox_database_up{job="shop"}'
+        values: 1x100
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{job="shop", alertstate="firing"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="OutboxConsumerFailing"}', value: 1 }
+      - expr: count by (alertname) (ALERTS{job="shop", alertstate="firing"})
+        eval_time: 9m
+        exp_samples:
+          - { labels: '{alertname="OutboxConsumerFailing"}', value: 1 }
+      - expr: count(ALERTS{job="shop"})
+        eval_time: 24m
+        exp_samples: []
+      - expr: count by (alertname) (ALERTS{job="billing", alertstate="firing", severity="page"})
+        eval_time: 4m
+        exp_samples:
+          - { labels: '{alertname="OutboxOutage"}', value: 1 }
+
   - name: counters
     interval: 15s
     input_series:

@@ -10,9 +10,9 @@ groups:
         # The other rules start their timers again when an outage changes its code or its subject. This one does
         # not. It also bridges gaps of a minute, and keeps the last known outage if no process serves the metrics.
         expr: |
-          max by (job) (max_over_time(django_outbox_problems{level="error", code!~"dead|dead_letters"}[1m])) > 0
+          max by (job) (max_over_time(django_outbox_problems{level="error", code!~"dead|dead_letters|consumer_failing"}[1m])) > 0
             or (
-              max by (job) (max_over_time(django_outbox_problems{level="error", code!~"dead|dead_letters"}[5m])) > 0
+              max by (job) (max_over_time(django_outbox_problems{level="error", code!~"dead|dead_letters|consumer_failing"}[5m])) > 0
                 unless max by (job) (django_outbox_database_up) == 1
             )
         for: 2m
@@ -104,7 +104,7 @@ groups:
             see why, fix the cause, and then requeue or discard the messages.
 
       - alert: OutboxAttemptsFail
-        expr: sum by (job, topic, cause) (rate(django_outbox_retried_total[10m])) > 0.05
+        expr: sum by (job, topic, cause) (rate(django_outbox_retried_total{cause!="postponed"}[10m])) > 0.05
         for: 15m
         labels: { severity: ticket }
         annotations:
@@ -149,6 +149,8 @@ groups:
       - alert: OutboxConsumerFailing
         expr: max by (job, subject) (django_outbox_problems{code="consumer_failing", level="error"}) > 0
         for: 15s
+        # The problem can disappear between two retries of one message. This needs Prometheus 2.42.
+        keep_firing_for: 10m
         labels: { severity: page }
         annotations:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-is-failing

@@ -8,6 +8,7 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.http import HttpRequest, HttpResponse, JsonResponse
 from django.utils.decorators import method_decorator
+from django.utils.log import log_response
 from django.views import View
 
 from django_outbox.conf import outbox_settings
@@ -128,4 +129,9 @@ class HealthView(View):
         }
         if self.show_stats:
             answer["stats"] = stats and stats.as_json()
-        return JsonResponse(answer, status=503 if found else 200)
+        response = JsonResponse(answer, status=503 if found else 200)
+        if found:
+            # Otherwise Django logs each 503 as an error, which sends a mail to ADMINS.
+            text = "%s: %s", response.reason_phrase, request.path
+            log_response(*text, response=response, request=request, level="warning")
+        return response

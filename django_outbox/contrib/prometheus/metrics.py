@@ -26,7 +26,7 @@ from prometheus_client.registry import Collector
 
 from django_outbox import signals
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.policy import Processed
+from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib.prometheus.gauges import described, gauges
 from django_outbox.databases import outbox_alias
@@ -205,8 +205,9 @@ class ProcessMetrics:
     def _on_breaker_closed(self, publisher: str, **kwargs: Any) -> None:
         self.breaker_open.labels(publisher).set(0)
 
-    def _on_consumer_failed(self, consumer: Consumer, **kwargs: Any) -> None:
-        self.consumed.labels(consumer.name, "failed").inc()
+    def _on_consumer_failed(self, consumer: Consumer, failed: Failed, **kwargs: Any) -> None:
+        outcome = "postponed" if failed.failure is Failure.POSTPONED else "failed"
+        self.consumed.labels(consumer.name, outcome).inc()
 
     def _on_unwanted(self, **kwargs: Any) -> None:
         self.consumed.labels("", "unwanted").inc()

@@ -35,6 +35,7 @@ CONDITIONS: tuple[Condition, ...] = (
     pauses.pause_ignored,
     debezium.connector,
     publishing.broker_down,
+    publishing.mail_refused,
     publishing.broker_unreachable,
     consuming.queue_missing,
     consuming.subscription_missing,

@@ -145,6 +145,17 @@ def broker_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
 
 
+def mail_refused(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each mailer whose server refuses every mail, unless ``broker_down()`` does."""
+    for topic, error in stats.refusing_mailers.items():
+        if topic not in stats.broker_down:
+            summary = _("The mail server of '%s' refuses every mail.") % topic
+            selection = Selection(topics=(topic,), error=error)
+            button = Button(_("View these messages"), selection=selection)
+            advice = advice_for(Cause.MAIL_ACCOUNT)
+            yield Diagnosis("mail_refused", Level.ERROR, topic, summary, advice, button, error)
+
+
 def _without_broker(alias: str) -> tuple[str, str] | None:
     """Return a summary and advice for the outage of a publisher that has no broker, or else None."""
     if alias.startswith(f"{MAIL}."):

@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from datetime import timedelta
 
 from django.utils.translation import gettext as _
 
 from django_outbox.databases.vacuum import VacuumHolder
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.times import in_words
+
+#: The running times of handlers are read before the sessions, or come from heartbeats.
+_TOLERANCE = timedelta(seconds=30)
 
 
 def vacuum_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -23,7 +29,7 @@ def vacuum_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             Level.WARNING,
             "",
             f"{summary} {_described(first)}",
-            _advice(first),
+            _advice(first, stats),
             details=details,
         )
 
@@ -45,10 +51,29 @@ def _described(holder: VacuumHolder) -> str:
     return sentence
 
 
-def _advice(holder: VacuumHolder) -> str:
+def _running_handler(holder: VacuumHolder, stats: Stats) -> str:
+    """Return the name of a task or consumer that has run since the session's transaction began, or ""."""
+    if holder.kind != "session" or holder.other_database or holder.age is None:
+        return ""
+    running = [
+        (cohort.age, tallies.kind != TASK, tallies.name)
+        for tallies in (*stats.tallies.values(), *stats.reported)
+        for cohort in tallies.cohorts
+        if cohort.state is State.STARTED and cohort.age >= holder.age - _TOLERANCE
+    ]
+    return min(running)[2] if running else ""
+
+
+def _advice(holder: VacuumHolder, stats: Stats) -> str:
+    if name := _running_handler(holder, stats):
+        advice = _(
+            "It may belong to '%s', which has been running for as long. Wait for that handler, because"
+            " ending its session would roll back its work. Split long work into several transactions."
+        )
+        return advice % name
     if holder.kind == "session":
         advice = _(
-            "If it is a backup or a report, wait for it. Otherwise, end it with SELECT"
+            "If it is a backup, a report or a task, wait for it. Otherwise, end it with SELECT"
             " pg_terminate_backend(%s). No messages are lost."
         )
         return advice % holder.name

@@ -407,6 +407,8 @@ class Stats:
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     connector: ConnectorState | None = field(default=None, kw_only=True)
     """The state of the Debezium connector, or None if no route uses Debezium."""
+    refusing_mailers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
+    """The last error of each mailer whose server has refused every mail for a long time, by its topic."""
     vacuum_holders: tuple[VacuumHolder, ...] = field(default=(), kw_only=True)
     """What has kept PostgreSQL from removing old row versions for a long time, the oldest first."""
     unpruned_for: timedelta | None = field(default=None, kw_only=True)

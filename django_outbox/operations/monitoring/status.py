@@ -22,6 +22,7 @@ from django_outbox.operations.monitoring.flow import (
     reported_queues,
     with_reports,
 )
+from django_outbox.operations.monitoring.mail import refusing_mailers
 from django_outbox.operations.monitoring.queues import with_configured_queues
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
@@ -63,6 +64,7 @@ def complete_status(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
         flow=tuple(_with_pause(row, stats) for row in rows),
         dead_letters=brokers.dead_letters,
         brokers=brokers.problems,
+        refusing_mailers=refusing_mailers(alias),
         unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
     )

@@ -12,6 +12,7 @@ from django.core.handlers.base import BaseHandler
 from django.db import connections
 from django.test import RequestFactory
 from django.test.utils import CaptureQueriesContext
+from django.urls import path
 from django.utils import timezone
 from health_check.views import HealthCheckView
 
@@ -22,6 +23,8 @@ from tests.conftest import EVERY_DATABASE
 from tests.support.journeys import produce
 from tests.support.outages import database_away
 from tests.support.threads import elsewhere
+
+urlpatterns = [path("health/", HealthView.as_view())]
 
 
 def view(**options: Any) -> tuple[int, Any]:
@@ -50,6 +53,14 @@ def test_an_outbox_with_a_relay_and_nothing_late_is_well(database, relay):
     produce()
     assert view() == (200, {"status": "ok", "troubles": []})
     assert check() == ""
+
+
+def test_a_failed_check_is_no_error_report(database, client, settings, caplog):
+    settings.ROOT_URLCONF = __name__
+    assert client.get("/health/").status_code == 503
+    assert [each.levelname for each in caplog.records if each.name == "django.request"] == [
+        "WARNING"
+    ]
 
 
 def test_without_a_relay_it_fails_unless_none_is_required(database):

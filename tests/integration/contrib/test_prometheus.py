@@ -24,6 +24,7 @@ from django_outbox.contrib.prometheus.apps import PrometheusConfig
 from django_outbox.contrib.prometheus.metrics import metrics_server, topic_label
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
+from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.prune import prune
 from tests.conftest import EVERY_DATABASE
@@ -121,6 +122,15 @@ def test_what_consumers_do_is_counted_by_outcome(database, registry):
     assert value(registry, "consumed_total", consumer="ledger", outcome="handled") == 1
     assert value(registry, "consumed_total", consumer="ledger", outcome="duplicate") == 1
     assert value(registry, "consumed_total", consumer="ledger", outcome="failed") == 1
+
+
+def test_a_postponement_is_not_counted_as_a_failure(database, registry):
+    def handle(message: Message) -> None:
+        raise PostponeMessage(timedelta(seconds=5), "busy")
+
+    deliver(Consumer(name="ledger", handler=handle), received())
+    assert value(registry, "consumed_total", consumer="ledger", outcome="postponed") == 1
+    assert not value(registry, "consumed_total", consumer="ledger", outcome="failed")
 
 
 def test_in_a_batch_only_the_message_at_fault_has_failed(database, registry):

@@ -1,14 +1,18 @@
 """A refusal costs no other recipient her mail, and sends nobody a second one."""
 
 import json
+from datetime import timedelta
 
 import pytest
 from anymail.message import AnymailMessage
 from django.core import mail
 from django.core.mail import EmailMultiAlternatives
-from django.utils import translation
+from django.utils import timezone, translation
 
 from django_outbox.mail import find_mail
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.publishers.registry import close_publishers
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.testing import Outbox
 from tests.conftest import WITH_MONGODB
@@ -204,6 +208,24 @@ def test_one_refused_mail_in_a_backlog_is_dead_at_its_second_refusal(smtp, monke
     relay()
     relay()
     assert states() == [("dead", 1), ("published", 1)]
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_a_lasting_refusal_is_an_error_unless_other_mail_is_sent(service):
+    def errors():
+        return [each.subject for each in diagnose(collect_status()) if each.code == "mail_refused"]
+
+    service.use("resend")
+    service.answer = refuse_readers
+    send("reader@example.com")
+    relay()
+    assert errors() == []
+    rows.update(created_at=timezone.now() - timedelta(hours=1))
+    assert errors() == ["django-mail.default"]
+    send(ADA)
+    close_publishers()  # A new process does not single out the refused mail.
+    RelayWithMail().drain()
+    assert errors() == []
 
 
 def test_lazy_parts_are_sent_in_the_language_of_the_request(service):

@@ -12,6 +12,8 @@ from django_outbox.contrib.health.views import stats_and_problems
 from django_outbox.databases import vacuum
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
+from tests.integration.operations.test_status import deliver
+from tests.integration.operations.test_stored_problems import running
 
 pytestmark = [
     pytest.mark.parametrize("database", ["postgresql"], indirect=True),
@@ -38,6 +40,14 @@ def test_an_open_snapshot_is_named_once_it_is_old(outbox_settings):
         assert named not in str(said(collect_status()))
         outbox_settings(ALERT_AGE=0.001)
         assert named in str(said(collect_status()))
+
+
+@pytest.mark.parametrize(("minutes", "is_ours"), [(60, True), (1, False)])
+def test_the_session_of_a_running_handler_is_not_to_be_ended(minutes, is_ours):
+    deliver(**running(minutes))
+    holder = vacuum.VacuumHolder("session", "17", "", None, timedelta(hours=1), 10, False)
+    [text] = said(replace(collect_status(), vacuum_holders=(holder,)))
+    assert ("'ledger'" in text, "pg_terminate_backend" in text) == (is_ours, not is_ours)
 
 
 def test_a_backup_does_not_fail_the_health_check(outbox_settings):
