@@ -63,7 +63,7 @@ class Reader:
             if block.caption:
                 self._write(block)
             elif block.language == "pycon":
-                self._run([sys.executable, "-c", _SESSION], stdin=block.text)
+                self.run([sys.executable, "-c", _SESSION], stdin=block.text)
             elif block.language == "console":
                 self._type_in(block.text.removeprefix(_INSTALLATION))
         return blocks
@@ -77,10 +77,15 @@ class Reader:
         """Run each command of a block, and compare its output with what stands below it."""
         for command in text.removeprefix("$ ").split("\n$ "):
             line, _, expected = command.partition("\n")
-            if "outbox_consume" in line and "--once" not in line:
+            if line.startswith("export "):
+                name = line.removeprefix("export ").partition("=")[0]
+                self.env[name] = self.run(
+                    ["bash", "-c", f'exec 2>/dev/null; {line}; printf %s "${name}"']
+                )
+            elif "outbox_consume" in line and "--once" not in line:
                 self._consume(line, expected)
             elif line:
-                output = self._run(["bash", "-c", line], fails="\nCommandError: " in expected)
+                output = self.run(["bash", "-c", line], fails="\nCommandError: " in expected)
                 assert not expected.strip() or _is_same(expected, output), f"$ {line}\n{output}"
 
     def _consume(self, line: str, expected: str) -> None:
@@ -103,7 +108,7 @@ class Reader:
             process = subprocess.Popen(
                 ["bash", "-c", f"exec {line}"],
                 cwd=self.directory,
-                env=self._environment(),
+                env=self.environment(),
                 stdout=output,
                 stderr=subprocess.STDOUT,
             )
@@ -113,12 +118,12 @@ class Reader:
             process.send_signal(signal.SIGINT)
             process.wait(_PATIENCE)
 
-    def _run(self, arguments: list[str], stdin: str = "", *, fails: bool = False) -> str:
+    def run(self, arguments: list[str], stdin: str = "", *, fails: bool = False) -> str:
         """The output of a command in the directory; errors and output together, as on a screen."""
         ran = subprocess.run(
             arguments,
             cwd=self.directory,
-            env=self._environment(),
+            env=self.environment(),
             input=stdin,
             text=True,
             stdout=subprocess.PIPE,
@@ -128,7 +133,7 @@ class Reader:
         assert bool(ran.returncode) is fails, f"{arguments}\n{stdin}\n{ran.stdout}"
         return ran.stdout
 
-    def _environment(self) -> dict[str, str]:
+    def environment(self) -> dict[str, str]:
         env = {name: value for name, value in os.environ.items() if not name.startswith("DJANGO_")}
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         # Two files of one size written within a second would share a cached bytecode.

@@ -1,0 +1,91 @@
+"""Which queues a starting Celery worker reads after ``add_consumer_queue``, on real brokers."""
+
+from __future__ import annotations
+
+from contextlib import closing
+from types import SimpleNamespace
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+from celery.utils.quorum_queues import detect_quorum_queues
+
+from django_outbox.celery import queues
+from django_outbox.celery.monitor import celery_monitor
+from django_outbox.contrib.celery import add_consumer_queue
+from tests.support.redis_server import redis_server
+
+__all__ = ["redis_server"]
+
+
+@pytest.fixture
+def name(rabbitmq):
+    name = f"ledger-{uuid4().hex[:8]}"
+    yield name
+    for end in ("", ".dead", ".retry.1s"):
+        rabbitmq.channel.queue_delete(name + end)
+
+
+@pytest.fixture
+def start(rabbitmq, name, outbox_settings):
+    """Take the steps with which a worker chooses its queues, and return the worker's app."""
+
+    def start(kind, option=None, url=rabbitmq.url):
+        outbox_settings(
+            TOPOLOGY={"URL": url, "QUEUES": {name: {"TYPE": kind, "RETRY_DELAYS": [1]}}}
+        )
+        app = Celery(broker=rabbitmq.url, set_as_current=False)
+        add_consumer_queue(app, name)
+        worker = SimpleNamespace(app=app)
+        assert app.conf.task_queues
+        queues._note_requested_queues(worker, {"queues": option})
+        app.amqp.queues.select(option)
+        queues._prepare_worker(worker)
+        return app
+
+    return start
+
+
+def events(caplog):
+    return [each.event for each in caplog.records if each.name == queues.logger.name]
+
+
+def test_a_missing_queue_is_created_with_its_dead_letter_queue(start, name, rabbitmq, caplog):
+    assert set(start("classic").amqp.queues.consume_from) == {"celery", name}
+    assert rabbitmq.count(name) == rabbitmq.count(f"{name}.dead") == 0
+    assert events(caplog) == []
+
+
+def test_a_queue_that_cannot_be_created_does_not_stop_the_other_tasks(start, rabbitmq, caplog):
+    app = start("classic", url=f"{rabbitmq.url}-missing")
+    assert set(app.amqp.queues.consume_from) == {"celery"}
+    assert events(caplog) == ["queue_left_out"]
+
+
+@pytest.mark.parametrize(
+    ("option", "read", "logged"),
+    [
+        (None, ["celery"], ["queue_left_out"]),
+        (["celery"], ["celery"], []),
+        (["ledger"], ["ledger"], []),
+        (["celery", "ledger"], ["celery", "ledger"], ["quorum_queue_shared"]),
+    ],
+)
+def test_only_a_worker_that_names_a_quorum_queue_sees_it(start, name, caplog, option, read, logged):
+    app = start("quorum", option and [each.replace("ledger", name) for each in option])
+    assert set(app.amqp.queues.consume_from) == {each.replace("ledger", name) for each in read}
+    assert detect_quorum_queues(app, "amqp")[0] is ("ledger" in read)
+    assert events(caplog) == logged
+
+
+@pytest.mark.parametrize(("reported", "attached"), [({"celery"}, 0), ({"celery", "ledger"}, None)])
+def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
+    redis_server, monkeypatch, reported, attached
+):
+    app = Celery(broker=redis_server.url, set_as_current=False)
+    add_consumer_queue(app, "ledger")
+    monkeypatch.setattr("django_outbox.celery.monitor.current_app", app)
+    redis_server.client.lpush("ledger", "{}")
+    with closing(celery_monitor(reported, ())) as monitor:
+        found = {each.name: (each.backlog, each.attached) for each in monitor.read()}
+    assert found == {"celery": (0, None), "ledger": (1, attached)}
