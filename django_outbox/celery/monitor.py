@@ -9,6 +9,7 @@ from typing import Any, Final
 from celery import current_app
 from celery.app.utils import find_app
 
+from django_outbox.celery.queues import added
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
@@ -35,11 +36,13 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
     elif names:
         paths = (each.options.get("APP") for each in publishers.values())
         app = next((find_app(path) for path in paths if isinstance(path, str)), app)
-    names.difference_update(known)
     # Without a URL, Celery would try a RabbitMQ on this host.
     if not names or not (app.conf.broker_read_url and not app.conf.task_always_eager):
         return None
-    return CeleryMonitor(app, sorted(names))
+    # No worker reports a queue of consumer tasks if the option -Q of every worker omits it.
+    needed = {name for each, changes in added.items() if each == app for name in changes.needed}
+    names = (names | needed).difference(known)
+    return CeleryMonitor(app, sorted(names), needed.difference(of_workers)) if names else None
 
 
 class CeleryMonitor:
@@ -50,10 +53,10 @@ class CeleryMonitor:
 
     transport = "celery"
 
-    def __init__(self, app: Any, names: list[str]) -> None:
+    def __init__(self, app: Any, names: list[str], unread: Collection[str] = ()) -> None:
         self._app = app
         self._connection: Any = None
-        self.queues = [QueueDepth(name) for name in names]
+        self.queues = [QueueDepth(name, attached=0 if name in unread else None) for name in names]
 
     def read(self) -> list[QueueDepth]:
         """Return each queue's number of waiting tasks and, on RabbitMQ, of consumers.
@@ -63,7 +66,7 @@ class CeleryMonitor:
         if self._connection is not None:
             # The broker may have closed an idle connection, which says nothing about its state now.
             with suppress(Exception):
-                return [self._depth(each.name) for each in self.queues]
+                return [self._depth(each) for each in self.queues]
             self.close()
         try:
             timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
@@ -73,7 +76,7 @@ class CeleryMonitor:
                 transport_options=dict.fromkeys(timeouts, _TIMEOUT),
             )
             self._connection.connect()
-            return [self._depth(each.name) for each in self.queues]
+            return [self._depth(each) for each in self.queues]
         except (
             Exception
         ) as error:  # Each kombu transport raises its own errors, which may quote the URL.
@@ -87,7 +90,8 @@ class CeleryMonitor:
             with suppress(Exception):
                 connection.release()
 
-    def _depth(self, name: str) -> QueueDepth:
+    def _depth(self, queue: QueueDepth) -> QueueDepth:
+        name = queue.name
         is_amqp = self._connection.transport.driver_type == "amqp"
         try:
             # RabbitMQ reopens the channel if the queue is missing. On Redis, a channel is a connection.
@@ -96,7 +100,7 @@ class CeleryMonitor:
             if str(getattr(error, "reply_code", "")) != "404":
                 raise
             # Redis deletes a list when it becomes empty, and Celery creates a queue when it first uses it.
-            return QueueDepth(name, backlog=0, attached=0 if is_amqp else None)
+            return QueueDepth(name, backlog=0, attached=0 if is_amqp else queue.attached)
         # Only RabbitMQ knows its consumers. Other transports always report 0.
-        attached = found.consumer_count if is_amqp else None
+        attached = found.consumer_count if is_amqp else queue.attached
         return QueueDepth(name, backlog=found.message_count, attached=attached)
