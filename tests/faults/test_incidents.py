@@ -259,8 +259,9 @@ def test_a_poison_message_fails_until_it_is_dead(stage: Stage):
 
 @everywhere(*map(deep, ["database", "rabbitmq", "kafka", "celery on rabbitmq"]))
 def test_a_poison_message_kills_its_worker(stage: Stage):
-    stage.outbox |= {"LEASE": 6, "CONFIRM_TIMEOUT": 2, "CONSUMERS": {"BACKOFF_BASE": 4}}
-    stage.outbox |= {"LEASE": 60} if stage.transport == "kafka" else {}
+    stage.outbox["CONSUMERS"] = {"BACKOFF_BASE": 4}
+    if stage.transport == "database":
+        stage.outbox |= {"LEASE": 6, "CONFIRM_TIMEOUT": 2}
     process = stage.running()
     poison = stage.send({"do": "die"})
 
