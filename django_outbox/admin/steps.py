@@ -215,6 +215,8 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
         "retrying": Figure("retrying", row.retrying, url),
         "dead": Figure("dead", row.dead, letters),
     }
+    if row.running is not None:
+        step.figures["running"] = Figure("running", Count(row.running), url)
     return step
 
 

@@ -70,6 +70,7 @@ class _WorkerActivity(Activity):
             task, retries = request.task, request.request_dict.get("retries")
             limits = (*request.time_limits, task.time_limit, task.soft_time_limit)
             longest[key] = {
+                "running": longest.get(key, {}).get("running", 0) + 1,
                 "running_for": round(now - self._running_since[request.id], 3),
                 "running_message": _message_of(task, request.id, request.args, retries),
                 "time_limit": next(filter(None, limits), None),

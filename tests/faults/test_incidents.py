@@ -207,6 +207,8 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
     assert (found.subject, found.message) == (stage.consumer, hanging)
     assert f":{process.pid}" in found.details
     assert_told_everywhere("handler_hangs")
+    assert stage.row().running == 1
+    assert "consumer_behind" not in problems()  # Nothing waits yet.
 
     for _ in range(4):
         stage.send({}, aggregate=INVOICE)

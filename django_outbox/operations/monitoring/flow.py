@@ -144,6 +144,10 @@ class FlowRow:
 
     Possible causes are handlers that hang or fail, and no process running.
     """
+    running: int | None = None
+    """The number of messages in handlers at the last heartbeats, or None without a heartbeat."""
+    prefetched: int = 0
+    """The number of messages that waited in workers then. They are not part of ``backlog``."""
     retrying: Count | None = None
     unknown_to_workers: Count | None = None
     """How many of the waiting deliveries have a topic, task or version that their worker did not know."""
@@ -302,6 +306,8 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     return replace(
         row,
         oldest=oldest,
+        running=sum(each.running for each in reports),
+        prefetched=sum(each.prefetched for each in reports if each.running),
         without_progress=timedelta(seconds=stuck_for) if connected or stuck_for else None,
         handled_per_minute=handled,
         failed_per_minute=sum(_per_minute(each.recently_failed, each) for each in reports),
@@ -315,15 +321,14 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
 def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
     """Return the seconds for which the handlers have been running without finishing any message.
 
-    Return 0 if no handler is running, or if the backlog is empty and no message can have been
-    prefetched.
+    Return 0 if no handler is running, or if no other message is waiting.
     """
-    # Messages that a consumer has prefetched are not in the backlog. Only Celery tells whether it has any.
-    may_have_prefetched = any(
-        each.busy_for if each.transport == "celery" else each.transport == "rabbitmq"
-        for each in reports
+    # Kafka's lag includes the running messages. Other backlogs leave out the prefetched ones too.
+    running = sum(each.running for each in reports if each.transport == "kafka")
+    has_prefetched = any(
+        each.busy_for if each.transport == "celery" else each.prefetched for each in reports
     )
-    if row.backlog == Count(0) and not may_have_prefetched:
+    if row.backlog is not None and row.backlog.number <= running and not has_prefetched:
         return 0.0
     results = (each.last_result_ago for each in reports if each.last_result_ago is not None)
     return min([max(each.running_for for each in reports), *results])

@@ -496,3 +496,10 @@ def test_a_topic_that_workers_may_not_bind_is_reported_until_the_command_has_bou
     assert "bindings_not_recorded" in [getattr(each, "event", "") for each in caplog.records]
     call_command("outbox_topology", stdout=StringIO())
     assert problems() == []
+
+
+def test_the_dashboard_counts_the_messages_in_a_worker_of_a_broker(browse):
+    on_broker(running=3, running_message=MESSAGE, running_for=1, prefetched=17)
+    page = browse("view").get(f"{LIST}dashboard/")
+    assert "and 17 prefetched" in page.content.decode()
+    assert {each.state: each.number for each in page.context["totals"]}["running"] == 3
