@@ -13,7 +13,6 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
 from typing import Final
 
-from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.databases import outbox_alias
@@ -22,7 +21,7 @@ from django_outbox.deliveries.destinations import (
     routed_consumers,
     store_destinations,
 )
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.models import Destination
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
@@ -49,7 +48,7 @@ def record_bindings(declared: Sequence[object]) -> None:
     try:
         if has_deliveries(alias):
             store_destinations(QUEUE, patterns, using=alias)
-    except (DatabaseError, OutboxError) as error:
+    except Exception as error:  # The command must work without a database.
         logger.warning(
             "The bindings were declared, but recording them for the dashboard raised %s. If it reports"
             " a missing subscription, run this command again.",
