@@ -269,6 +269,17 @@ class TimeLimitExceeded(OutboxError):
     """
 
 
+class HandlerStopped(OutboxError):
+    """An operator has stopped a handler, which is not retried. The traceback shows where it was."""
+
+    #: The ids of the messages that were stopped. The other messages of a batch are handled again.
+    message_ids: frozenset[object] = frozenset()
+
+
+class StopRefused(OutboxError):
+    """``stop()`` has changed nothing, for example because the message is not on the database transport."""
+
+
 class EffectUndone(OutboxError):
     """A handler, view or signal receiver returned, but its transaction cannot be committed.
 

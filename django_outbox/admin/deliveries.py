@@ -56,7 +56,7 @@ _MEANINGS: Final = {
     "paused": _("These messages wait until a pause ends."),
     "dead": _("These messages will not be tried again unless you retry them. Fix the cause first."),
     "handled": _("These are the messages that were handled most recently."),
-    "discarded": _("These messages were discarded or cancelled, and will not be handled."),
+    "discarded": _("These messages were discarded, stopped or cancelled, and will not be handled."),
 }
 #: The heading of the column with times, and the column of ``Delivery`` that it shows.
 _TIMES: Final = {
@@ -84,6 +84,11 @@ def listed_as(state: str) -> str:
 def actions_on(admin: MessagesAdmin, request: HttpRequest, state: str) -> list[str]:
     """Return the names of the actions that the user may apply to the deliveries of this list."""
     return [name for name, on in OFFERED_ON.items() if state in on and admin.may(request, name)]
+
+
+def may_stop(admin: MessagesAdmin, request: HttpRequest, kind: str, state: str) -> bool:
+    """Return whether the user may stop the handlers of the deliveries in this list."""
+    return state == "running" and kind != DestinationKind.PUBLISHER and admin.may(request, "stop")
 
 
 def visible(
@@ -202,6 +207,7 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "previous_page": number - 1,
         "next_page": number + 1 if has_next and number * PER_PAGE < COUNTED else 0,
         "actions": actions_on(admin, request, state),
+        "can_stop": may_stop(admin, request, step.kind, state),
         "group_actions": actions_on(admin, request, "dead"),
     }
 

@@ -183,6 +183,7 @@ _OF_A_TASK = {
     Progress.HANDLED: gettext_lazy("The task has succeeded."),
     Progress.DEAD: gettext_lazy("The task has failed, and will not be retried automatically."),
     Progress.REQUEUED: gettext_lazy("The task has failed, and an operator has requeued it."),
+    Progress.STOPPED: gettext_lazy("An operator has stopped the task."),
     Progress.DISCARDED: gettext_lazy("The task will not run again."),
 }
 

@@ -120,6 +120,7 @@ class OutboxMessageAdmin(MessagesAdmin):
             self.extra_path(
                 "selected/<slug:name>/", on_use("admin.consumer_pauses.selected_page"), "selected"
             ),
+            self.extra_path("stop/<int:pk>/", on_use("admin.stopping.page"), "stop"),
             self.extra_path("id/<uuid:key>/", on_use("admin.search.by_id"), "by_id"),
             self.extra_path("search/", on_use("admin.search.search_page"), "search"),
             self.extra_path("act/<slug:name>/", on_use("admin.actions.action_page"), "act"),

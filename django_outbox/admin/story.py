@@ -14,7 +14,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.deliveries import Blocker, actions_on, blockers, listed_as
+from django_outbox.admin.deliveries import Blocker, actions_on, blockers, listed_as, may_stop
 from django_outbox.admin.delivery_actions import ACTIONS, DeliveryAction
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import KINDS
@@ -32,6 +32,7 @@ from django_outbox.operations.diagnoses import Button
 from django_outbox.operations.messages.story import Progress, Receiver, Story
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
+from django_outbox.operations.stopping import outcome_of
 from django_outbox.tenants import bound_to_outbox
 
 _KINDS = {
@@ -70,6 +71,9 @@ class ShownReceiver:
     listed_as: str
     """The list on the consumer's page that contains the delivery, or an empty string."""
     actions: list[DeliveryAction]
+    can_stop: bool
+    stopping: str
+    """The outcome of an operator's request to stop the handler, or an empty string."""
 
 
 def shown_failure(row: StoredFailure, *, revealed: bool) -> ShownFailure:
@@ -193,4 +197,6 @@ def _shown(
         blocking.get(delivery.pk) if delivery else None,
         state,
         [ACTIONS[each] for each in actions_on(admin, links.request, state)],
+        may_stop(admin, links.request, kind, state),
+        outcome_of(delivery).meaning if delivery and delivery.stop_requested_at else "",
     )

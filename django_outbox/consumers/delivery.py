@@ -63,7 +63,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import lost_connection
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import MessageInProgress, is_interrupt
+from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
@@ -602,12 +602,24 @@ class _Batch:
                 self.process(received)
             elif len(received) == 1:
                 self.fail(received[0].position, received[0].message, error)
+            elif isinstance(error, HandlerStopped) and any(
+                each.message.id in error.message_ids for each in received
+            ):
+                self._process_around(received, error)
             else:
                 if isinstance(error, MessageInProgress):
                     self._lock_timeout = _SHORT_LOCK_TIMEOUT
                 middle = len(received) // 2
                 self.process(received[:middle])
                 self.process(received[middle:])
+
+    def _process_around(self, received: Sequence[_BatchItem], error: HandlerStopped) -> None:
+        """Fail the messages that an operator has stopped, and process the others again."""
+        for is_stopped, run in groupby(received, lambda it: it.message.id in error.message_ids):
+            if is_stopped:
+                self.fail_all([(each.position, each.message) for each in run], error)
+            else:
+                self.process(list(run))
 
     def _commit(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
         run = partial(self._in_one_transaction, received)

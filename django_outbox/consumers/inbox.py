@@ -67,6 +67,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.error_details import error_message
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
+    HandlerStopped,
     InvalidReceivedPayload,
     MalformedMessage,
     PostponeMessage,
@@ -675,6 +676,8 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.POSTPONED, reason_text(error.reason), postponement(error.delay))
         case TenantRefused():
             return Failed(Failure.REJECTED, str(error), specific_cause=error.cause)
+        case HandlerStopped():
+            return Failed(Failure.REJECTED, str(error), specific_cause=Cause.STOPPED)
         case TimeLimitExceeded():
             reason = f"TimeLimitExceeded: {error}"
             return Failed(Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT)

@@ -4,6 +4,7 @@
 
     blocked -> due -> claimed -> started -> done
                 ^        |          |-----> retrying or postponed -> due
+                |        |          |-----> discarded (stop)
                 |--------'          '-----> dead -> due (requeue)
 
 Workers, relays that forward and webhook senders choose what to claim next, but only this module
@@ -13,7 +14,8 @@ changes a delivery. It keeps these rules:
   started can be cancelled, or can make ``Unique`` drop a newer message.
 - A cancelled delivery stays cancelled, because the application was told that it will not be sent.
 - A loop changes a delivery only while it has the lease token. Every change by somebody else
-  removes the token.
+  removes the token, except for a request to stop, which the loop answers with the outcome.
+- After a request to stop, the running attempt may still succeed, but no later claim starts another.
 - A project's transaction may lock a delivery that has not started, for as long as it likes. Loops
   skip such a row instead of waiting, so "no row was changed" never means "no row is left".
 - Of the unfinished deliveries with the same destination and *ordering key*, which is a hash of the
@@ -74,12 +76,15 @@ _LEASED: Final = Q(lease_expires_at__gt=DatabaseNow())
 _FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
 _NEVER_STARTED: Final = _OPEN & Q(started_at=None)
 _NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
+_TO_STOP: Final = Q(stop_requested_at__isnull=False)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 
 # A message that the application has cancelled or replaced, and its deliveries, have one of these at
 # the start of ``last_error``. They are stored and read back, so they must not change.
 CANCELLED: Final = "discarded: cancelled by the application"
 REPLACED: Final = "discarded: replaced by message "
+#: The ``last_error`` of a delivery that an operator has stopped.
+STOPPED: Final = "stopped by an operator"
 
 
 class State(StrEnum):
@@ -182,6 +187,8 @@ class ClaimedDelivery:
     """The message to deliver, or None if it is no longer in the outbox."""
     is_started: bool = False
     """Whether the claim has also marked the delivery as started."""
+    is_stopped: bool = False
+    """Whether an operator had asked to stop the delivery before this claim, so it must not start."""
     may_have_run: bool = False
     """Whether the handler, publisher or endpoint may have been given the message under this lease.
 
@@ -308,6 +315,7 @@ _REOPENED: Final = {
     "attempts": 0,
     "was_interrupted": False,
     "finished_at": None,
+    "stop_requested_at": None,
 }
 
 
@@ -569,6 +577,11 @@ class Lifecycle(DeliveryTable):
             self._on(cursor, _LOCK_HELD if lock else _HELD, ids, after=[token])
             return {row_id for (row_id,) in cursor.fetchall()}
 
+    def to_stop(self, deliveries: Sequence[ClaimedDelivery]) -> set[int]:
+        """Return the ids of the deliveries that an operator has asked to stop."""
+        rows = self._rows.filter(_TO_STOP, self.database.has_pk_in([it.id for it in deliveries]))
+        return set(rows.values_list("id", flat=True))
+
     def _change(self, sql: str, deliveries: Sequence[ClaimedDelivery], *params: Any) -> int:
         """Run an UPDATE on the deliveries that still have their lease, and return their number."""
         with self.database.connection.cursor() as cursor:
@@ -710,6 +723,16 @@ class Lifecycle(DeliveryTable):
                 output_field=TextField(),
             )
         return self._update(deliveries, is_discardable(), values)
+
+    def request_stop(self, deliveries: QuerySet[Delivery]) -> int:
+        """Ask the workers to stop unfinished deliveries. They keep their leases."""
+        return self._update(deliveries, _OPEN & ~_TO_STOP, {"stop_requested_at": DatabaseNow()})
+
+    def end_stopped(self, deliveries: QuerySet[Delivery]) -> int:
+        """Discard the deliveries that were asked to stop, and that no worker is running."""
+        values = {"last_error": STOPPED, "last_cause": Cause.STOPPED.value}
+        values |= {**_ENDED, "status": DeliveryStatus.DISCARDED}
+        return self._update(deliveries, _NOT_RUNNING & _TO_STOP, values)
 
     def mark_dead(self, deliveries: QuerySet[Delivery], reason: str, cause: str = "") -> int:
         """Mark unfinished deliveries as dead without attempting them.

@@ -27,9 +27,9 @@ from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
-from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
 from django_outbox.deliveries.table import Statement
-from django_outbox.exceptions import MalformedMessage
+from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
@@ -37,7 +37,7 @@ from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.threads import start_thread
 from django_outbox.runtime.ticker import Ticker
-from django_outbox.tenants import claiming
+from django_outbox.tenants import claiming, tenant_of, unscoped
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import TAKEN_OVER
 from django_outbox.transports.turns import Turns
@@ -51,6 +51,8 @@ logger = logging.getLogger("django_outbox.consumers")
 LONGEST_HOLD: Final = 0.5
 #: The seconds between two checks of the leases by the background thread.
 _KEEPER_INTERVAL: Final = 0.25
+#: The seconds between two looks for a request to stop a handler. Faster handlers cause no query.
+_STOP_INTERVAL = 1.0
 
 
 class _State(Enum):
@@ -168,6 +170,8 @@ class DatabaseSource(Source):
         self._thread = 0
         """The identifier of the thread that calls the handlers."""
         self._overdue: Call | None = None
+        self._watched = 0.0
+        """The monotonic time of the last look for a request to stop."""
         self._has_worked = False
         self._is_session_used = False
         """Whether a handler has run since the last error, and may have changed the session's settings."""
@@ -225,6 +229,9 @@ class DatabaseSource(Source):
         waiting_for_new_code.set(waited)
         self._has_worked = True
         self._start_keeper()
+        for each in held:
+            if each.delivery.is_stopped:
+                self._end_stopped(each)
         keys = [each.ordering_key for each in claim.deliveries if each.ordering_key is not None]
         has_successors = len(set(keys)) < len(keys)
         return [
@@ -241,6 +248,16 @@ class DatabaseSource(Source):
             )
             for each in held
         ]
+
+    def _end_stopped(self, held: _Held) -> None:
+        """Discard a claimed delivery whose earlier attempt an operator has asked to stop."""
+        delivery, is_stored = held.delivery, False
+        with suppress(DatabaseError):  # It is then released, and the next claim tries again.
+            is_stored = self._store.end(
+                delivery, DeliveryStatus.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
+            )
+        held.state = _State.LOST
+        self._settled(held, is_stored=is_stored, blocks=False)
 
     def decode(self, item: Incoming) -> Message:
         """Return the delivery's message, which was loaded from the outbox when it was claimed.
@@ -418,13 +435,14 @@ class DatabaseSource(Source):
         self._settled(item.handle, is_stored=is_stored, blocks=True)
 
     def dead_letter(self, item: Incoming, reason: str) -> None:
-        """Mark the delivery as dead."""
+        """Mark the delivery as dead, or as discarded if an operator has stopped its handler."""
         delivery: ClaimedDelivery = item.handle.delivery
         is_attempt = delivery.may_have_run or not delivery.was_interrupted
         attempts = delivery.failures + (is_attempt and item.cause not in UNKNOWN_CAUSES)
         error = _last_error(item, reason)
+        status = DeliveryStatus.DISCARDED if item.cause == Cause.STOPPED else DeliveryStatus.DEAD
         with self._errors_as_outages():
-            is_stored = self._store.end(delivery, DeliveryStatus.DEAD, attempts, error, item.cause)
+            is_stored = self._store.end(delivery, status, attempts, error, item.cause)
         self._settled(item.handle, is_stored=is_stored, blocks=delivery.blocks_when_dead)
 
     def release(self, items: Sequence[Incoming]) -> None:
@@ -540,8 +558,27 @@ class DatabaseSource(Source):
         elif is_due and call:
             self._watch_overdue(call)
         self._release_lost()
+        if call and now > max(call.began, self._watched) + _STOP_INTERVAL:
+            self._watched = now
+            self._watch_for_stop(call)
         if not held:
             connections.close_all()
+
+    def _watch_for_stop(self, call: Call) -> None:
+        """Interrupt a handler that an operator has asked to stop."""
+        with self._lock:
+            running = [each.delivery for each in self._held if each.state is _State.RUNNING]
+        if not running or call.is_committed or call.error:
+            return
+        asked = self._store.to_stop(running)
+        messages = [it.message.identified() for it in running if it.id in asked and it.message]
+        keys = {(tenant_of(each), unscoped(each).id) for each in messages}
+        error = HandlerStopped()
+        error.message_ids = frozenset(
+            each.id for each in call.messages if (tenant_of(each), each.id) in keys
+        )
+        if error.message_ids:
+            call.time_out("because an operator stopped it", error)
 
     def _watch_overdue(self, call: Call) -> None:
         """Interrupt a handler whose lease is no longer extended, once another worker has its delivery."""

@@ -64,7 +64,8 @@ class Survey(NamedTuple):
 CLAIMED: Final = """
 anchor.id, anchor.destination_id, anchor.attempts, anchor.ordering_key, anchor.blocks_when_dead,
 anchor.was_interrupted, {was_attempted}, {since_unroutable},
-anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_running
+anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_running,
+anchor.stop_requested_at IS NOT NULL
 """
 _PATTERNS: Final = "SELECT id, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
@@ -246,7 +247,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     """
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
-    found = [(row[0], row[2] + 1, 0, None, "", *row[10:]) for row in by_id.values() if row[10]]
+    found = [(row[0], row[2] + 1, 0, None, "", *row[11:]) for row in by_id.values() if row[11]]
     messages = {each.row_id: each.message for each in claimed_rows(found)}
     return [
         ClaimedDelivery(
@@ -262,6 +263,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             has_successor=bool(row[8]),
             message=messages.get(row_id),
             is_started=bool(row[9]),
+            is_stopped=bool(row[10]),
         )
         for row_id, row in sorted(by_id.items())
     ]

@@ -357,14 +357,14 @@ def run_task(message: Message) -> Processed:
             raise UnknownTask(missing)
         _require_key_provider(message)
     with caused_by(CONSUMER, message):
-        if _may_record_attempt(delivery, message) and (call or _is_atomic(message)):
+        if _may_record_attempt(delivery, message) and (call or is_atomic(message)):
             return _run(message, None, call)
         name, inbox = inbox_name(consumer_named(CONSUMER)), inbox_for(_alias(), Mode.SEEN)
         if inbox.contains(name, message):
             return Processed.DUPLICATE
         run = _begin(message)
         processed = Processed.DUPLICATE if run is None else _run(message, run)
-        if run is None or not _is_atomic(message) or isinstance(inbox, InboxCache):
+        if run is None or not is_atomic(message) or isinstance(inbox, InboxCache):
             inbox.add(name, inbox_row(message))
         return processed
 
@@ -440,12 +440,12 @@ def _decode_ahead(message: Message) -> _Call | None:
     with suppress(Exception):  # The attempt raises it again, and stores it.
         payload = message.payload
         is_imported = payload["task"].rpartition(".")[0] in sys.modules
-        if is_imported and not is_wrapper(payload["arguments"]) and _is_atomic(message):
+        if is_imported and not is_wrapper(payload["arguments"]) and is_atomic(message):
             return _decode(message, None)
     return None
 
 
-def _is_atomic(message: Message) -> bool:
+def is_atomic(message: Message | OutboxMessage) -> bool:
     """Return False for a ``@non_atomic`` task, and for one that cannot be imported."""
     try:
         function = import_string(message.payload["task"]).func

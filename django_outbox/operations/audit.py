@@ -51,6 +51,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "messages.reveal": _("Reveal personal data"),
     "deliveries.requeue": _("Retry a consumer's messages"),
     "deliveries.discard": _("Discard a consumer's messages"),
+    "deliveries.stop": _("Stop a running task or consumer"),
     "dead_letters.requeue": _("Requeue dead letters"),
     "dead_letters.discard": _("Discard dead letters"),
     "dead_letters.move": _("Move dead letters to the table"),

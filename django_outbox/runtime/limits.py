@@ -118,9 +118,9 @@ class Call:
         now = monotonic()
         return now > self.began + seconds and not now < self.deadline + GRACE < inf
 
-    def time_out(self, why: str) -> None:
-        """Interrupt the handler with a ``TimeLimitExceeded`` that says why, and where it was."""
-        error = TimeLimitExceeded().with_traceback(self._stack())
+    def time_out(self, why: str, error: Exception | None = None) -> None:
+        """Interrupt the handler with ``error`` or a ``TimeLimitExceeded``, which says why, and where it was."""
+        error = (error or TimeLimitExceeded()).with_traceback(self._stack())
         place = raised_at(error, 2)
         names = [
             f" in {frame.f_code.co_name}()"

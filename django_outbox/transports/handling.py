@@ -220,6 +220,8 @@ class Handlers:
 
         ``consumer`` is the consumer's name, or empty if no consumer received the message.
         """
+        if isinstance(disposition, GiveUp) and disposition.cause == Cause.STOPPED:
+            return  # The consumer has not failed.
         queue = self._queue_names.get(item.queue, self._only_queue)
         if message and queue:  # The database transport has no queue, and stores this itself.
             if isinstance(disposition, RetryLater | Postpone):

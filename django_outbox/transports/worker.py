@@ -12,6 +12,7 @@ from math import inf
 from time import monotonic, sleep
 from typing import Final, TypeVar, assert_never
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.inbox import database_answers, inbox_alias
@@ -468,7 +469,8 @@ class Worker:
 
     def _dead_letter(self, item: Incoming, reason: str) -> None:
         self.source.dead_letter(item, reason)
-        log_dead_letter(self.source.id_of(item), item.queue, reason)
+        if item.cause != Cause.STOPPED:  # That is no error, and has been logged.
+            log_dead_letter(self.source.id_of(item), item.queue, reason)
 
     def _between_messages(self, *, idle: bool) -> None:
         self.on_turn()

@@ -76,6 +76,7 @@ class Progress(TextChoices):
     DEAD = "dead", _("dead")
     REQUEUED = "requeued", _("requeued")
     DISCARDED = "discarded", _("discarded")
+    STOPPED = "stopped", _("stopped")
     UNSENT = "unsent", _("not sent")
     UNKNOWN = "unknown", _("unknown")
 
@@ -186,6 +187,8 @@ def _of_delivery(delivery: Any) -> Receiver:
             progress = done.get(destination.kind, Progress.DELIVERED)
         case State.STARTED:
             progress = Progress.RUNNING
+        case State.DISCARDED if delivery.last_cause == Cause.STOPPED:
+            progress = Progress.STOPPED
         case State.BLOCKED | State.PAUSED | State.DEAD | State.DISCARDED as state:
             progress = Progress(state)
         case _:

@@ -14,6 +14,8 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, precondition,
 
 from django_outbox import Cancellation, KeyOutcome, Replace, Unique, cancel, enqueue, webhooks
 from django_outbox.deliveries.destinations import store_consumers, store_destinations
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.exceptions import StopRefused
 from django_outbox.models import Delivery, Destination, OutboxMessage, Status
 from django_outbox.operations.messages import changes
 from django_outbox.operations.messages.deliveries import SelectedDeliveries
@@ -21,6 +23,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import active_pauses, pause, resume
 from django_outbox.operations.prune import prune
+from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.webhooks.outgoing.flow import flow_row
 from tests.conftest import empty_tables
 from tests.contract.model import loops
@@ -270,7 +273,7 @@ class Outbox(RuleBasedStateMachine):
         changes.replay(published)
         for number in numbers:
             for destination in (CONSUMER, BROKER):
-                self.reference.requeued(destination, number)
+                self.reference.replayed(destination, number)
 
     @unlocked
     @rule(destination=destinations)
@@ -298,6 +301,27 @@ class Outbox(RuleBasedStateMachine):
             self.reference.discarded |= {
                 (each, number) for each in self.reference.messages[number].destinations
             }
+
+    @unlocked
+    @rule(back=recent, prefers_running=st.booleans())
+    def stop(self, back, prefers_running):
+        deliveries = Delivery.objects.filter(destination__name__in=EXACTLY_ONCE)
+        running = set(
+            deliveries.filter(State.STARTED.condition).values_list("message_id", flat=True)
+        )
+        numbers = [number for number, id_ in self.ids.items() if id_ in running]
+        number = numbers[0] if numbers and prefers_running else self._recent(back)
+        if not number:
+            return
+        destination = self.reference.messages[number].destinations[0]
+        try:
+            outcome = stop(self.ids[number], by="model", consumer=destination, timeout=0)
+        except StopRefused:
+            return
+        if outcome is not StopOutcome.ALREADY_ENDED:
+            self.reference.stopped(destination, number, is_running=number in numbers)
+        if outcome not in (StopOutcome.ALREADY_ENDED, StopOutcome.REQUESTED):
+            self.reference.told(destination, number, has_finished=outcome is StopOutcome.FINISHED)
 
     def _operate(self, action, destination, *ids):
         selection = Selection(statuses=frozenset([Status.DEAD, Status.PENDING]), message_ids=ids)

@@ -33,6 +33,8 @@ class Reference:
     dead: set[tuple[str, int]] = field(default_factory=set)
     discarded: set[tuple[str, int]] = field(default_factory=set)
     were_dead: set[tuple[str, int]] = field(default_factory=set)
+    attempts_left: dict[tuple[str, int], int] = field(default_factory=dict)
+    outcomes: dict[tuple[str, int], bool] = field(default_factory=dict)
 
     # What the application was told by a transaction that has now committed.
 
@@ -55,6 +57,9 @@ class Reference:
         assert number in self.messages, f"{number} was not committed, but reached {destination}"
         assert not self.messages[number].is_cancelled, f"{number} was cancelled, but sent"
         assert (destination, number) not in self.dead, f"{number} is dead, but was sent"
+        if (destination, number) in self.attempts_left:
+            assert self.attempts_left[destination, number], f"{number} was stopped, but ran again"
+            self.attempts_left[destination, number] -= 1
         if destination == ENDPOINT:
             assert number not in self.recorded_webhooks, f"the endpoint got {number} again"
         self.attempted.add(number)
@@ -66,16 +71,37 @@ class Reference:
     # What operators did.
 
     def requeued(self, destination, number):
+        if (destination, number) in self.dead:  # Its last attempt has failed before it was stopped.
+            self.attempts_left.pop((destination, number), None)
         self.dead.discard((destination, number))
+
+    def replayed(self, destination, number):
+        """A replay also brings back a message that an operator has stopped."""
+        self.requeued(destination, number)
+        self.attempts_left.pop((destination, number), None)
+        self.outcomes.pop((destination, number), None)
 
     def operator_discarded(self, destination, number):
         self.dead.discard((destination, number))
         self.discarded.add((destination, number))
 
+    def stopped(self, destination, number, *, is_running):
+        """An attempt that has already started may still succeed, but no other one may follow."""
+        self.discarded.add((destination, number))
+        self.attempts_left.setdefault((destination, number), int(is_running))
+
+    def told(self, destination, number, *, has_finished):
+        """``stop()`` has reported a final outcome."""
+        self.attempts_left[destination, number] = 0
+        self.outcomes[destination, number] = has_finished
+
     # What holds once everything has been resumed and drained.
 
     def check(self, dashboard):
         """``dashboard`` has the numbers of waiting and of dead messages for each destination."""
+        for (destination, number), has_finished in self.outcomes.items():
+            is_true = (number in self.effects[destination]) == has_finished
+            assert is_true, f"stop() reported the wrong outcome for {number}"
         for destination, (waiting, dead) in dashboard.items():
             effects = self.effects[destination]
             for number, message in self.messages.items():

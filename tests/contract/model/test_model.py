@@ -113,6 +113,10 @@ def locked_rows_count_as_restored(monkeypatch):
     )
 
 
+def claims_ignore_a_stop(monkeypatch):
+    monkeypatch.setattr(source.DatabaseSource, "_end_stopped", lambda self, held: None)
+
+
 @pytest.mark.deep
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
@@ -140,12 +144,21 @@ def topic_is_resumed_during_a_request(machine):
     machine.begin("order.placed", None, {"topic": "order.#"}, ["worker"], holds=True)
 
 
+def stopped_handler_fails_by_itself(machine):
+    machine.enqueue("order.placed", None, 1)
+    machine.run_until_idle("relay", loops.SUCCEED)
+    machine.step(("worker", 0), loops.FAIL, 2)
+    machine.stop(0, prefers_running=True)
+    machine.step(("worker", 0), loops.FAIL, 1)
+
+
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 @pytest.mark.parametrize(
     ("fault", "sequence", "violation"),
     [
         (sender_starts_nothing, webhook_is_cancelled_while_it_is_sent, "was cancelled"),
         (locked_rows_count_as_restored, topic_is_resumed_during_a_request, "was lost"),
+        (claims_ignore_a_stop, stopped_handler_fails_by_itself, "ran again"),
     ],
 )
 def test_the_reference_notices_a_fault_that_is_put_back(fault, sequence, violation, monkeypatch):

@@ -1,0 +1,77 @@
+"""``manage.py outbox_stop``: end a running task or consumer."""
+
+from __future__ import annotations
+
+from argparse import ArgumentParser
+from contextlib import nullcontext
+from datetime import timedelta
+from typing import Any
+
+from django.core.management.base import CommandError
+from django.db import connections
+
+from django_outbox.databases import serving
+from django_outbox.management.arguments import (
+    database_errors_in_words,
+    interruption_in_words,
+    message_id,
+    not_empty,
+    outbox_errors_in_words,
+)
+from django_outbox.management.output import OutboxCommand
+from django_outbox.operations.audit import Actor
+from django_outbox.operations.stopping import TIMEOUT, StopOutcome, stop
+from django_outbox.times import duration
+
+
+class Command(OutboxCommand):
+    """Stops the handler of one message, and prints the outcome."""
+
+    help = (
+        "Interrupts a running task or consumer on the database transport, and never retries it."
+        " Prints whether it was rolled back, may be partly done, or had finished."
+    )
+
+    def add_arguments(self, parser: ArgumentParser) -> None:
+        parser.add_argument(
+            "message_id", type=message_id, help="The id of the message, or of the task's result."
+        )
+        parser.add_argument(
+            "--consumer",
+            type=not_empty,
+            metavar="NAME",
+            help="The consumer to stop. Default: the message's only consumer, or its only running one.",
+        )
+        parser.add_argument(
+            "--reason", type=not_empty, help="Why you are doing this. Do not include personal data."
+        )
+        parser.add_argument(
+            "--timeout",
+            type=duration,
+            default=timedelta(seconds=TIMEOUT),
+            metavar="DURATION",
+            help="How long to wait for the worker's answer, before exiting with code 3. Default: 10s.",
+        )
+        parser.add_argument(
+            "--database", choices=list(connections), help="The alias of the outbox's database."
+        )
+
+    @database_errors_in_words()
+    def handle(self, *args: Any, **options: Any) -> None:
+        given = options["database"]
+        with (
+            interruption_in_words(),
+            outbox_errors_in_words(),
+            serving(given) if given else nullcontext(),
+        ):
+            outcome = stop(
+                options["message_id"],
+                by=Actor.of_command(),
+                reason=options["reason"] or "",
+                consumer=options["consumer"],
+                timeout=options["timeout"].total_seconds(),
+            )
+        text = f"Message {options['message_id']}: {outcome.meaning}"
+        if outcome is StopOutcome.REQUESTED:
+            raise CommandError(f"{text} Run the command again to see the outcome.", returncode=3)
+        self.stdout.write(text)
