@@ -25,7 +25,7 @@ from django_outbox.celery.task import ConsumerMixin
 from django_outbox.consumers.activity import Activity, Attempted, Report, attempted
 from django_outbox.consumers.headers import still_to_wait
 from django_outbox.consumers.heartbeat import heartbeat
-from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater
+from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
 from django_outbox.databases import outbox_alias
 from django_outbox.history.recorder import Recorder
 from django_outbox.logs import class_name
@@ -88,6 +88,10 @@ class _WorkerActivity(Activity):
         ]
 
 
+def _note_start(task: Any, **kwargs: Any) -> None:
+    task.request.outbox_began = monotonic()
+
+
 def _name_of(task: Any) -> str:
     return str(getattr(task, "consumer_name", "") or task.name)
 
@@ -134,6 +138,8 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         self._reading.settimeout(None)  # The project may have set a default timeout.
         self._running.enter_context(self._writing).setblocking(False)
         consumer_failed.connect(self._note_failure)
+        signals.task_prerun.connect(_note_start)
+        self._running.callback(signals.task_prerun.disconnect, _note_start)
         signals.task_postrun.connect(self._send_result)
         self._running.callback(consumer_failed.disconnect, self._note_failure)
         self._running.callback(signals.task_postrun.disconnect, self._send_result)
@@ -176,7 +182,9 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         )
         routing_key = (request.delivery_info or {}).get("routing_key")
         message = _message_of(task, request.id, request.args, request.retries)
-        self._send([routing_key, _name_of(task), cause, error, message, delay])
+        is_skipped = decided is not None and not has_run(decided)
+        seconds = None if is_skipped else monotonic() - request.outbox_began
+        self._send([routing_key, _name_of(task), cause, error, message, delay, seconds])
 
     def _send(self, result: list[Any] | None) -> None:
         with suppress(OSError):  # If the buffer is full, this result is not counted.
@@ -185,7 +193,9 @@ class SendsHeartbeats(bootsteps.StartStopStep):
     def _count_results(self) -> None:
         with self._reading:
             while result := json.loads(self._reading.recv(_DATAGRAM_BYTES)):
-                routing_key, name, cause, error, message, delay = result
+                routing_key, name, cause, error, message, delay, seconds = result
+                if seconds is not None:
+                    self._recorder.add_running_time(name, "", seconds)
                 queue = self._activity.queue_of(routing_key)
                 self._activity.count(queue, name, cause, error)
                 if message and isinstance(delay, int | float):

@@ -31,6 +31,7 @@ from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.history.figures import TOTAL, Series
+from django_outbox.history.table import HOUR
 from django_outbox.models import (
     CONSUMER_SILENCE,
     SILENCE,
@@ -41,6 +42,7 @@ from django_outbox.models import (
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.measuring import measure
+from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from tests.support import services
@@ -374,6 +376,7 @@ def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage
     )
     assert process.stop() == 0
     assert recorded(TOTAL)[:2] == recorded(Series("consumer", stage.consumer))[:2] == (2, 3)
+    assert running_times(HOUR)[Series("consumer", stage.consumer)].calls == 5
 
     stage.send({})
     served = Series(stage.row().kind, stage.served)

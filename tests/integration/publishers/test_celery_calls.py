@@ -49,6 +49,7 @@ from tests.support.celery_apps import no_app_stays
 from tests.support.key_service import key_provider_down
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker, Node
+from tests.support.stories import page_of
 from tests.support.workers import Workers, workers
 from tests.transports.callsapp import make_app
 
@@ -694,3 +695,24 @@ def test_what_people_do_with_messages_they_can_do_with_calls(
     relay()
     tasks = [properties.correlation_id for properties, _ in rabbitmq.take(queue)]
     assert sorted(tasks) == sorted([sent.id, sent.id, dead.id])
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+@pytest.mark.parametrize(
+    ("conf", "shown"),
+    [
+        ({}, "&quot;y&quot;: &quot;Zyxwvut&quot;"),
+        ({"task_compression": "zlib"}, "&quot;y&quot;: &quot;Zyxwvut&quot;"),
+        ({"task_protocol": 1}, "&quot;y&quot;: &quot;Zyxwvut&quot;"),
+        ({"task_serializer": "pickle"}, "&#x27;y&#x27;: &#x27;Zyxwvut&#x27;"),
+    ],
+)
+def test_the_admin_reveals_the_arguments_without_unpickling(
+    app_on, outbox_settings, conf, shown, is_encrypted
+):
+    outbox_settings(CELERY={"SEAL": is_encrypted})
+    with transaction.atomic():
+        app_on(**conf).tasks["calls.add"].delay(1, y="Zyxwvut")
+    [call] = calls_in_table()
+    assert "Zyxwvut" not in page_of(call)
+    assert shown in page_of(call, revealed=True)
