@@ -26,9 +26,8 @@ def page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     rows = Delivery.objects.using(outbox_alias()).select_related("destination")
     rows = rows.filter(pk=pk, destination__kind=DestinationKind.CONSUMER)
     delivery = rows.first() if has_deliveries(rows.db) else None
-    message = (
-        delivery and admin.get_queryset(request).filter(message_id=delivery.message_id).first()
-    )
+    visible = admin.get_queryset(request)
+    message = visible.filter(message_id=delivery.message_id).first() if delivery else None
     if delivery is None or message is None:
         raise Http404
     consumer, back = delivery.destination.name, admin.page_address(message.pk)
@@ -47,5 +46,5 @@ def page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     audit_rows(request, [message], f"{_('Stop')} ({name})", reason)
     is_clean = outcome in (StopOutcome.ROLLED_BACK, StopOutcome.NOT_STARTED)
     level = messages.SUCCESS if is_clean else messages.WARNING
-    admin.message_user(request, f"{name}: {outcome.meaning}", level)
+    admin.message_user(request, outcome.meaning, level)
     return HttpResponseRedirect(back)

@@ -113,6 +113,7 @@ class PostgreSQLListener(WorkListener):
         self._payloads: set[str] = set()
         self._may_queue = False
         self._next_attempt = 0.0
+        self._has_failed = False
         """The monotonic time of the next attempt to connect. Infinity means never."""
         self._is_refused = False
 
@@ -194,10 +195,12 @@ class PostgreSQLListener(WorkListener):
             if self._connection is None:
                 connection.close()
         self._is_refused, self._payloads = False, {""}
-        logger.info(
-            "Listening for new messages.",
-            extra={"event": "listening", "database": self._alias},
-        )
+        extra = {"event": "listening", "database": self._alias}
+        if self._has_failed:
+            logger.info("Listening for new messages again.", extra=extra)
+        else:
+            logger.debug("Listening for new messages.", extra=extra)
+        self._has_failed = False
         return connection
 
     def _lock(self, connection: BaseDatabaseWrapper) -> bool:
@@ -283,4 +286,5 @@ class PostgreSQLListener(WorkListener):
                     extra={"event": "listening_refused", "database": self._alias},
                 )
             self._is_refused = True
+        self._has_failed = True
         self.close()

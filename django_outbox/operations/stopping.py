@@ -70,8 +70,8 @@ _MEANINGS: Final = {
         " it did outside that transaction, such as a request to another service, remains."
     ),
     StopOutcome.PARTLY_DONE: _(
-        "It was stopped, and will not be retried. It ran without a transaction, so its work may be"
-        " partly done."
+        "It was stopped, and will not be retried. Its work may be partly done, because only a"
+        " handler that runs in a transaction is rolled back."
     ),
     StopOutcome.FINISHED: _("It had already finished, so nothing was stopped or rolled back."),
     StopOutcome.NOT_STARTED: _("It was stopped before it had started, and will not run."),

@@ -12,7 +12,10 @@ from django.core.management import CommandError, call_command
 from django.db import transaction
 
 from django_outbox import enqueue
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import Delivery
+from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.runtime.stop import stop_on_signals
 from tests.support.deliveries import SETTINGS, states
 from tests.support.threads import PATIENCE, wait_until
@@ -50,17 +53,38 @@ def has_ended(pid):
 
 def test_children_work_in_parallel_and_finish_their_handlers_after_sigterm(workers, tmp_path):
     alive, go_on = tmp_path / "alive", tmp_path / "go on"
-    order(2, do="wait", file=str(go_on))
+    sent = order(2, do="wait", file=str(go_on))
     supervisor = start(workers, "--processes=2", f"--liveness-file={alive}")
     workers.diary.wait_for("handling", times=2)
     assert len({*pids(workers), supervisor.pid}) == 3
     assert alive.exists()
     supervisor.signal(signal.SIGTERM)
-    supervisor.wait_for_line("because of SIGTERM")
+    for each in sent:
+        supervisor.wait_for_line(f"because of SIGTERM, and waits for ledger: {each}")
+    supervisor.wait_for_line("(processes: 2; threads each: 1; with a relay)")
     go_on.touch()
     assert supervisor.wait() == 0
     assert states() == [("done", 1)] * 2
     assert not alive.exists()
+
+
+@pytest.mark.parametrize("arguments", [(), ("--processes=1", "--concurrency=2")])
+def test_a_stopped_handler_is_not_retried_and_costs_no_other_an_attempt(
+    workers, tmp_path, arguments
+):
+    [mistake] = order(do="wait", file=str(tmp_path / "never"))
+    worker = start(workers, *arguments)
+    workers.diary.wait_for("handling")
+    order(do="wait", file=str(tmp_path / "go on"))
+    workers.diary.wait_for("handling", times=2 if arguments else 1)
+    with isolated_registry():
+        consumer("invoice.#", name="ledger")(lambda message: None)
+        assert stop(mistake, by="ada", timeout=PATIENCE) is StopOutcome.ROLLED_BACK
+    (tmp_path / "go on").touch()
+    order()
+    workers.diary.wait_for("handled", times=2)
+    assert worker.stop() == 0
+    assert states() == [("discarded", 1), ("done", 1), ("done", 1)]
 
 
 def test_a_child_that_dies_is_replaced(workers):

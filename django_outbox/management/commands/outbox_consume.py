@@ -15,6 +15,7 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 from django.db import connections
 
+from django_outbox import __version__
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
 from django_outbox.databases import database_for, is_on_mongodb, outbox_alias
@@ -57,6 +58,7 @@ from django_outbox.runtime.recycling import Quota
 from django_outbox.runtime.reloading import reloader_pid, run_with_reloader
 from django_outbox.runtime.stop import Stop, stop_on_signals, stop_with_parent
 from django_outbox.runtime.supervisor import Supervisor
+from django_outbox.runtime.waiting import reporting_waits
 from django_outbox.transports.worker import Worker, share_pass, share_process
 
 #: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.
@@ -189,6 +191,7 @@ class Command(ProcessCommand):
         workers = _workers(alias, options, quota, on_turn)  # Nothing is connected yet.
         first = workers.workers[0]
         names = ", ".join(consumer.name for consumer in first.consumers) or "no consumer"
+        self.stderr.write(_introduction(first, options))
         self.stderr.write(f"Receiving from {first.source.name} for {names}.")
         if options["processes"] is None:
             with metrics_port(options), _stop(options) as stop:
@@ -210,7 +213,11 @@ class Command(ProcessCommand):
     def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
         workers.owns_process = True
         database_for(alias).notice_lost_server()
-        with recording_history(alias), _relay(alias, wanted=options["relay"]) as relay:
+        with (
+            reporting_waits(stop),
+            recording_history(alias),
+            _relay(alias, wanted=options["relay"]) as relay,
+        ):
             others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
             if relay and isinstance(workers, DeliveryWorkers):
                 workers.store_consumers()
@@ -235,6 +242,18 @@ class Command(ProcessCommand):
             raise CommandError(
                 "Some due messages could not be published. See the log for the reasons."
             )
+
+
+def _introduction(worker: Worker, options: Mapping[str, Any]) -> str:
+    """Return the line with which the command starts: its version, its size and its queues."""
+    parts = [f"processes: {options['processes'] or 1}", f"threads each: {options['concurrency']}"]
+    if options["queue"]:
+        parts.append(f"queues: {', '.join(options['queue'])}")
+    elif any(each.name == TASK_CONSUMER for each in worker.consumers):
+        parts.append(f"task queues: {', '.join(options['tasks'] or ['all'])}")
+    if options["relay"]:
+        parts.append("with a relay")
+    return f"django_outbox {__version__} ({'; '.join(parts)})"
 
 
 def _refuse_unusable(options: Mapping[str, Any]) -> None:
