@@ -26,7 +26,12 @@ from django_outbox.encryption.erasure.journal import Entry, in_tenant_if_known
 from django_outbox.encryption.erasure.leftovers import Leftover
 from django_outbox.encryption.erasure.places import Erasure, Person
 from django_outbox.encryption.erasure.uncovered import report_uncovered
-from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed, SubjectErased
+from django_outbox.encryption.exceptions import (
+    EncryptionError,
+    ErasureRefused,
+    KeyDestroyed,
+    UnknownKey,
+)
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.scanning.survey import locations_of
@@ -261,9 +266,11 @@ def _send_erasing(person: Person, family: Collection[SubjectKey]) -> bool:
     for row in family:
         try:
             subject_keys.secret_of(row)
-        except (KeyDestroyed, SubjectErased):
+        except (KeyDestroyed, UnknownKey):
             # Receivers then read the values as erased, instead of failing on them.
             destroy([row], person.using, announce=False)
+        except EncryptionError:
+            pass  # The key is erased already, or the keyring can be repaired.
     subject_erasing.send(SubjectKey, subject=person.subject, using=person.using, is_repeat=True)
     return bool(plan.erased)
 

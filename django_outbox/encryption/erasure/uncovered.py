@@ -71,7 +71,10 @@ def uncovered(person: Person) -> dict[str, list[str]]:
 def _is_text(field: Any) -> bool:
     if hasattr(field, "is_encrypted"):
         return field.subject is None
-    if field.is_relation or field.choices or isinstance(field, BlindIndexField):
+    is_generic_key = any(
+        getattr(f, "fk_field", "") == field.name for f in field.model._meta.private_fields
+    )
+    if field.is_relation or is_generic_key or field.choices or isinstance(field, BlindIndexField):
         return False
     return field.get_internal_type() in _TEXT_TYPES and not is_password(field.model, field)
 

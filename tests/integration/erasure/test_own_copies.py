@@ -80,7 +80,7 @@ def test_the_report_names_the_models_that_keep_text_about_the_person(define):
     remark = define(
         "Remark",
         content_type=models.ForeignKey(ContentType, models.DO_NOTHING, db_constraint=False),
-        object_id=models.IntegerField(),
+        object_id=models.CharField(max_length=20),
         about=GenericForeignKey(),
         data=models.JSONField(),
     )

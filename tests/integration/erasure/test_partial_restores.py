@@ -134,11 +134,12 @@ def test_all_erasures_are_repeated_on_request(topics, repeats):
     assert repeats == [False, True]
 
 
-def test_a_receiver_can_read_a_restored_row_whose_wrapping_key_is_destroyed(rings, connect):
+@pytest.mark.parametrize("old", [[entry("s1", "destroyed")], []], ids=["destroyed", "removed"])
+def test_a_receiver_can_read_a_restored_row_whose_wrapping_key_is_gone(rings, connect, old):
     ada, seen = patient(), []
     restore = backup()
     erase(subject(ada))
-    rings(entry("s2"), entry("s1", "destroyed"))
+    rings(entry("s2"), *old)
     restore()
     connect(subject_erasing)(lambda **kwargs: seen.append(type(Patient.objects.get().email)))
     run("outbox_erase", "--again")
