@@ -6,11 +6,12 @@ import re
 from typing import Any
 
 import pytest
+from django.core.mail import send_mail
 from playwright.sync_api import Page, expect
 
 from django_outbox.models import OutboxMessage, RelayProcess, Status
 from django_outbox.relay.loop import Relay
-from django_outbox.testing import ScriptedPublisher
+from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.browser.conftest import LIST
 from tests.integration.admin.conftest import NAME, TAX_ID, make
 
@@ -107,6 +108,21 @@ def test_a_person_is_searched_for_and_the_value_gets_into_no_address(person: Any
     assert not any(TAX_ID in address for address in [*addresses, page.url])
     assert TAX_ID not in page.content()
     assert TAX_ID not in page.title()
+
+
+@pytest.mark.filterwarnings("ignore::PendingDeprecationWarning", "ignore::DeprecationWarning")
+def test_the_mail_to_a_customer_is_two_clicks_from_the_dashboard(sit_down: Any, settings: Any):
+    settings.EMAIL_BACKEND = "django_outbox.mail.EmailBackend"
+    somebody = sit_down("view")
+    for address in ("ada@example.com", "bob@example.com"):
+        send_mail("Your order", "Thank you.", "shop@example.com", [address])
+    Outbox().drain()
+    page = somebody.visit(f"{LIST}dashboard/")
+    page.locator(f'a[href="{LIST}"]:visible').first.click()
+    page.get_by_label("Search").first.fill("Ada@example.com")
+    page.get_by_role("button", name="Search").click()
+    expect(page.locator("#result_list tbody tr .outbox-state")).to_have_text(["published"])
+    assert somebody.complaints == []
 
 
 def tile(page: Page, state: str) -> Any:
