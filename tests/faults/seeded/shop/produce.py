@@ -25,10 +25,8 @@ MOST_BACKLOG = 80
 FATES = {"good": 86, "flaky": 6, "postponed": 4, "failing": 2, "rejected": 2}
 if SHOP.unruly:
     FATES |= {"sleeping": 1, "computing": 0.5, "querying": 0.5, "forking": 3, "closing": 3}
-    FATES |= {
-        "logging": 1,
-        "converting": 1 if SHOP.processes else 0,
-    }  # Only a supervisor ends programs.
+    # More threads can bear more time limits. Only a supervisor ends programs.
+    FATES |= {"logging": SHOP.concurrency, "converting": SHOP.concurrency * bool(SHOP.processes)}
 TOPICS = {
     "order.changed": 75,
     "order.flagged": 25,
