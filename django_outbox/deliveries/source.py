@@ -536,8 +536,8 @@ class DatabaseSource(Source):
         """Extend this worker's leases once a third of the lease time has passed.
 
         They are not extended after a handler has run for longer than both ``CONSUMER_TIMEOUT`` and
-        its time limit. If handling the current claim takes longer than ``LONGEST_HOLD``, first release its deliveries
-        that have not started.
+        its time limit, unless the supervisor has spared it. If handling the current claim takes longer
+        than ``LONGEST_HOLD``, also release its deliveries that have not started.
         """
         now = monotonic()
         with self._lock:
@@ -548,14 +548,13 @@ class DatabaseSource(Source):
             is_due = now > self._extended + self._lease / 3
         call = running_in(self._thread)
         is_in_time = claim and now < max(claim.began, self._called) + self._longest_call
-        may_go_on = call and (
-            process.has(Flag.KEEPS_LEASES) or not call.is_overdue(self._longest_call)
-        )
+        is_overdue = call is not None and call.is_overdue(self._longest_call)
+        may_go_on = call and (not is_overdue or process.has(Flag.KEEPS_LEASES))
         if held and is_due and (is_in_time or may_go_on):
             self._store.extend(held, self._lease)
             with self._lock:
                 self._extended = max(self._extended, now)
-        elif is_due and call:
+        if is_due and call and is_overdue:
             self._watch_overdue(call)
         self._release_lost()
         if call and now > max(call.began, self._watched) + _STOP_INTERVAL:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import mmap
 import os
+from contextlib import suppress
 from enum import IntEnum
 
 
@@ -34,7 +35,7 @@ class Board:
 
     def add(self, thread: int, began: float, deadline: float) -> None:
         """Show the handler that a thread is calling, if there is room."""
-        if self._free:
+        with suppress(IndexError):
             place = self._taken[thread] = self._free.pop()
             self.values[place + 1], self.values[place] = deadline, began
 

@@ -149,6 +149,7 @@ def flush() -> None:
         "logging": lambda _: logging.shutdown(),
         "sentry_sdk": lambda sentry: sentry.flush(FLUSH_TIMEOUT),
         "opentelemetry.trace": lambda api: api.get_tracer_provider().force_flush(),
+        "opentelemetry._logs": lambda api: api.get_logger_provider().force_flush(),
         "opentelemetry.metrics": lambda api: api.get_meter_provider().force_flush(),
     }
     threads = [threading.Thread(target=attempt, args=each, daemon=True) for each in steps.items()]

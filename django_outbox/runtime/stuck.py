@@ -57,14 +57,14 @@ class StuckHandlers:
 
     @contextmanager
     def watching(self) -> Iterator[None]:
-        """Watch during the block, and raise ``HandlerStuck`` after it if a handler got stuck."""
+        """Watch during the block. If a handler got stuck, raise ``HandlerStuck`` unless supervised."""
         ticker = Ticker(
             "outbox handlers", partial(self._look, threading.current_thread()), _INTERVAL
         )
         ticker.start(start_thread)
         with ticker, process.owned():
             yield
-        if self._stuck_since < inf:
+        if self._stuck_since < inf and process.board is None:
             raise HandlerStuck(f"Stopped by {_REASON}. Restart the command.")
 
     def _look(self, main: threading.Thread) -> None:

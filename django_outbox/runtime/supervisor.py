@@ -121,6 +121,8 @@ class Supervisor:
 
         :raises CommandError: A child has found a mistake in the setup, which a restart cannot fix.
         """
+        if signal.getsignal(signal.SIGCHLD) == signal.SIG_IGN:  # The exit codes would be lost.
+            signal.signal(signal.SIGCHLD, signal.SIG_DFL)
         try:
             while not stop.is_set and not self._error:
                 self._fill_slots(stop)
