@@ -233,7 +233,7 @@ def _prepare_worker(sender: Any, **kwargs: Any) -> None:
             )
     for name in sorted(changes.needed & set(queues.consume_from)):
         # A worker exits if one of its queues is missing, and Celery does not create this one.
-        if others and queues[name].no_declare and not _create_if_missing(app, name):
+        if queues[name].no_declare and not _create_if_missing(app, name) and others:
             queues.deselect([name])
             logger.error(
                 "This worker does not read the queue %r, because it is missing and could not be"

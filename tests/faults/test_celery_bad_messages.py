@@ -15,6 +15,7 @@ from django_outbox.databases import Database
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.raw_headers import EVERY_TYPE, raw_properties, text
+from tests.support.threads import wait_until
 from tests.support.workers import Workers, workers
 from tests.testapp.models import Balance, LedgerEntry
 
@@ -148,3 +149,13 @@ def test_a_good_call_may_have_headers_of_every_type(
     for message in sent:
         workers.diary.wait_for("handled", message.id)
     assert plant.broker.count(plant.dead_letter_queue) == 0
+
+
+def test_another_task_may_omit_its_args_in_celerys_first_protocol(
+    database: Database, plant: Plant, workers: Workers
+) -> None:
+    worker = workers.celery(plant.outbox, plant.broker.url, plant.queue)
+    body = json.dumps({"task": "celery.accumulate", "id": str(uuid4()), "kwargs": {}})
+    properties = pika.BasicProperties(content_type="application/json", content_encoding="utf-8")
+    plant.send_to_queue(body.encode(), properties)
+    wait_until(lambda: " succeeded in " in worker.text, "the task has run")

@@ -56,6 +56,11 @@ def test_a_missing_queue_is_created_with_its_dead_letter_queue(start, name, rabb
     assert events(caplog) == []
 
 
+def test_a_worker_that_reads_nothing_else_creates_the_queue_too(start, name, rabbitmq):
+    start("classic", [name])
+    assert rabbitmq.count(name) == 0
+
+
 def test_a_queue_that_cannot_be_created_does_not_stop_the_other_tasks(start, rabbitmq, caplog):
     app = start("classic", url=f"{rabbitmq.url}-missing")
     assert set(app.amqp.queues.consume_from) == {"celery"}
