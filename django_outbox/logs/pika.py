@@ -23,3 +23,15 @@ def quiet_pika() -> Iterator[None]:
         yield
     finally:
         logger.setLevel(logging.NOTSET)
+
+
+def hide_own_channels() -> None:
+    """Drop pika's notes about the channels of this package, which closes one for each request.
+
+    Use this instead of ``quiet_pika`` in a process in which the project may use pika too.
+    """
+    logging.getLogger("pika.channel").addFilter(_is_worth_logging)
+
+
+def _is_worth_logging(record: logging.LogRecord) -> bool:
+    return record.levelno > logging.INFO or not (record.threadName or "").startswith("outbox ")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from contextlib import closing
 from types import SimpleNamespace
 from uuid import uuid4
@@ -13,6 +14,7 @@ from celery.utils.quorum_queues import detect_quorum_queues
 from django_outbox.celery import queues
 from django_outbox.celery.monitor import celery_monitor
 from django_outbox.contrib.celery import add_consumer_queue
+from django_outbox.logs.pika import hide_own_channels
 from tests.support.redis_server import redis_server
 
 __all__ = ["redis_server"]
@@ -94,3 +96,14 @@ def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
     with closing(celery_monitor(reported, ())) as monitor:
         found = {each.name: (each.backlog, each.attached) for each in monitor.read()}
     assert found == {"celery": (0, None), "ledger": (1, attached)}
+
+
+def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("pika.channel"), "filters", [])
+    caplog.set_level("INFO", "pika.channel")
+    hide_own_channels()
+    start("classic")
+    logging.getLogger("pika.channel").info("of the project")
+    assert [each.message for each in caplog.records if each.name == "pika.channel"] == [
+        "of the project"
+    ]
