@@ -75,7 +75,7 @@ class ChangingCommand(ActionCommand):
         if done.in_flight:
             raise CommandError(
                 f"Skipped {_in_words(done.in_flight)} that a handler is running. If the handler"
-                " fails, run this command again.",
+                " fails, run this command again. To interrupt it, use outbox_stop.",
                 returncode=LEFT_ALONE,
             )
         if not done.changed and not options["status"]:

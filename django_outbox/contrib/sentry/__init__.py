@@ -20,7 +20,6 @@ from typing import TYPE_CHECKING, Final
 from uuid import UUID
 
 import sentry_sdk
-from sentry_sdk.scope import add_global_event_processor, global_event_processors
 
 from django_outbox.contrib.sentry import errors
 from django_outbox.contrib.sentry.spans import Attributes, child_span, continuing_span
@@ -113,8 +112,7 @@ def install() -> None:
     """Start recording Sentry spans, propagating traces in message headers, and reporting failures."""
     add_observer(_observer)
     consumer_failed.connect(errors.keep)
-    if errors.note_captured not in global_event_processors:
-        add_global_event_processor(errors.note_captured)
+    errors.notice_captures()
 
 
 def uninstall() -> None:

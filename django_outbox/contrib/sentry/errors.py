@@ -10,11 +10,13 @@ import linecache
 import threading
 import traceback
 from contextlib import suppress
+from functools import cache
 from pathlib import PurePath
 from types import FrameType
 from typing import TYPE_CHECKING, Any, Final
 
 import sentry_sdk
+from sentry_sdk.scope import add_global_event_processor
 
 from django_outbox.causes import Cause
 from django_outbox.error_details import error_message
@@ -24,9 +26,8 @@ from django_outbox.messages import Message
 if TYPE_CHECKING:
     from django_outbox.consumers.policy import Failed
 
-#: The attributes that are set on an exception: whether Sentry has seen it, and the handler's scope.
+#: The attribute that is set on an exception which Sentry has seen.
 _CAPTURED: Final = "_django_outbox_captured"
-_SCOPE: Final = "_django_outbox_scope"
 #: The maximum number of chained exceptions in an event, and of source lines around a frame's line.
 _MAX_EXCEPTIONS, _CONTEXT = 10, 5
 #: The maximum number of exceptions that a thread keeps until their outcome is decided.
@@ -36,14 +37,21 @@ _MAX_UNDECIDED: Final = 1000
 class _Undecided(threading.local):
     def __init__(self) -> None:
         # The Failed is kept too, so that its id is not used again.
-        self.errors: dict[int, tuple[Failed, BaseException]] = {}
+        self.errors: dict[int, tuple[Failed, BaseException, Any]] = {}
+        self.scopes: dict[int, Any] = {}
+        """The scope in which the latest exception was raised, by the id of that exception."""
 
 
 _undecided = _Undecided()
 
 
-def note_captured(event: Any, hint: Any) -> Any:
-    """Mark the exception of any Sentry event as captured. This is an event processor."""
+@cache
+def notice_captures() -> None:
+    """Mark the exception of every Sentry event as captured, from now on."""
+    add_global_event_processor(_note_captured)
+
+
+def _note_captured(event: Any, hint: Any) -> Any:
     with suppress(LookupError, TypeError):
         vars(hint["exc_info"][1])[_CAPTURED] = True
     return event
@@ -51,14 +59,14 @@ def note_captured(event: Any, hint: Any) -> Any:
 
 def note_scope(error: BaseException) -> None:
     """Remember the handler's scope, which has its trace, its tags and its breadcrumbs."""
-    vars(error)[_SCOPE] = sentry_sdk.get_isolation_scope()
+    _undecided.scopes = {id(error): sentry_sdk.get_isolation_scope()}
 
 
 def keep(error: BaseException, failed: Failed, **kwargs: Any) -> None:
     """Keep a handler's exception until it is known whether a retry follows."""
     if sentry_sdk.is_initialized() and failed.report and failed.cause is not Cause.STOPPED:
         errors = _undecided.errors
-        errors[id(failed)] = failed, error
+        errors[id(failed)] = failed, error, _undecided.scopes.pop(id(error), None)
         if len(errors) > _MAX_UNDECIDED:
             del errors[next(iter(errors))]
 
@@ -66,11 +74,8 @@ def keep(error: BaseException, failed: Failed, **kwargs: Any) -> None:
 def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> None:
     """Send the kept exception if its attempt was the last, unless the project has captured it."""
     __traceback_hide__ = True
-    _, error = _undecided.errors.pop(id(failed), (None, None))
-    if error is None:
-        return
-    scope = vars(error).pop(_SCOPE, None)
-    if not is_last or vars(error).get(_CAPTURED):
+    _, error, scope = _undecided.errors.pop(id(failed), (None, None, None))
+    if error is None or not is_last or vars(error).get(_CAPTURED):
         return
     from django_outbox.history.recorder import task_in  # It needs the models.
 

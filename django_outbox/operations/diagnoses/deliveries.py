@@ -224,8 +224,8 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary = _("'%(name)s' has been handling one message for %(time)s.")
         summary %= {"name": tallies.name, "time": in_words(cohort.age)}
         advice = _(
-            "Look for a database lock or a request without a timeout, and restart the worker. With a time"
-            " limit, a handler is interrupted automatically."
+            "Look for a database lock or a request without a timeout, and restart the worker. To give"
+            " the message up instead, stop it. With a time limit, a handler is interrupted automatically."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING
         yield _problem("handler_hangs", level, tallies, cohort, summary, advice)

@@ -7,10 +7,13 @@ import pytest
 from django_outbox.databases.clock import EPOCH
 from django_outbox.history import table
 from django_outbox.history.figures import IDLE, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.history.recorder import Recorder
 from django_outbox.history.table import DAY, HOUR, Batch, MinuteRows, read
 from django_outbox.models import HistoryInterval
+from django_outbox.operations.monitoring.running_times import running_times
 from tests.conftest import WITH_MONGODB
 from tests.support.history import store
+from tests.support.threads import elsewhere
 
 pytestmark = [
     pytest.mark.usefixtures("database"),
@@ -81,3 +84,15 @@ def test_generated_names_do_not_make_a_row_grow_forever(monkeypatch):
     store(NOON, {**{Series("task", str(n)): IDLE for n in range(9)}, TOTAL: Figures(9, 0)})
     assert [len(each.series) for each in HistoryInterval.objects.all()] == [3, 3]
     assert shown()[-1].handled == 9
+
+
+def test_the_running_times_of_two_processes_add_up():
+    for seconds in (1, 90):
+        recorder = Recorder("default")
+        recorder.add_running_time("ledger", "shop.export", seconds)
+        elsewhere(lambda recorder=recorder: recorder.write(is_last=True)).result()
+    task = Series("task", "shop.export")
+    for period in (HOUR, DAY):
+        assert running_times(period).keys() == {task, Series("consumer", "ledger")}
+        [times] = running_times(period, task).values()
+        assert (times.calls, times.median.seconds, times.worst.seconds) == (2, 1, 90)
