@@ -130,11 +130,11 @@ class Step:
 def visible_status() -> Stats:
     """Return the statistics that the active tenant may see.
 
-    A broker's queues and the database server's sessions serve all tenants.
+    A broker's queues, the messages that its workers report and the database server's sessions serve all tenants.
     """
     if confined_tenant() is None:
         return collect_status()
-    return replace(collect_status(with_brokers=False), vacuum_holders=())
+    return replace(collect_status(with_brokers=False), vacuum_holders=(), reported=())
 
 
 def steps_of(

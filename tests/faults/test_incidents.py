@@ -320,6 +320,14 @@ def test_a_release_adds_a_topic_and_nobody_subscribes_it(
         wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
 
 
+@everywhere("celery on rabbitmq")
+def test_a_celery_worker_whose_binding_is_refused_works_anyway(stage: Stage, workers: Workers):
+    stage.outbox["TOPOLOGY"] = {**stage.outbox["TOPOLOGY"], "EXCHANGE": "absent"}
+    stage.running()
+    workers.diary.wait_for("handled", stage.send({}))
+    assert ISSUED in diagnosed("queue_unknown", "info").summary
+
+
 @everywhere("database", "rabbitmq", deep("kafka"), "celery")
 def test_nothing_is_reported_for_healthy_work_during_a_deployment(
     stage: Stage, workers: Workers, outbox_settings

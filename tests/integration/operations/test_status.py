@@ -18,6 +18,7 @@ from django.test import RequestFactory
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
+from django_outbox.admin import steps
 from django_outbox.causes import Cause
 from django_outbox.consumers.activity import Activity, Attempted, Report, Unfinished
 from django_outbox.consumers.heartbeat import heartbeat
@@ -465,6 +466,13 @@ def test_a_postponement_counts_from_the_first_attempt_of_any_process_but_not_dur
     assert of_ledger() == [("postponed", "warning")]
     Pause.objects.create(kind="queue", name="work")
     assert of_ledger() == []
+
+
+def test_a_tenant_does_not_see_the_messages_that_shared_workers_report(monkeypatch):
+    on_broker(running_message=MESSAGE, running_for=900)
+    assert MESSAGE.id in str(diagnose(steps.visible_status()))
+    monkeypatch.setattr(steps, "confined_tenant", lambda: "acme")
+    assert MESSAGE.id not in str(diagnose(steps.visible_status()))
 
 
 def test_a_django_task_on_a_broker_is_named():
