@@ -198,7 +198,7 @@ def test_everything_works_on_a_site_of_one_s_own(database, settings):
     done = client.post(f"{base}act/requeue/", {**form, "confirmed": "1", "reason": "x"})
     assert done["Location"].startswith(base)
     assert LogEntry.objects.count() == 1
-    assert client.post(f"{base}search/", {"text": "nobody"})["Location"] == base
+    assert client.post(f"{base}search/", {"text": "nobody"})["Location"] == f"{base}?unmatched=1"
     assert client.get(f"{base}4711/change/")["Location"] == base
 
 
@@ -220,7 +220,8 @@ def test_a_class_that_shows_less_hides_the_rest_everywhere(database, settings):
     base = f"{ROOT}outboxmessage/"
     assert client.get(f"{base}{hidden.pk}/change/")["Location"] == base
     assert client.post(f"{base}{hidden.pk}/reveal/").status_code == 404
-    assert client.post(f"{base}search/", {"text": str(hidden.message_id)})["Location"] == base
+    searched = client.post(f"{base}search/", {"text": str(hidden.message_id)})
+    assert searched["Location"] == f"{base}?unmatched=1"
     yes = {"confirmed": "1", "reason": "x"}
     client.post(f"{base}act/requeue/", {"_selected_action": [hidden.pk], **yes})
     client.post(f"{base}act/requeue/", {"filters": "?state=dead", **yes})
