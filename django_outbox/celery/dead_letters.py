@@ -9,7 +9,6 @@ from celery import bootsteps
 from django.utils.module_loading import import_string
 
 from django_outbox.celery.redis_dead_letters import RedisDeadLetters, keeps_dead_letters
-from django_outbox.logs.pika import hide_own_channels
 
 #: Imported by name, because it belongs to a higher layer of this package.
 _MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
@@ -30,7 +29,6 @@ class MovesDeadLetters(bootsteps.StartStopStep):
         self._running = ExitStack()
 
     def start(self, worker: Any) -> None:
-        hide_own_channels()
         stop = import_string(_STOP)()
         self._running.callback(stop.close)
         on_redis = None

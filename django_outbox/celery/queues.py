@@ -19,6 +19,7 @@ from celery.app.amqp import AMQP
 from kombu import Exchange, Queue
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.pika import quiet_own_connections
 
 if TYPE_CHECKING:
     from django_outbox.rabbitmq.topology import Topology
@@ -209,13 +210,15 @@ def _prepare_worker(sender: Any, **kwargs: Any) -> None:
     app = sender.app
     if (changes := added.get(app)) is None:
         return
+    quiet_own_connections()
     queues = app.amqp.queues
     others = sorted(set(queues.consume_from) - changes.needed)
     for name in sorted(changes.on_request & set(queues.consume_from)):
         if others and name not in changes.requested:
             queues.deselect([name])
             logger.warning(
-                "This worker does not read the quorum queue %r. Run another worker with -Q %s.",
+                "This worker does not read the quorum queue %r. Run another worker with -Q %s and a"
+                " node name of its own (-n).",
                 name,
                 name,
                 extra={"event": "queue_left_out", "queue": name},

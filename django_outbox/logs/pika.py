@@ -25,13 +25,17 @@ def quiet_pika() -> Iterator[None]:
         logger.setLevel(logging.NOTSET)
 
 
-def hide_own_channels() -> None:
-    """Drop pika's notes about the channels of this package, which closes one for each request.
+def quiet_own_connections() -> None:
+    """Drop what pika logs about this package's connections, unless the project has set its level.
 
-    Use this instead of ``quiet_pika`` in a process in which the project may use pika too.
+    Use this instead of ``quiet_pika`` in a process in which the project may use pika too. Import pika
+    first, so that its loggers exist.
     """
-    logging.getLogger("pika.channel").addFilter(_is_worth_logging)
+    if logging.getLogger("pika").level == logging.NOTSET:
+        for name in list(logging.root.manager.loggerDict):
+            if name.startswith("pika."):
+                logging.getLogger(name).addFilter(_is_of_another_thread)
 
 
-def _is_worth_logging(record: logging.LogRecord) -> bool:
-    return record.levelno > logging.INFO or not (record.threadName or "").startswith("outbox ")
+def _is_of_another_thread(record: logging.LogRecord) -> bool:
+    return not (record.threadName or "").startswith("outbox ")

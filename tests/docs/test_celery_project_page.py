@@ -184,7 +184,7 @@ def test_a_project_moves_from_use_topology_queues_while_tasks_wait(project, rabb
     usual = project.finished("left behind")
     assert "does not read the quorum queue 'ledger'" in project.log("worker")
     assert "Global QoS is disabled" not in project.log("worker")
-    project.start("events", re.findall(r"`(celery -A .*?)`", steps)[0] + " -n events@here -l info")
+    project.start("events", re.findall(r"`(celery -A .*?)`", steps)[0] + " -l info")
     project.start("beat", BEAT)
     project.python(call_tasks("new") + enqueue("A-2"))
     assert project.finished("new") == usual

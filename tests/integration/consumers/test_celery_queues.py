@@ -14,10 +14,17 @@ from celery.utils.quorum_queues import detect_quorum_queues
 from django_outbox.celery import queues
 from django_outbox.celery.monitor import celery_monitor
 from django_outbox.contrib.celery import add_consumer_queue
-from django_outbox.logs.pika import hide_own_channels
 from tests.support.redis_server import redis_server
 
 __all__ = ["redis_server"]
+
+
+@pytest.fixture(autouse=True)
+def pika_logs_again_afterwards():
+    yield
+    for each in list(logging.root.manager.loggerDict):
+        if each.startswith("pika."):
+            logging.getLogger(each).filters.clear()
 
 
 @pytest.fixture
@@ -98,12 +105,10 @@ def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
     assert found == {"celery": (0, None), "ledger": (1, attached)}
 
 
-def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog, monkeypatch):
-    monkeypatch.setattr(logging.getLogger("pika.channel"), "filters", [])
-    caplog.set_level("INFO", "pika.channel")
-    hide_own_channels()
+def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
+    caplog.set_level("INFO")
     start("classic")
     logging.getLogger("pika.channel").info("of the project")
-    assert [each.message for each in caplog.records if each.name == "pika.channel"] == [
-        "of the project"
-    ]
+    ours = [each for each in caplog.records if each.name.startswith("pika.")]
+    assert [each.message for each in ours if "Thread" not in each.threadName] == []
+    assert ours[-1].message == "of the project"
