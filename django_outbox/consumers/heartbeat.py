@@ -136,7 +136,7 @@ class _Heartbeat:
             "problem": _storable(next((each.problem for each in activities if each.problem), "")),
             "handled": sum(each.handled for each in counted),
             "failed": sum(each.failed for each in counted),
-            "reports": [_as_json(each) for each in reports],
+            "reports": [_as_json(each) for each in (counted if stopped else reports)],
             # An existing row with this name belongs to an earlier process.
             **({} if self._has_begun else {"started_at": DatabaseNow()}),
         }

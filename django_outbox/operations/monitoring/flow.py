@@ -6,7 +6,7 @@ A value that could not be measured is None, never zero.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, TypeAlias
@@ -309,8 +309,8 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         running=sum(each.running for each in reports),
         prefetched=sum(each.prefetched for each in reports if each.running),
         without_progress=timedelta(seconds=stuck_for) if connected or stuck_for else None,
-        handled_per_minute=handled,
-        failed_per_minute=sum(_per_minute(each.recently_failed, each) for each in reports),
+        handled_per_minute=_rate(found, now, lambda each: each.recently_handled),
+        failed_per_minute=_rate(found, now, lambda each: each.recently_failed),
         recently_failed=sum(each.recently_failed for each in reports),
         streak=failure.streak,
         cause=failure.cause,
@@ -332,6 +332,19 @@ def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:
         return 0.0
     results = (each.last_result_ago for each in reports if each.last_result_ago is not None)
     return min([max(each.running_for for each in reports), *results])
+
+
+def _rate(found: _Reported, now: datetime, number: Callable[[Report], int]) -> float:
+    """Return the rate of the running processes, or the last minute's count of all if that is higher.
+
+    Processes that are recycled or interrupted may each live for only a part of that minute.
+    """
+    rate = count = 0.0
+    for process, report in found:
+        rate += _per_minute(number(report), report) * process.is_alive
+        left = 60 if process.is_alive else max(60 - (now - process.seen_at).total_seconds(), 0)
+        count += number(report) * min(left / max(report.window, 1), 1)
+    return round(max(rate, count), 2)
 
 
 def _per_minute(number: int, report: Report) -> float:

@@ -511,3 +511,13 @@ def test_the_dashboard_counts_the_messages_in_a_worker_of_a_broker(browse):
     page = browse("view").get(f"{LIST}dashboard/")
     assert "and 17 prefetched" in page.content.decode()
     assert {each.state: each.number for each in page.context["totals"]}["running"] == 3
+
+
+def test_the_rates_include_processes_that_were_replaced_within_the_last_minute():
+    now = timezone.now()
+    deliver()
+    process("host:1", {"stopped_at": now}, recently_handled=4, recently_failed=3, window=2)
+    process("host:2", {"stopped_at": now, "seen_at": now - hours(1)}, recently_handled=9, window=2)
+    process("host:3")
+    [ledger] = collect_status().flow
+    assert (ledger.handled_per_minute, ledger.failed_per_minute) == (4, 3)
