@@ -34,7 +34,7 @@ from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_i
 from django_outbox.logs import raised_at
 from django_outbox.messages import Message
 from django_outbox.runtime.board import Board, Flag
-from django_outbox.runtime.stop import Stop, flush
+from django_outbox.runtime.stop import Stop, flush, kill_session
 
 #: The seconds in which an interrupted handler must return.
 GRACE = 3.0
@@ -250,7 +250,7 @@ class _Process:
         finally:
             is_orphan = self.board and self.board.supervisor != os.getppid()
             if is_orphan and (code or self.has(Flag.MUST_END)):
-                os.killpg(0, signal.SIGKILL)  # The supervisor would have ended its programs.
+                kill_session(os.getpid())  # The supervisor would have ended its programs.
             os._exit(code)
 
     def has(self, flag: Flag) -> bool:

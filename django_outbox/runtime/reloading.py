@@ -21,7 +21,7 @@ from django.apps import apps
 from django.utils import autoreload
 
 from django_outbox.conf import outbox_settings
-from django_outbox.runtime.stop import stop_on_signals
+from django_outbox.runtime.stop import kill_session, stop_on_signals
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -54,7 +54,7 @@ def run_with_reloader() -> None:
     watch = partial(reloader.run, threading.current_thread()) if apps.ready else reloader.run_loop
     threading.Thread(target=watch, daemon=True).start()
     child = _start()
-    with stop_on_signals(before_exit=lambda: child.kill()) as stop:
+    with stop_on_signals(before_exit=lambda: _kill(child)) as stop:
         try:
             while not stop.wait(0.1):
                 if changed.is_set() or child.poll() == 0:
@@ -90,7 +90,14 @@ def _project_files() -> Iterator[tuple[Path, str]]:
 
 def _start() -> subprocess.Popen[bytes]:
     environment = {**os.environ, _RELOADER: str(os.getpid())}
-    return subprocess.Popen(autoreload.get_child_arguments(), env=environment)  # noqa: S603 - our own command line
+    arguments = autoreload.get_child_arguments()
+    return subprocess.Popen(arguments, env=environment, start_new_session=True)  # noqa: S603 - our own command line
+
+
+def _kill(child: subprocess.Popen[bytes]) -> None:
+    child.kill()
+    if hasattr(os, "killpg"):  # Windows has no sessions.
+        kill_session(child.pid)
 
 
 def _end(child: subprocess.Popen[bytes]) -> None:
@@ -100,5 +107,11 @@ def _end(child: subprocess.Popen[bytes]) -> None:
     try:
         child.wait(outbox_settings().shutdown_timeout.total_seconds())
     except subprocess.TimeoutExpired:
-        child.kill()
+        _kill(child)
+        logger.error(
+            "Killed process %d, because its handlers did not finish within SHUTDOWN_TIMEOUT. Their"
+            " messages are tried again when their LEASE has ended.",
+            child.pid,
+            extra={"event": "process_killed", "pid": child.pid},
+        )
         child.wait()

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from math import inf
+from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
@@ -131,6 +132,21 @@ def stop_with_parent(pid: int) -> Iterator[Stop]:
     }
     with closing(stop), signal_handlers(handlers), Ticker("outbox parent", watch, _PARENT_INTERVAL):
         yield stop
+
+
+def kill_session(leader: int) -> None:
+    """Kill the processes in the session that ``leader`` has started. If that is this process, it is last.
+
+    Programs such as ``timeout`` move to a process group of their own. Only Linux can list those.
+    """
+    groups = set()
+    for each in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if os.getsid(int(each.name)) == leader:
+                groups.add(os.getpgid(int(each.name)))
+    for group in (*groups - {leader}, leader):
+        with suppress(ProcessLookupError, PermissionError):  # macOS denies it for zombies.
+            os.killpg(group, signal.SIGKILL)
 
 
 def flush() -> None:

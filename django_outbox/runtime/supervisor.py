@@ -28,7 +28,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.runtime import limits
 from django_outbox.runtime.board import Board, Flag
 from django_outbox.runtime.child import Child
-from django_outbox.runtime.stop import FLUSH_TIMEOUT, STOP_SIGNALS, Stop, flush_output
+from django_outbox.runtime.stop import FLUSH_TIMEOUT, STOP_SIGNALS, Stop, flush_output, kill_session
 
 logger = logging.getLogger("django_outbox.consumers")
 
@@ -115,6 +115,7 @@ class Supervisor:
         self._children: dict[int, _Process] = {}
         self._scrapes: set[int] = set()
         self._error = ""
+        self._is_full = False
 
     def run(self, stop: Stop) -> None:
         """Supervise until ``stop`` is set, and return when all children have finished their handlers.
@@ -143,6 +144,15 @@ class Supervisor:
             _kill(pid)
 
     def _fill_slots(self, stop: Stop) -> None:
+        was_full = self._is_full
+        self._is_full = len(self._children) >= self._most and any(not it.pid for it in self._slots)
+        if self._is_full and not was_full:
+            logger.warning(
+                "No process is started until one of the %d existing ones has finished its handlers."
+                " Run the long handlers in a command of their own, with --consumers or --tasks.",
+                len(self._children),
+                extra={"event": "process_limit_reached"},
+            )
         for slot in self._slots:
             has_room = len(self._children) < self._most and not stop.is_set
             if slot.pid is None and monotonic() >= slot.start_at and has_room:
@@ -284,7 +294,7 @@ class Supervisor:
     def _bury(self, child: _Process, code: int, *, is_stopping: bool) -> None:
         del self._children[child.pid]
         if code or child.board.values[Flag.MUST_END]:
-            _kill(child.pid, os.killpg)
+            kill_session(child.pid)
         child.channel.close()
         if self._metrics:
             self._metrics.retire(child.pid)
@@ -326,11 +336,10 @@ class Supervisor:
                 self._scrapes.add(self._fork(answer))
 
 
-def _kill(pid: int, *senders: Callable[[int, int], None]) -> None:
-    """Kill a child and its process group, which a new child does not have yet."""
-    for send in senders or (os.kill, os.killpg):
-        with suppress(ProcessLookupError, PermissionError):  # macOS denies it for zombies.
-            send(pid, signal.SIGKILL)
+def _kill(pid: int) -> None:
+    with suppress(ProcessLookupError):  # A signal handler may run just after it was reaped.
+        os.kill(pid, signal.SIGKILL)  # A new child does not have its session yet.
+    kill_session(pid)
 
 
 def _reap() -> dict[int, int]:

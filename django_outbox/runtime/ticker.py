@@ -67,7 +67,7 @@ class Ticker:
 
     def _run(self) -> None:
         is_due, seconds = self._interval == 0, self._interval or _AFTER_ERROR
-        while is_due or not self._ending.wait(seconds):
+        while is_due or not self._ending.wait(min(seconds, threading.TIMEOUT_MAX)):
             is_due = False
             try:
                 seconds = self._job() or seconds

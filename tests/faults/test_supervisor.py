@@ -162,7 +162,7 @@ def test_an_interrupted_process_is_replaced_and_its_programs_end_after_its_healt
     (tmp_path / "go on").touch()
     wait_until(lambda: has_ended(program), "the program has ended")
     assert not has_ended(detached)
-    os.kill(detached, signal.SIGKILL)
+    os.killpg(detached, signal.SIGKILL)
     assert (states(), states("patient")) == ([("done", 2)], [("done", 1)])
     assert supervisor.stop() == 0
 
@@ -176,7 +176,7 @@ def test_programs_end_with_a_worker_that_dies_but_not_with_one_that_is_recycled(
     healthy, orphaned = pids(workers, "program")
     wait_until(lambda: has_ended(orphaned) and has_ended(pids(workers)[0]), "both have ended")
     assert not has_ended(healthy)
-    os.kill(healthy, signal.SIGKILL)
+    os.killpg(healthy, signal.SIGKILL)
 
 
 def test_a_process_that_is_deadlocked_after_an_interruption_is_killed(workers):
@@ -222,6 +222,15 @@ def test_the_supervisor_reaps_children_that_it_has_not_started(workers, tmp_path
     start(workers, "--processes=1", *options).wait_for_line("Started process")
     zombie = Path("/proc", (tmp_path / "pid").read_text().strip())
     wait_until(lambda: not zombie.exists(), "it has been reaped")
+
+
+def test_reload_ends_the_programs_of_a_handler_that_it_kills(workers):
+    order(do="start a program", then="sleep", seconds=600)
+    reloader = start(workers, "--reload")
+    workers.diary.wait_for("program")
+    assert reloader.stop() == 0
+    assert "Killed process" in reloader.text
+    wait_until(lambda: has_ended(pids(workers, "program")[0]), "it has ended", patience=20)
 
 
 def test_reload_survives_a_syntax_error_at_the_start(workers, tmp_path):

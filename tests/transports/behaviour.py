@@ -94,8 +94,10 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
 
 
 def start_program(order: dict[str, Any], message: Message) -> None:
-    command = ["sleep", str(PATIENCE)]
+    command = ["timeout", str(PATIENCE), "sleep", str(PATIENCE)]  # It leaves the process group.
     program = subprocess.Popen(command, start_new_session=order.get("detached", False))
+    while os.getpgid(program.pid) != program.pid:
+        time.sleep(0.01)
     note("program", message, program.pid)
 
 
