@@ -292,9 +292,11 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         failure = next((each for _, each in found if each.handled or each.failed), worst)
     handled = sum(_per_minute(each.recently_handled, each) for each in reports)
     stuck_for = _stuck_for(row, reports)
-    is_waiting = any(count and count.number for count in (row.backlog, row.retrying))
-    # In an ordered queue, a failing message blocks the others while the worker looks idle.
-    is_blocked = is_waiting and not handled and worst.streak
+    waiting = sum(count.number for count in (row.backlog, row.retrying) if count)
+    # In an ordered queue, a failing message blocks the others while the worker looks idle. If it is
+    # the only one, the consumer is failing, but it is not behind.
+    has_others = waiting > 1 or (waiting and any(each.prefetched for each in reports))
+    is_blocked = has_others and not handled and worst.streak
     oldest = row.oldest
     connected = [report for process, report in found if process.state == "running"]
     if oldest is None and not is_blocked:

@@ -116,7 +116,15 @@ def test_the_command_that_is_advised_for_a_queue_names_the_queue():
     assert "outbox_consume --queue orders" in problem("no_consumer").advice
 
 
+def test_a_consumer_whose_only_message_waits_for_a_retry_is_failing_but_not_behind():
+    deliver(**failed(2, attempts=3))
+    process(streak=3, failing_for=3600, last_result_ago=120)
+    assert [code for code, level, _ in problems() if level == "error"] == ["consumer_failing"]
+    assert "consumer_behind" not in [code for code, _, _ in problems()]
+
+
 def test_a_success_in_another_process_is_progress():
+    deliver(**failed(2))
     deliver(**failed(2))
     process(streak=2, failing_for=3600, last_result_ago=120)
     assert problem("consumer_behind").level == "error"
