@@ -9,6 +9,7 @@ from typing import Any, Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
@@ -122,7 +123,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 waiting.number,
             )
         advice = _("Start manage.py outbox_consume. No messages are lost.")
-        if row.transport == "celery":
+        if _is_for_celery(row):
             advice = _("Start a Celery worker for this queue. No messages are lost.")
         elif row.kind == QUEUE:
             advice = _(
@@ -145,6 +146,16 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             fate(last) if last else "",
             **_place(row, _waiting_state(row, stats)),
         )
+
+
+def _is_for_celery(row: FlowRow) -> bool:
+    """Return whether Celery workers read this queue, which may also be one of ``OUTBOX["TOPOLOGY"]``."""
+    reports = row.last_process.reports if row.last_process else ()
+    publishers = (each.options for each in outbox_settings().publishers.values())
+    return row.kind == QUEUE and (
+        "celery" in (row.transport, *(each.transport for each in reports))
+        or any("TASKS" in each and each.get("QUEUE") == row.name for each in publishers)
+    )
 
 
 def _waiting_state(row: FlowRow, stats: Stats) -> str:

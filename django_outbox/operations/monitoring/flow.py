@@ -13,7 +13,8 @@ from typing import Any, Final, TypeAlias
 
 from django.db import connections
 
-from django_outbox.consumers.activity import SENDER, Report
+from django_outbox.causes import Cause
+from django_outbox.consumers.activity import REDELIVERY_GRACE, SENDER, Report
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import ConsumerProcess
 from django_outbox.operations.monitoring.figures import MISSED, Count, in_seconds, missing_processes
@@ -296,7 +297,7 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     # In an ordered queue, a failing message blocks the others while the worker looks idle. If it is
     # the only one, the consumer is failing, but it is not behind.
     has_others = waiting > 1 or (waiting and any(each.prefetched for each in reports))
-    is_blocked = has_others and not handled and worst.streak
+    is_blocked = has_others and not handled and worst.streak and not _are_postponed(reports)
     oldest = row.oldest
     connected = [report for process, report in found if process.state == "running"]
     if oldest is None and not is_blocked:
@@ -318,6 +319,12 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         cause=failure.cause,
         error=failure.error,
     )
+
+
+def _are_postponed(reports: Sequence[Report]) -> bool:
+    """Return whether the messages that wait for another attempt were all postponed, and have not failed."""
+    waiting = (it for each in reports for it in each.unfinished if it.due_at > -REDELIVERY_GRACE)
+    return {each.cause for each in waiting} == {Cause.HANDLER_POSTPONED}
 
 
 def _stuck_for(row: FlowRow, reports: Sequence[Report]) -> float:

@@ -37,7 +37,7 @@ from django_outbox.models import (
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.messages.changes import requeue
-from django_outbox.operations.monitoring import backlog, stats, subscriptions
+from django_outbox.operations.monitoring import backlog, stats, status, subscriptions
 from django_outbox.operations.monitoring.extensions import (
     Gauge,
     StatusExtension,
@@ -396,8 +396,8 @@ def test_a_database_worker_does_not_list_the_consumers_of_a_broker():
     deliver(number=0)
     offered = [asdict(Report(transport="database", consumer=each)) for each in ("ledger", "stock")]
     ConsumerProcess.objects.create(name="host:1", reports=offered, is_connected=True)
-    status = collect_status()
-    assert [row.name for row in status.flow] == status.consumers[0].consumes == ["ledger"]
+    found = collect_status()
+    assert [row.name for row in found.flow] == found.consumers[0].consumes == ["ledger"]
     assert problems() == []
 
 
@@ -521,3 +521,36 @@ def test_the_rates_include_processes_that_were_replaced_within_the_last_minute()
     process("host:3")
     [ledger] = collect_status().flow
     assert (ledger.handled_per_minute, ledger.failed_per_minute) == (4, 3)
+
+
+@pytest.fixture
+def queue_is(monkeypatch):
+    """Let the broker report these figures for the queue ``work``."""
+
+    def report(**figures: Any) -> None:
+        row = FlowRow(kind="queue", name="work", transport="rabbitmq", **figures)
+        monkeypatch.setattr(status, "read_brokers", lambda _: backlog.BrokerReadings([row]))
+
+    return report
+
+
+@pytest.mark.parametrize("cause", [Cause.HANDLER_POSTPONED, Cause.RAISED])
+def test_an_old_failure_beside_a_postponed_message_is_no_lack_of_progress(queue_is, cause):
+    queue_is(backlog=Count(0), retrying=Count(2), attached=1)
+    on_broker(streak=3, failing_for=900, **waiting(-20, 5, cause=cause))
+    assert (("consumer_behind", "error", "work") in problems()) == (cause == Cause.RAISED)
+
+
+def test_the_advice_for_an_unread_queue_of_celery_names_a_celery_worker(queue_is, outbox_settings):
+    def advice() -> str:
+        return next(e.advice for e in diagnose(collect_status()) if e.code == "no_consumer")
+
+    queue_is(backlog=Count(1), attached=0)
+    assert "outbox_consume" in advice()
+    on_broker(row={"seen_at": timezone.now() - MINUTE}, transport="celery")
+    assert "Celery" in advice()
+    ConsumerProcess.objects.all().delete()
+    backend = "django_outbox.publishers.celery.CeleryPublisher"
+    options = {"URL": "amqp://127.0.0.1:1", "QUEUE": "work", "TASKS": {"#": "ledger.book"}}
+    outbox_settings(PUBLISHERS={"default": {"BACKEND": backend, **options}})
+    assert "Celery" in advice()
