@@ -95,7 +95,7 @@ def _own_lines(error: BaseException, summary: str) -> Iterator[str]:
     if error.__traceback__ is not None:
         yield _HEADING
         yield from where_raised(error).split("\n")
-    yield summary
+    yield printable(summary)
 
 
 def _chained_lines(error: BaseException, seen: set[int]) -> Iterator[str]:

@@ -191,7 +191,7 @@ def test_the_next_message_is_handled(is_local, handler, outbox_settings):
 
 
 @pytest.mark.slow
-def test_a_celery_task_ends_with_an_ordinary_result():
+def test_a_celery_task_ends_with_an_ordinary_result(caplog):
     app = Celery("project", broker="memory://", set_as_current=False)
     odd = app.task(base=ConsumerTask, name="odd", shared=False)(odd_consumer)
 
@@ -204,6 +204,7 @@ def test_a_celery_task_ends_with_an_ordinary_result():
             odd.pop_request()
             assert kind is None or b"\0" not in result.reason.encode()
         assert calls == list(range(len(pairs)))
+        assert b"\0" not in caplog.text.encode()
 
     check()
 
