@@ -50,6 +50,7 @@ AUTHENTICATION_BACKENDS = ["allauth.account.auth_backends.AuthenticationBackend"
 ACCOUNT_LOGIN_METHODS = {"email"}
 ACCOUNT_SIGNUP_FIELDS = ["email*", "password1*"]
 ACCOUNT_RATE_LIMITS = False
+ACCOUNT_ADAPTER = "accounts.adapter.Adapter"
 """
 APP = """
 from django.apps import AppConfig
@@ -177,6 +178,10 @@ export = laptop.get("/download/").json()["data"]
 assert {{each["email"] for each in export["addresses"]}} == {{ADA, WORK}} and export["logins"]
 assert "account.EmailAddress" in erase(("user", ada.uid), dry_run=True).uncovered
 assert {{"sessions", "account_emailaddress", "django_admin_log"}} <= places_with("lovelace")
+support = Client()
+support.force_login(root)
+for page in ("account/emailaddress", "socialaccount/socialaccount"):
+    assert support.get(f"/admin/{{page}}/", {{"q": "lovelace"}}).status_code == 200
 
 close_and_look(laptop, phone, bob)
 assert filter_users_by_email(ADA) == filter_users_by_email(WORK) == []
@@ -208,6 +213,7 @@ def run_site(directory, scene, *, settings, models, closing, views):
         files = {"apps": APP, "models": models, "closing": closing, "views": views}
         for name, text in files.items():
             project.write(f"accounts/{name}.py", text)
+        project.write("accounts/adapter.py", EXAMPLES["accounts/adapter.py"])
         project.write("urls.py", URLS)
         project.write("scene.py", SCENE)
         project.write("story.py", scene)
