@@ -35,7 +35,7 @@ from django_outbox.encryption.subjects.columns import (
     subject_fields,
 )
 from django_outbox.encryption.subjects.fields import is_empty, rows_with_keys
-from django_outbox.encryption.subjects.keys import family_of, in_chunks, key_rows
+from django_outbox.encryption.subjects.keys import RETIRED, family_of, in_chunks, key_rows
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,9 +60,13 @@ class _Erased:
         digests = {row.digest for family in self.families.values() for row in family}
         #: The newest key of each person who has not come back, by tenant and subject.
         self.persons = defaultdict[str, dict[Subject, SubjectKey]](dict)
+        #: The erased persons of the deleted tenants that had a name, in case one was restored.
+        self.former = defaultdict[str, set[Subject]](set)
         for row in subject_keys.newest_rows(digests, using).values():
             if not row.wrapped and row.digest != row.id:
                 self.persons[row.tenant][Subject.of(row.subject)] = row
+                if RETIRED in row.tenant:
+                    self.former[row.tenant.rpartition(RETIRED)[0]].add(Subject.of(row.subject))
 
 
 def _in_each(tenants: Iterable[str | None]) -> Iterator[tuple[str, str, _Erased]]:
@@ -101,8 +105,9 @@ def find(tenants: Iterable[str | None], *, scan: bool) -> list[Leftover]:
             for field in subject_fields():
                 if not has_table(field.model, using) or shows_another_field(field, using):
                     continue
-                selections = list(_with_ids(field, erased.persons[tenant], using))
                 is_shared = may_be_of_other_tenant(field.model)
+                persons = [*erased.persons[tenant], *(() if is_shared else erased.former[tenant])]
+                selections = list(_with_ids(field, persons, using))
                 table = field, is_shared, table_identity(field.model, using)
                 if scan and table not in scanned:
                     scanned.add(table)

@@ -15,7 +15,7 @@ from django_outbox.encryption import (
     is_erased,
     rotation,
 )
-from django_outbox.encryption.erasure import subject_erased, subject_erasing
+from django_outbox.encryption.erasure import addresses, journal, subject_erased, subject_erasing
 from django_outbox.encryption.exceptions import ErasureRefused
 from django_outbox.encryption.management.commands import outbox_keys
 from django_outbox.encryption.models import KeyFingerprint, SubjectKey
@@ -221,8 +221,12 @@ def test_the_former_key_is_named_after_the_rows_were_saved_again(restored_tenant
 def test_an_erasure_from_before_a_tenants_deletion_holds_after_its_restore(
     restored_tenant, repeats
 ):
+    key = SubjectKey.objects.get()
     SubjectKey.objects.update(wrapped="")
-    run("outbox_erase", "--again")
+    journal.record(key, addresses.remember("default"))
+    assert problems() == ["W100"]
+    printed = run("outbox_erase", "--again")
+    assert ("Warning" in printed, problems()) == (False, [])
     assert (stored(restored_tenant, "email"), Patient.objects.get().ward) == ("ob1.x", "")
     with tenant("acme"):
         assert is_erased(subject(restored_tenant))

@@ -171,7 +171,8 @@ class Command(BaseCommand):
     def show(self, report: Erasure) -> None:
         """Print what was erased, and which stores may still hold the person's data."""
         verb = "would be erased" if report.dry_run else "is erased"
-        note = "" if report.had_key else " The person had no key: unknown, or erased before."
+        is_found = report.had_key or report.erased
+        note = "" if is_found else " The person had no key: unknown, or erased before."
         if ID_IN_USE in report.not_reached:
             verb, note = "is NOT erased", ""
         elif NOT_FOUND in report.not_reached:
@@ -202,7 +203,8 @@ class Command(BaseCommand):
         dismissed = [each for each in foreign if each.label in dismiss]
         for each in () if dry_run else dismissed:
             restores.dismiss(each)
-        added = self.complete_journal(entries, dry_run=dry_run)
+        # A repetition may have added entries.
+        added = self.complete_journal(journal.entries(), dry_run=dry_run)
         verb = "would be" if dry_run else "were"
         self.stdout.write(
             f"{action.count:,} erasures {verb} repeated, and {added:,} {verb} added to the journal."
