@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from django.db import transaction
 from django.utils.translation import gettext, gettext_noop
@@ -37,6 +37,7 @@ from django_outbox.encryption.scanning.locations import has_table, in_tenant, is
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.encryption.subjects import keys as subject_keys
+from django_outbox.encryption.subjects.columns import Columns, has_own_row
 from django_outbox.encryption.subjects.keys import (
     RETIRED,
     family_of,
@@ -211,10 +212,21 @@ def repeat(
         person = Person(subject, tenant, using, key_ids, is_current, is_erased=True)
         # If the tenant is deleted, receivers would take the subject for a person of no tenant.
         is_in_tenant = tenant == subject_keys.active_tenant()
-        announce = is_current and is_in_tenant and (report.had_key or has_leftovers or not family)
+        is_unknown = is_in_tenant and not (rows or family)
+        has_row = is_unknown and has_own_row(person)
+        # Nothing shows whether such a row is from the backup, or of a newcomer who got the id.
+        is_doubtful = has_row and not has_uuid(subject) and not _has_values(person)
+        person = replace(person, is_current=is_current and not is_doubtful)
+        is_news = report.had_key or has_leftovers or not family
+        announce = person.is_current and is_in_tenant and is_news
         has_values = announce and not dry_run and _send_erasing(person, family.values())
         clean(person, report)
-        if is_in_tenant and not (rows or family or has_values or report.erased):
+        if is_doubtful:
+            report.not_reached[ID_IN_USE] = gettext(
+                "A row has this id, but no key. A restore also resets sequences, so the row may"
+                " belong to another person. If it is the same person, erase them again."
+            )
+        elif is_unknown and not (has_row or has_values or report.erased):
             report.not_reached[NOT_FOUND] = gettext(
                 "If the backup is from before the person got this id, their data is still there"
                 " under another id."
@@ -222,7 +234,7 @@ def repeat(
         if not dry_run:
             for row in recorded:
                 if row.id not in family:
-                    _insert(row, others, start, using)
+                    _insert(row, others, start, using, keep_id_free=is_doubtful)
                 _take_over(family.setdefault(row.id, row), row)
             ordered = sorted(family.values(), key=lambda row: row.generation)
             destroy(ordered, using, announce=announce)
@@ -257,6 +269,13 @@ def repeat_leftover(leftover: Leftover, *, dry_run: bool) -> Erasure:
     return report
 
 
+def _has_values(person: Person) -> bool:
+    """Return whether fields have values of a person without a key, which only a backup can have."""
+    plan = Erasure(person.subject, dry_run=True)
+    Columns().erase(person, plan)
+    return bool(plan.erased)
+
+
 def _send_erasing(person: Person, family: Collection[SubjectKey]) -> bool:
     """Send ``subject_erasing`` if it has receivers, and return whether they got values to erase."""
     if not subject_erasing.has_listeners(SubjectKey):
@@ -275,14 +294,21 @@ def _send_erasing(person: Person, family: Collection[SubjectKey]) -> bool:
     return bool(plan.erased)
 
 
-def _insert(row: SubjectKey, others: list[SubjectKey], start: int, using: str) -> None:
+def _insert(
+    row: SubjectKey, others: list[SubjectKey], start: int, using: str, *, keep_id_free: bool
+) -> None:
     """Insert an erased key that the database lacks. ``start`` is its family's first generation.
 
-    If another key has its place, or it would hide a later family, it is stored under a digest by
-    which no person is looked up. It then only tells that its values are erased.
+    If another key has its place, if it would hide a later family, or with ``keep_id_free``, it is
+    stored under a digest by which no person is looked up. It then only tells that its values are
+    erased.
     """
     is_taken = key_rows(using).filter(digest=row.digest, generation=row.generation).exists()
-    if is_taken or any(start <= other.generation <= row.generation for other in others):
+    if (
+        keep_id_free
+        or is_taken
+        or any(start <= other.generation <= row.generation for other in others)
+    ):
         row.digest = row.id
     row.save(using=using, force_insert=True)
 

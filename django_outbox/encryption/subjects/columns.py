@@ -164,6 +164,19 @@ class Columns:
         return {model._meta.label: list(_rows(model, own, person)) for model, own in rows.items()}
 
 
+def has_own_row(person: Person) -> bool:
+    """Return whether the person's id is in a table with one row for each person, such as the users."""
+    for field in _fields_for(person):
+        origin = ids.origin_of(subject_column(field))
+        if origin.model is field.model and may_be_of_other_tenant(field.model):
+            continue  # Only the key of a value shows which tenant's person the row is.
+        if ids.is_unique(origin) and has_table(origin.model, person.using):
+            having = {f"{origin.attname}__in": ids.spellings(origin, person.subject)}
+            if all_rows(origin.model, person.using).filter(**having).exists():
+                return True
+    return False
+
+
 def is_password(model: type[Model], field: Any) -> bool:
     """Return whether the model's field holds the hash of a user's password."""
     is_user = apps.is_installed("django.contrib.auth") and issubclass(model, get_user_model())

@@ -156,6 +156,30 @@ def test_a_person_who_is_not_in_the_backup_is_not_reported_as_erased():
     assert is_erased(subject(ada))
 
 
+def test_receivers_do_not_run_for_a_newcomer_who_has_an_erased_persons_number(define, repeats):
+    account = define("Account")
+    profile = define(
+        "Profile",
+        account=models.OneToOneField(account, models.CASCADE),
+        phone=EncryptedTextField(subject=("user", "account")),
+    )
+    for pk in (4, 5):
+        profile.objects.create(account=account.objects.create(pk=pk), phone="1")
+        erase(("user", pk))
+    for model in (profile, SubjectKey):  # The backup lacks both, and their numbers are reused.
+        model.objects.all().delete()
+    repeats.clear()
+
+    assert problems() == ["E086"]
+    with pytest.raises(CommandError, match="user:4"):
+        run("outbox_erase", "--again")
+    run("outbox_erase", "--again", "--all")
+    assert (repeats, problems()) == ([], [])
+    assert profile.objects.create(account_id=4, phone="2")
+    erase("user:5")  # The operator has found that this is the erased person.
+    assert (repeats, is_erased("user:5")) == ([False], True)
+
+
 @on_every_database
 def test_the_keys_from_before_changes_of_id_are_named():
     nurse("7")

@@ -248,7 +248,8 @@ class Command(BaseCommand):
                 f"{self.not_found:,} erased persons were not found. That is expected if they were"
                 " first stored after the backup. If the backup is from before their ids were assigned"
                 " or changed, they are still readable under other ids. Find them with your records of"
-                " their requests, and run outbox_erase for each. This warning is not repeated."
+                " their requests, and run outbox_erase for each. If the ids are numbers, also advance your"
+                " sequences past them. This warning is not repeated."
             )
         return list(dict.fromkeys(filter(None, problems)))
 
@@ -272,7 +273,7 @@ class Command(BaseCommand):
         if ID_IN_USE not in report.not_reached:
             return None
         return (
-            f"The id {report.subject} is in use again since the restore. If it still belongs to the"
+            f"The id {report.subject} is in use, possibly by somebody who got it after the restore. If it belongs to the"
             " erased person, run outbox_erase for it."
         )
 
