@@ -145,7 +145,7 @@ for client, user in zip(clients, [ada, ada, bob]):
 log_in_admin(ada, bob)
 if not hasattr(ada, "uid"):
     from accounts.models import Profile
-    Profile.objects.create(user=ada, phone=ADA)
+    Profile.objects.create(user=ada, phone="555 0100")
 assert ADA in clients[0].get("/download/").text
 
 close_and_look(*clients)
@@ -173,7 +173,7 @@ mail.send_mail("Confirm", "Hello", None, [WORK])
 social = SocialAccount.objects.create(user=ada, provider="x", uid="7", extra_data={{"email": ADA}})
 SocialToken.objects.create(account=social, token="lovelace")
 Authenticator.objects.create(user=ada, type="webauthn", data={{"name": "Lovelace's key"}})
-log_in_admin(ada, work)
+log_in_admin(ada, work, EmailAddress(pk=99, email=ADA))  # The last one has been deleted.
 export = laptop.get("/download/").json()["data"]
 assert {{each["email"] for each in export["addresses"]}} == {{ADA, WORK}} and export["logins"]
 assert "account.EmailAddress" in erase(("user", ada.uid), dry_run=True).uncovered
@@ -253,5 +253,6 @@ def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
         settings="",
         models=EXAMPLES["accounts/models.py, with Django's user model"],
         closing=EXAMPLES["accounts/closing.py"].replace("uid", "pk") + clearing,
-        views=EXAMPLES["accounts/views.py"].replace("uid", "pk"),
+        views=EXAMPLES["accounts/views.py"].replace("uid", "pk")
+        + EXAMPLES["accounts/views.py, with Django's user model"],
     )
