@@ -171,20 +171,22 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_published_queues(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if a publisher sends events to a queue that is missing from the queues of its ``APP``."""
+    """Warn if the workers of a publisher's ``APP`` would not read its events, or would refuse them."""
     for alias, config in outbox_settings().publishers.items():
         path, queue = config.options.get("APP"), config.options.get("QUEUE")
-        if not (path and isinstance(path, str) and queue and isinstance(queue, str)):
+        if not (path and isinstance(path, str) and "TASKS" in config.options):
             continue
         from celery.app.utils import find_app
 
         from django_outbox.celery.queues import configured_queues
 
-        with suppress(
-            Exception
-        ):  # The check of the publishers reports an app that cannot be loaded.
-            if queue not in configured_queues(find_app(path)):
+        with suppress(Exception):  # The check of the publishers reports a wrong option.
+            app = find_app(path)
+            if queue and queue not in configured_queues(app):
                 yield events_unread(alias, queue)
+            accepted = app.conf.accept_content
+            if accepted is not None and not {"json", "application/json"} & set(accepted):
+                yield json_refused(alias)
 
 
 _MOVE: Final = (
@@ -236,6 +238,15 @@ def events_unread(alias: str, queue: str) -> checks.Warning:
         hint=f"Call add_consumer_queue(app, {queue!r}) at the end of celery.py. If another project's"
         " workers read the queue, silence this warning.",
         id="django_outbox.W183",
+    )
+
+
+def json_refused(alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"The publisher {alias!r} sends events as JSON, but the setting accept_content of its Celery"
+        " app does not allow JSON, so the workers reject every event.",
+        hint='Add "json" to accept_content, and requeue any dead letters.',
+        id="django_outbox.W185",
     )
 
 

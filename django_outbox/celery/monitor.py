@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import suppress
+from dataclasses import replace
 from typing import Any, Final
 
 from celery import current_app
 from celery.app.utils import find_app
 
+from django_outbox.celery import compat
 from django_outbox.celery.queues import added
+from django_outbox.celery.redis_dead_letters import dead_letter_queue_of, keeps_dead_letters
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
@@ -56,7 +59,15 @@ class CeleryMonitor:
     def __init__(self, app: Any, names: list[str], unread: Collection[str] = ()) -> None:
         self._app = app
         self._connection: Any = None
-        self.queues = [QueueDepth(name, attached=0 if name in unread else None) for name in names]
+        has_lists = keeps_dead_letters(app)
+        self.queues = [
+            QueueDepth(
+                name,
+                dead_letter_queue_of(name) if has_lists else "",
+                attached=0 if name in unread else None,
+            )
+            for name in names
+        ]
 
     def read(self) -> list[QueueDepth]:
         """Return each queue's number of waiting tasks and, on RabbitMQ, of consumers.
@@ -91,16 +102,19 @@ class CeleryMonitor:
                 connection.release()
 
     def _depth(self, queue: QueueDepth) -> QueueDepth:
-        name = queue.name
+        channel = self._connection.default_channel
+        if queue.dead_letter_queue:
+            client, prefix = compat.redis_client(channel)
+            queue = replace(queue, dead=client.llen(prefix + queue.dead_letter_queue))
         is_amqp = self._connection.transport.driver_type == "amqp"
         try:
             # RabbitMQ reopens the channel if the queue is missing. On Redis, a channel is a connection.
-            found = self._connection.default_channel.queue_declare(name, passive=True)
+            found = channel.queue_declare(queue.name, passive=True)
         except self._connection.channel_errors as error:
             if str(getattr(error, "reply_code", "")) != "404":
                 raise
             # Redis deletes a list when it becomes empty, and Celery creates a queue when it first uses it.
-            return QueueDepth(name, backlog=0, attached=0 if is_amqp else queue.attached)
+            return replace(queue, backlog=0, attached=0 if is_amqp else queue.attached)
         # Only RabbitMQ knows its consumers. Other transports always report 0.
         attached = found.consumer_count if is_amqp else queue.attached
-        return QueueDepth(name, backlog=found.message_count, attached=attached)
+        return replace(queue, backlog=found.message_count, attached=attached)

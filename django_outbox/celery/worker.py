@@ -10,6 +10,7 @@ from typing import Any, Final
 from celery import bootsteps, current_app
 from celery.exceptions import QueueNotFound
 from celery.worker.request import Request
+from kombu.exceptions import ContentDisallowed
 
 from django_outbox.causes import Cause
 from django_outbox.celery import compat
@@ -33,6 +34,7 @@ logger = logging.getLogger("django_outbox.consumers.celery")
 # such messages, so they go to the queue's dead-letter exchange if it has one. Bodies are never
 # logged, because they may contain personal data.
 
+_NOT_ACCEPTED: Final = "Celery's setting accept_content does not allow its content type"
 _HIDDEN: Final = b"(not shown: it may hold personal values)"
 
 
@@ -112,12 +114,18 @@ def _task_and_fault(message: Any) -> tuple[str, str]:
     try:
         body = message.payload
     except Exception as error:  # Each content type's decoder raises its own errors.
-        return str(task), f"its body cannot be decoded: {class_name(error)}"
+        return str(task), _fault_of_decoding(error)
     if task is None and isinstance(body, Mapping):
         task = body.get("task")  # Celery's protocol 1 has the name in the body.
     if not isinstance(task, str):
         return "", "it names no task"
     return task, _fault_of_body(body)
+
+
+def _fault_of_decoding(error: Exception) -> str:
+    if isinstance(error, ContentDisallowed):
+        return _NOT_ACCEPTED
+    return f"its body cannot be decoded: {class_name(error)}"
 
 
 def _fault_of_body(body: object) -> str:
@@ -137,7 +145,7 @@ def _fault_of_body(body: object) -> str:
 def _on_decode_error(consumer: Any, message: Any, error: Exception, *, keeps: bool) -> None:
     if keeps:
         _keep_if_rejected(consumer, message)
-    fault = f"its body cannot be decoded: {class_name(error)}"
+    fault = _fault_of_decoding(error)
     _reject(consumer, message, str(message.headers.get("task")), fault)
 
 
@@ -149,7 +157,8 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
         fault,
         extra={"event": "delivery_rejected", "consumer": name, "reason": fault},
     )
-    explain_rejection(message, fault, Cause.MALFORMED)
+    # The advice for a malformed message is to discard it, but a changed setting would let this one run.
+    explain_rejection(message, fault, "" if fault == _NOT_ACCEPTED else Cause.MALFORMED)
     message.reject_log_error(logger, consumer.connection_errors)
 
 

@@ -150,3 +150,12 @@ def test_dead_letters_are_judged_by_the_queue_of_the_publisher(
 
     messages = [each for each in only("W025", deploy=True) if "'ledger.book'" in each.msg]
     assert len(messages) == found
+
+
+@pytest.mark.parametrize(
+    ("accepted", "found"), [(["pickle"], ["django_outbox.W185"]), (["application/json"], [])]
+)
+def test_workers_that_refuse_json_are_reported(new_app, outbox_settings, only, accepted, found):
+    outbox_settings(PUBLISHERS={"default": PUBLISHER})
+    new_app(REDIS, accept_content=accepted)
+    assert [each.id for each in only("W185")] == found

@@ -14,6 +14,10 @@ from celery.utils.quorum_queues import detect_quorum_queues
 from django_outbox.celery import queues
 from django_outbox.celery.monitor import celery_monitor
 from django_outbox.contrib.celery import add_consumer_queue
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring import status
+from django_outbox.operations.monitoring.backlog import close_monitors
+from django_outbox.operations.monitoring.figures import Count
 from tests.support.redis_server import redis_server
 
 __all__ = ["redis_server"]
@@ -103,6 +107,24 @@ def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
     with closing(celery_monitor(reported, ())) as monitor:
         found = {each.name: (each.backlog, each.attached) for each in monitor.read()}
     assert found == {"celery": (0, None), "ledger": (1, attached)}
+
+
+@pytest.mark.parametrize("number", [0, 2])
+def test_dead_letters_that_are_still_on_redis_are_counted(
+    database, redis_server, monkeypatch, outbox_settings, number
+):
+    outbox_settings(CONSUMERS={"DEAD_LETTERS_IN": "table"})
+    app = Celery(broker=redis_server.url, set_as_current=False)
+    monkeypatch.setattr("django_outbox.celery.monitor.current_app", app)
+    monkeypatch.setattr(status, "reported_queues", lambda *args: {"celery": {"ledger"}})
+    for _ in range(number):
+        redis_server.client.rpush("ledger.dead", "{}")
+    try:
+        stats = status.collect_status()
+    finally:
+        close_monitors()
+    assert [row.dead for row in stats.flow if row.name == "ledger"] == [Count(number)]
+    assert any(each.code == "dead_letters" for each in diagnose(stats)) is bool(number)
 
 
 def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
