@@ -40,6 +40,10 @@ _ABOUT_THE_ACCOUNT: Final = re.compile(
     r"|(must|please) (be )?(authenticate|log ?in)|not (logged in|authenticated)"
     r"|relay(ing)? (access )?(denied|not permitted|not allowed)|client host rejected"
 )
+#: A quota is often a rolling window, which lets single mails pass while it is used up.
+_ABOUT_A_QUOTA: Final = re.compile(
+    r"^[45]\.4\.5\b|quota|\b(daily|hourly|monthly)\b|(per|this) (hour|day)"
+)
 #: A recipient's mailbox has quotas and limits too, and so has the size of one mail.
 _ABOUT_THE_MAIL: Final = re.compile(
     r"^(?!.*submissionquota)([45]\.(2\.[123]|3\.4)\b|.*\b(mailbox (is )?(full|quota)|size)\b)"
@@ -73,6 +77,17 @@ class UnexplainedRefusal(Receipt):
     """
 
     __slots__ = ()
+
+
+class QuotaRefusal(Receipt):
+    """The receipt for a used-up quota. It never counts an attempt, even if other mail is accepted."""
+
+    __slots__ = ()
+
+
+def _for_account(message_id: UUID, reason: str, said: Iterable[str]) -> Receipt:
+    kind = QuotaRefusal if any(map(_ABOUT_A_QUOTA.search, said)) else Receipt
+    return kind(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
 
 
 def is_permanent(answer: Answer) -> bool:
@@ -118,7 +133,7 @@ def receipt_for(message_id: UUID, error: Exception) -> Receipt:
         return _receipt_without_answer(message_id, error)
     reason = f"the mail server refused {what}: {codes_of(answers)}"
     if any(map(_may_concern_account, answers)):
-        return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
+        return _for_account(message_id, reason, (_words(text) for _, text in answers))
     is_explained = what == "the recipients" or _ABOUT_THE_MAIL.match(_words(answers[0][1]))
     kind = Receipt if is_explained else UnexplainedRefusal
     if all(map(is_permanent, answers)):
@@ -136,7 +151,9 @@ def receipt_for_status(message_id: UUID, status: int, response: object) -> Recei
         or (isinstance(body, bytes) and _ACCOUNT_CODES.search(body))
         or _ABOUT_THE_ACCOUNT.search(said)
     ):
-        return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
+        return _for_account(
+            message_id, reason, [said, _words(body if isinstance(body, bytes) else "")]
+        )
     # After an error of the server, the mail may have been sent, so its attempts must run out.
     return (UnexplainedRefusal if status < 500 else Receipt)(message_id, Outcome.FAILED, reason)
 
@@ -173,7 +190,7 @@ def _receipt_without_answer(message_id: UUID, error: Exception) -> Receipt:
     for cause in _chain(error):
         if _class_names(cause) & _ACCOUNT_ERRORS or _failed_to_connect(cause):
             reason = f"the mail service is unavailable ({class_name(cause)})"
-            return Receipt(message_id, Outcome.POSTPONED, reason, Cause.MAIL_ACCOUNT)
+            return _for_account(message_id, reason, [_words(str(getattr(cause, "response", "")))])
     status = next(filter(None, map(http_status, _chain(error))), None)
     # The error of Amazon SES has no status, but Anymail parses its answer only after a success.
     was_parsing = "parse_recipient_status" in _functions(error)

@@ -2,7 +2,8 @@
 
 An answer such as 429 does not say which, so it counts no attempt at first. If another mail is then accepted,
 the refused mails are *singled out*, and their further refusals count. That verdict is the ``last_cause`` of
-their rows, so that other relays and later runs of ``outbox_relay --once`` know it.
+their rows, so that other relays and later runs of ``outbox_relay --once`` know it. It is withdrawn if many
+of them are refused in a row, or if the answer speaks of a quota.
 
 Any other refusal of a whole mail is treated in the same way once several mails have got the same answer.
 """
@@ -22,7 +23,7 @@ from django.db import Error as DatabaseError
 from django_outbox.causes import Cause
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.mail.failures import UnexplainedRefusal
+from django_outbox.mail.failures import QuotaRefusal, UnexplainedRefusal
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 from django_outbox.publishers.base import Outcome, Receipt
@@ -48,6 +49,8 @@ class Refusals:
         self._refused: dict[tuple[str, str | None], deque[UUID]] = defaultdict(
             lambda: deque(maxlen=_AT_ONCE)
         )
+        self._counted: dict[tuple[str, str | None], set[UUID]] = defaultdict(set)
+        """The singled-out mails that have been refused since then."""
         self._streak = 0
         self._reason = ""
 
@@ -67,12 +70,14 @@ class Refusals:
     def judge(self, message: Message, receipt: Receipt) -> Receipt:
         """Return the final receipt for a mail whose refusal may concern the whole account."""
         account = (message.topic, current_tenant())
-        if not self._refused.get(account) and _last_cause(message) == Cause.MAIL_SINGLED_OUT:
+        if self._is_singled_out(message, receipt):
             reason = f"{receipt.reason}, although other mail is accepted"
             if receipt.is_permanent:
                 return replace(receipt, reason=reason, cause=Cause.MAIL_SINGLED_OUT)
             return Receipt(message.id, Outcome.FAILED, reason, Cause.MAIL_SINGLED_OUT)
-        if isinstance(receipt, UnexplainedRefusal) and not _suspects_account(message, receipt):
+        is_withdrawn = len(self._counted.get(account, ())) >= _STREAK
+        is_unexplained = isinstance(receipt, UnexplainedRefusal) and not is_withdrawn
+        if is_unexplained and not _suspects_account(message, receipt):
             return receipt
         self._refused[account].append(message.id)
         self._streak, self._reason = self._streak + 1, receipt.reason
@@ -83,9 +88,24 @@ class Refusals:
         self._streak = 0
         return Receipt(message.id, Outcome.BROKER_DOWN, receipt.reason, Cause.MAIL_ACCOUNT)
 
+    def _is_singled_out(self, message: Message, receipt: Receipt) -> bool:
+        """Return whether this refusal counts, because the account has worked since the last one."""
+        account = (message.topic, current_tenant())
+        if self._refused.get(account) or isinstance(receipt, QuotaRefusal):
+            return False
+        if _last_cause(message) != Cause.MAIL_SINGLED_OUT:
+            return False
+        self._counted[account].add(message.id)
+        if len(self._counted[account]) < _STREAK:
+            return True
+        with suppress(DatabaseError):  # This process knows it in any case.
+            _change(_waiting(message), Cause.MAIL_SINGLED_OUT, Cause.MAIL_ACCOUNT)
+        return False
+
     def accepted(self, message: Message) -> None:
         """Record that a mail was accepted, and draw the conclusion for the refused mails."""
         self._streak = 0
+        self._counted.pop((message.topic, current_tenant()), None)
         refused = self._refused.pop((message.topic, current_tenant()), ())
         cause = _last_cause(message)
         with suppress(DatabaseError):  # The mail has been sent, whatever happens here.

@@ -190,6 +190,27 @@ def test_the_third_equal_refusal_waits_until_other_mail_is_accepted(service):
     assert statuses(BOB) == ["dead"] * 3
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("answer", "backlog", "attempts"),
+    [("550 5.4.5 Daily user sending quota exceeded.", 2, 0), ("451 Throttled", 12, 9)],
+)
+def test_one_accepted_mail_does_not_cost_the_backlog_its_attempts(
+    smtp, monkeypatch, answer, backlog, attempts
+):
+    async def handle_data(server, session, envelope):
+        return answer if envelope.rcpt_tos == [BOB] else "250 OK"
+
+    monkeypatch.setattr(smtp, "handle_DATA", handle_data)
+    for _ in range(backlog):
+        send(BOB)
+    send(ADA)
+    for _ in range(5):
+        relay()
+    assert (statuses(ADA), statuses(BOB)) == (["published"], ["pending"] * backlog)
+    assert sum(row.attempts for row in find_mail(BOB)) == attempts
+
+
 def test_single_mails_stop_dying_at_the_third_equal_refusal(smtp):
     smtp.data_answer = "554 No"
     for _ in range(4):
