@@ -176,9 +176,13 @@ def send_breaker_opened(publisher: str, reason: str) -> None:
 def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
     """Log that the publisher's broker is back, and send ``breaker_closed``."""
     seconds = open_for.total_seconds()
+    server = server_of(publisher)
+    # A mail server lets clients connect even while it refuses all of their mail.
     logger.warning(
-        "The %s of %r is back after %.1f s.",
-        server_of(publisher),
+        "The %s of %r is back after %.1f s."
+        if server == "broker"
+        else "Trying the %s of %r again after %.1f s. It accepts connections, but may still refuse mail.",
+        server,
         publisher,
         seconds,
         extra={"event": "breaker_closed", "publisher": publisher, "open_for": seconds},

@@ -56,6 +56,7 @@ from django_outbox.consumers.policy import (
     wait_for_new_code,
 )
 from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.consumers.timing import Timing
 from django_outbox.context import context
 from django_outbox.databases import database_for
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
@@ -588,7 +589,7 @@ class _Batch:
             return
         work = Consuming(self.declared.name, [each.message for each in received])
         try:
-            with consuming(work):
+            with consuming(work), Timing(work):
                 self.database.notice_lost_client()
                 results = self._commit(received)
                 work.processed = [results[each.position] for each in received]

@@ -45,6 +45,7 @@ from django_outbox.consumers.registry import (
     is_registered,
 )
 from django_outbox.consumers.stale import log_stale
+from django_outbox.consumers.timing import Timing
 from django_outbox.context import HandlingContext, InContext, fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import (
@@ -141,7 +142,7 @@ def process_once(
     declared = _resolve(consumer, handler)
     message = unscoped(message.identified())
     work = Consuming(declared.name, (message,))
-    with consuming(work), in_tenant_of(message):
+    with consuming(work), Timing(work), in_tenant_of(message):
         processed = process(declared, message)
         work.processed = (processed,)
     return processed

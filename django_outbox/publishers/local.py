@@ -21,7 +21,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.history.recorder import count_attempt, count_running_time
+from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
 from django_outbox.policies import RetryPolicy
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
@@ -140,15 +140,12 @@ class LocalPublisher(InProcessPublisher):
             is_counted = _outcome(result.failure) is not Outcome.POSTPONED
             is_last = result.is_permanent or (is_counted and message.attempt >= policy.max_attempts)
             store_failure(consumer.name, message, result, is_last=is_last)
-            if is_counted:
-                count_running_time(consumer.name, message, seconds)
             if result.cause != Cause.HANDLER_POSTPONED:
                 count_attempt("", consumer.name, message, has_failed=True)
         elif (
             result is not Processed.DUPLICATE
         ):  # A retry also calls the consumers that have succeeded.
             count_attempt("", consumer.name, message, has_failed=False)
-            count_running_time(consumer.name, message, seconds)
         is_outage = isinstance(result, Failed) and result.failure is Failure.UNAVAILABLE
         if isinstance(result, Failed) and is_outage and seconds >= SLOW_OUTAGE:
             pause = min(_PAUSE_FACTOR * seconds, _LONGEST_PAUSE) if previous else 0.0

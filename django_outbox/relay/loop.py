@@ -133,6 +133,7 @@ class Relay:
                 members = {alias: self._publishers[alias] for alias in route.publishers}
                 self._publishers[route.target] = combine(route.target, members)
         self._name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
+        self._for_label = f" for {label}" if label else ""
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
@@ -230,7 +231,9 @@ class Relay:
         self.database.notice_lost_server()
         with closing(wakeup_for(self.database, self.settings)) as wakeup, self._scheduling():
             logger.info(
-                "The relay is running.", extra={"event": "relay_started", "relay": self._name}
+                "The relay%s is running.",
+                self._for_label,
+                extra={"event": "relay_started", "relay": self._name},
             )
             self._breakers.probe_first(self._limits.topics)
             self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop, is_daemon=True)
@@ -278,7 +281,8 @@ class Relay:
                 pass
             if stop is not None and stop.is_set:
                 logger.info(
-                    "Stopping: %s.",
+                    "Stopping%s: %s.",
+                    self._for_label and f" the relay{self._for_label}",
                     stop.reason,
                     extra={"event": "relay_stopping", "relay": self._name},
                 )

@@ -44,7 +44,6 @@ from django_outbox.consumers.policy import (
     Result,
     RetryLater,
     combined,
-    has_run,
 )
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
@@ -431,8 +430,6 @@ class Handlers:
             for each, disposition in zip(part, dispositions[known:], strict=False):
                 self.count(each.item, consumer.name, disposition, each.message)
             seconds = monotonic() - began
-            if any(map(has_run, dispositions[known:])):
-                count_running_time(consumer.name, first.message, seconds)
             self._warn_if_slow(consumer, seconds)
             if in_order and isinstance(dispositions[-1], RetryLater | Postpone):
                 break

@@ -72,10 +72,14 @@ def keep(error: BaseException, failed: Failed, **kwargs: Any) -> None:
 
 
 def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> None:
-    """Send the kept exception if its attempt was the last, unless the project has captured it."""
+    """Send the kept exception if its attempt was the last, unless the project has captured it.
+
+    An attempt that ended with its process has no exception, and gets an event without a stack.
+    """
     __traceback_hide__ = True
     _, error, scope = _undecided.errors.pop(id(failed), (None, None, None))
-    if error is None or not is_last or vars(error).get(_CAPTURED):
+    is_crash = error is None and failed.cause in (Cause.CRASHED, Cause.TIMED_OUT)
+    if not is_last or (vars(error).get(_CAPTURED) if error is not None else not is_crash):
         return
     from django_outbox.history.recorder import task_in  # It needs the models.
 
@@ -84,10 +88,14 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
     event: Any = {
         "level": "error",
         "transaction": task or consumer,
-        "exception": {"values": [_described(each) for each in reversed(_chain(error))]},
         "tags": {f"outbox.{name}": value for name, value in tags.items() if value},
         "contexts": {"outbox": {"message_id": str(message.id), "attempt": message.attempt}},
     }
+    if error is None:
+        event["message"] = f"The last attempt of {task or consumer} failed: {failed.reason}"
+        sentry_sdk.capture_event(event)
+        return
+    event["exception"] = {"values": [_described(each) for each in reversed(_chain(error))]}
     # ignore_errors and before_send need the exception. Its traceback would lead to the variables.
     sentry_sdk.capture_event(event, hint={"exc_info": (type(error), error, None)}, scope=scope)
 

@@ -11,6 +11,7 @@ from prometheus_client import CollectorRegistry
 
 from django_outbox.consumers import consumer
 from django_outbox.contrib import prometheus
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.history.figures import Series
 from django_outbox.history.table import DAY, HOUR
@@ -136,6 +137,17 @@ def test_sentry_gets_the_stack_of_the_last_attempt(outbox_settings, shows_detail
     assert event["tags"]["outbox.task"] == charge.module_path
     assert event["tags"]["shop"] == "north"
     assert event["contexts"]["outbox"] == {"message_id": result.id, "attempt": 2}
+
+
+def test_sentry_gets_a_last_attempt_that_has_killed_its_worker():
+    ping.enqueue()
+    Relay().run_once()
+    Delivery.objects.update(is_running=True, attempts=2, started_at=DatabaseNow())
+    with initialised() as sentry:
+        consume()
+        [event] = sentry.sent("event")
+    assert event["tags"]["outbox.cause"] == "crashed"
+    assert ping.module_path in event["message"]
 
 
 def test_sentry_gets_the_last_attempt_that_a_relay_makes(outbox_settings):
