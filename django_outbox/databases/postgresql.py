@@ -329,10 +329,15 @@ _UNKNOWN_ISOLATION = (
 )
 # With these TCP settings, the server ends the session of an unresponsive client within a minute
 # instead of two hours. They are not set behind a pooler, where other clients share the session.
+# Without the last one, a killed worker's query runs to its end and keeps the message locked. Servers
+# on Windows refuse that setting.
 _NOTICE_LOST_CLIENT = """
 SELECT CASE WHEN pg_backend_pid() = %s THEN
     set_config('tcp_keepalives_idle', '15', FALSE) || set_config('tcp_keepalives_interval', '10', FALSE)
     || set_config('tcp_keepalives_count', '3', FALSE) || set_config('tcp_user_timeout', '40s', FALSE)
+    || CASE WHEN strpos(version(), 'linux') > 0
+        AND current_setting('client_connection_check_interval', TRUE) = '0'
+    THEN set_config('client_connection_check_interval', '2s', FALSE) END
 END
 """
 _POOLED = (

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import timedelta
 from uuid import UUID
 
+from django.db import connection
 from django.db.models import F
 from django.http import HttpRequest, HttpResponse
 from django.test import RequestFactory
@@ -31,6 +32,16 @@ def handle_and_stand_still(say: Say, message_id: str) -> None:
         book(message)
         say("handled")
         stand_still()
+
+    process_once(Consumer(name="ledger", handler=handle), received(id=UUID(message_id)))
+
+
+def handle_with_an_endless_query(say: Say, message_id: str) -> None:
+    def handle(message: Message) -> None:
+        with connection.cursor() as cursor:
+            cursor.execute("SELECT pg_backend_pid()")
+            say(f"session {cursor.fetchone()[0]}")
+            cursor.execute("SELECT pg_sleep(600)")
 
     process_once(Consumer(name="ledger", handler=handle), received(id=UUID(message_id)))
 

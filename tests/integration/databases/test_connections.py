@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from dataclasses import replace
+from uuid import uuid4
 
 import pytest
 from django.db import DatabaseError, connection, transaction
@@ -16,8 +17,10 @@ from django_outbox.databases.listening import PostgreSQLListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up
+from tests.support.children import Child
+from tests.support.consumer_children import handle_with_an_endless_query
 from tests.support.rows import LIMITS, new_message, write
-from tests.support.threads import elsewhere
+from tests.support.threads import elsewhere, wait_until
 
 
 @contextmanager
@@ -144,3 +147,18 @@ def test_a_file_may_be_named_by_a_uri(database: Database) -> None:
             database.one_at_a_time("prune") as other,
         ):
             assert not other, "it is the same file"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_the_query_of_a_killed_worker_does_not_keep_its_message_locked(database):
+    def is_sleeping():
+        with connection.cursor() as cursor:
+            sleeping = "SELECT 1 FROM pg_stat_activity WHERE pid = %s AND wait_event = 'PgSleep'"
+            cursor.execute(sleeping, [session])
+            return cursor.fetchone() is not None
+
+    with Child(handle_with_an_endless_query, str(uuid4())) as child:
+        session = int(child.hear().split()[1])
+        wait_until(is_sleeping, "the query is running")
+    wait_until(lambda: not is_sleeping(), "the query has ended")
