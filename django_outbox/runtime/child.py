@@ -23,7 +23,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.runtime.board import Board
 from django_outbox.runtime.limits import process
-from django_outbox.runtime.stop import STOP_SIGNALS, Stop, stop_with_parent
+from django_outbox.runtime.stop import STOP_SIGNALS, Stop, kill_group_on_death, stop_with_parent
 from django_outbox.runtime.ticker import Ticker
 
 #: The seconds between two reports of the state, and between two of the metrics.
@@ -54,6 +54,7 @@ class Child:
         # The supervisor can then kill the programs that handlers start. In a mere process group, a
         # program or a debugger that reads the terminal would be suspended.
         os.setsid()
+        kill_group_on_death()
         process.board = self.board
         metrics = Ticker("outbox metrics", self._send_metrics, _METRICS_INTERVAL, timeout=1)
         with (

@@ -34,7 +34,7 @@ from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_i
 from django_outbox.logs import raised_at
 from django_outbox.messages import Message
 from django_outbox.runtime.board import Board, Flag
-from django_outbox.runtime.stop import Stop, flush, kill_session
+from django_outbox.runtime.stop import Stop, flush, kill_session, spare_group
 
 #: The seconds in which an interrupted handler must return.
 GRACE = 3.0
@@ -251,6 +251,7 @@ class _Process:
             is_orphan = self.board and self.board.supervisor != os.getppid()
             if is_orphan and (code or self.has(Flag.MUST_END)):
                 kill_session(os.getpid())  # The supervisor would have ended its programs.
+            spare_group()
             os._exit(code)
 
     def has(self, flag: Flag) -> bool:

@@ -149,6 +149,36 @@ def kill_session(leader: int) -> None:
             os.killpg(group, signal.SIGKILL)
 
 
+#: Both ends of the pipe that ``kill_group_on_death()`` has opened.
+_tripwire: list[int] = []
+
+
+def kill_group_on_death() -> None:
+    """Make Linux kill this process's group if this process ends without calling ``spare_group()``.
+
+    That ends the programs of a worker that dies when its supervisor is already gone. Linux signals the
+    owner of one end of a pipe when the other end is closed.
+    """
+    if sys.platform == "linux":
+        import fcntl
+
+        with suppress(OSError):  # Some sandboxes do not support it.
+            _tripwire.extend(os.pipe())
+            for end in _tripwire:
+                fcntl.fcntl(end, fcntl.F_SETOWN, -os.getpgrp())
+                fcntl.fcntl(end, fcntl.F_SETSIG, signal.SIGKILL)
+                fcntl.fcntl(end, fcntl.F_SETFL, os.O_ASYNC)
+
+
+def spare_group() -> None:
+    """Undo ``kill_group_on_death()``."""
+    for end in _tripwire:
+        import fcntl
+
+        with suppress(OSError):
+            fcntl.fcntl(end, fcntl.F_SETFL, 0)
+
+
 def flush() -> None:
     """Send the buffered output, log records, Sentry events and OpenTelemetry data.
 
@@ -228,6 +258,8 @@ def _after_fork() -> None:
 
 
 def _in_child() -> None:
+    while _tripwire:  # A copy would keep the pipe open.
+        os.close(_tripwire.pop())
     while _replaced:
         _restore(_replaced.pop())
     _after_fork()

@@ -3,6 +3,7 @@
 import os
 import signal
 import socket
+import sys
 from datetime import timedelta
 from pathlib import Path
 from urllib.request import urlopen
@@ -177,6 +178,19 @@ def test_programs_end_with_a_worker_that_dies_but_not_with_one_that_is_recycled(
     wait_until(lambda: has_ended(orphaned) and has_ended(pids(workers)[0]), "both have ended")
     assert not has_ended(healthy)
     os.killpg(healthy, signal.SIGKILL)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux can signal a group for a pipe")
+def test_programs_end_if_the_supervisor_and_their_worker_are_both_killed(workers):
+    order(do="start a program", then="sleep", seconds=600, same_group=True)
+    start(workers, "--processes=1")
+    workers.diary.wait_for("program")
+    [worker], [program] = pids(workers), pids(workers, "program")
+    supervisor = int(Path(f"/proc/{worker}/stat").read_text().rpartition(")")[2].split()[1])
+    os.kill(worker, signal.SIGSTOP)  # It must not notice that its supervisor is gone.
+    os.kill(supervisor, signal.SIGKILL)
+    os.kill(worker, signal.SIGKILL)
+    wait_until(lambda: has_ended(program), "the program has ended", patience=20)
 
 
 def test_a_process_that_is_deadlocked_after_an_interruption_is_killed(workers):

@@ -95,8 +95,11 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
 
 def start_program(order: dict[str, Any], message: Message) -> None:
     command = ["timeout", str(PATIENCE), "sleep", str(PATIENCE)]  # It leaves the process group.
-    program = subprocess.Popen(command, start_new_session=order.get("detached", False))
-    while os.getpgid(program.pid) != program.pid:
+    stays = order.get("same_group", False)
+    program = subprocess.Popen(
+        command[2:] if stays else command, start_new_session=order.get("detached", False)
+    )
+    while not stays and os.getpgid(program.pid) != program.pid:
         time.sleep(0.01)
     note("program", message, program.pid)
 
