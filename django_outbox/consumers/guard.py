@@ -14,6 +14,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from datetime import tzinfo
+from pathlib import Path
 from typing import Any, Final, NoReturn, TypeVar
 
 from django.core.cache import caches
@@ -195,11 +196,12 @@ def _before_fork() -> None:
 
 def _in_child() -> None:
     """Make a process that a handler has forked open its own connections, if it needs any."""
-    _inherited.extend(
-        compat.disown(each)
-        for each in (_forking.call.connections if _forking.call else ())
-        if each.vendor != "sqlite" or not compat.is_in_memory(each)
-    )
+    for each in _forking.call.connections if _forking.call else ():
+        if each.vendor != "sqlite" or not compat.is_in_memory(each):
+            _inherited.append(driver := compat.disown(each))
+            # This copy of the socket would keep the worker's transaction open if the worker is killed.
+            with suppress(Exception), Path(os.devnull).open("rb") as nothing:  # It may have none.
+                os.dup2(nothing.fileno(), compat.socket_of(driver), inheritable=False)
 
 
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.

@@ -16,6 +16,7 @@ from pathlib import Path
 from time import monotonic
 from typing import Any, Final
 
+from django_outbox.runtime import compat
 from django_outbox.runtime.ticker import Ticker
 
 #: The exit code after a second signal.
@@ -180,7 +181,7 @@ def spare_group() -> None:
 
 
 def flush() -> None:
-    """Send the buffered output, log records, Sentry events and OpenTelemetry data.
+    """Send the buffered output, log records, Sentry events and OpenTelemetry data, and end process pools.
 
     Call this before ``os._exit()``. It does not run the ``atexit`` functions, because a forked process
     has inherited those of its parent. A step that hangs or fails does not hold up the others.
@@ -197,6 +198,8 @@ def flush() -> None:
         "opentelemetry.trace": lambda api: api.get_tracer_provider().force_flush(),
         "opentelemetry._logs": lambda api: api.get_logger_provider().force_flush(),
         "opentelemetry.metrics": lambda api: api.get_meter_provider().force_flush(),
+        "concurrent.futures.process": compat.shut_down_executors,
+        "multiprocessing": _end_daemonic_children,
     }
     threads = [threading.Thread(target=attempt, args=each, daemon=True) for each in steps.items()]
     deadline = monotonic() + FLUSH_TIMEOUT
@@ -204,6 +207,14 @@ def flush() -> None:
         thread.start()
     for thread in threads:
         thread.join(max(deadline - monotonic(), 0))
+
+
+def _end_daemonic_children(multiprocessing: Any) -> None:
+    for child in multiprocessing.active_children():
+        # The list includes children of the supervisor, which are in another session.
+        with suppress(OSError):
+            if child.daemon and os.getsid(child.pid) == os.getsid(0):
+                child.terminate()
 
 
 def flush_output() -> None:

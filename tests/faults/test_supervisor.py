@@ -180,6 +180,23 @@ def test_programs_end_with_a_worker_that_dies_but_not_with_one_that_is_recycled(
     os.killpg(healthy, signal.SIGKILL)
 
 
+def test_a_recycled_process_ends_its_pools(workers):
+    order(do="keep pools")
+    start(workers, "--processes=1", "--max-messages=1")
+    workers.diary.wait_for("program", times=2)
+    wait_until(lambda: all(map(has_ended, pids(workers, "program"))), "both have ended")
+
+
+def test_a_forked_child_does_not_keep_the_transaction_of_a_killed_worker_open(workers):
+    order(do="fork a detached child", then="die", until=2)
+    start(workers, "--processes=1")
+    workers.diary.wait_for("program")
+    try:
+        workers.diary.wait_for("handled")
+    finally:
+        os.kill(pids(workers, "program")[0], signal.SIGKILL)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux can signal a group for a pipe")
 def test_programs_end_if_the_supervisor_and_their_worker_are_both_killed(workers):
     order(do="start a program", then="sleep", seconds=600, same_group=True)

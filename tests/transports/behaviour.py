@@ -5,11 +5,13 @@ from __future__ import annotations
 import ctypes
 import json
 import logging
+import multiprocessing
 import os
 import signal
 import subprocess
 import sys
 import time
+from concurrent.futures import ProcessPoolExecutor
 from contextlib import suppress
 from datetime import timedelta
 from logging.handlers import MemoryHandler
@@ -24,7 +26,7 @@ from django_outbox.exceptions import PostponeMessage, RejectMessage
 from tests.testapp.models import Balance, LedgerEntry
 
 PATIENCE = 60
-_leaked: list[bytes] = []
+_leaked: list[object] = []
 
 
 def act(message: Message) -> None:
@@ -71,6 +73,20 @@ def misbehave(do: str, order: dict[str, Any], message: Message) -> None:
         case "freeze":  # Compiled code that keeps the interpreter's lock.
             while True:
                 ctypes.PyDLL(None).sleep(600)
+        case "keep pools":
+            fork = multiprocessing.get_context("fork")
+            _leaked.append(executor := ProcessPoolExecutor(1, fork))
+            note("program", message, executor.submit(os.getpid).result())
+            (daemon := fork.Process(target=time.sleep, args=[600], daemon=True)).start()
+            note("program", message, daemon.pid)
+        case "fork a detached child":
+            if not (pid := os.fork()):
+                os.setsid()
+                time.sleep(600)
+            while os.getsid(pid) != pid:
+                time.sleep(0.01)
+            note("program", message, pid)
+            misbehave(order["then"], order, message)
         case "start a program":
             start_program(order, message)
             misbehave(order.get("then", ""), order, message)
