@@ -31,14 +31,19 @@ from django_outbox.encryption.exceptions import InvalidSubject, JournalError, er
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import Columns, refuse_impossible_id, subject_fields
+from django_outbox.encryption.subjects.columns import (
+    Columns,
+    lacks_rows,
+    refuse_impossible_id,
+    subject_fields,
+)
 
 logger = logging.getLogger("django_outbox.encryption")
 
 #: Sent inside the transaction of an erasure before anything is erased, so receivers can still read
 #: the person's values. An exception in a receiver cancels the erasure. Arguments: ``subject``
-#: (Subject), ``using`` (alias), and ``is_repeat``, which is true if the erasure is repeated after a
-#: restore. The values may then be ``Erased`` already.
+#: (Subject), ``using`` (alias), and ``is_repeat``, which is true if the person was erased
+#: before. The values may then be ``Erased`` already.
 subject_erasing = Signal()
 #: Sent inside the transaction of an erasure, so an exception in a receiver rolls the erasure back.
 #: Arguments: ``subject`` (Subject), ``key_id`` (the id of the erased key), ``using`` (alias).
@@ -46,6 +51,9 @@ subject_erased = Signal()
 #: Sent inside the transaction in which ``begin_anew()`` gives an erased person a new key.
 #: Arguments: ``subject`` (Subject), ``key_id`` (the id of the new key), ``using`` (alias).
 subject_began_anew = Signal()
+
+#: The name in ``Erasure.not_reached`` if the database has no trace of the person's id.
+NOT_FOUND = gettext_noop("other ids")
 
 _places: dict[str, Place] = {"columns": Columns()}
 _NOT_UNDER_THE_KEY: dict[str, str | Promise] = {
@@ -123,17 +131,20 @@ def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Eras
     with transaction.atomic(using=using):
         rows = _rows_of(subject, using, lock=not dry_run)
         is_erased, is_restored = _person(subject, rows, using).is_erased, False
+        is_unknown = not any(row.wrapped for row in rows) and lacks_rows(
+            _person(subject, rows, using)
+        )
         if not dry_run and subject_erasing.has_listeners(SubjectKey):
             # Receivers must not act on an erasure that is then refused.
             plan = Erasure(subject, dry_run=True, had_key=any(row.wrapped for row in rows))
             _clean_if_possible(_person(subject, rows, using), rows, plan)
             is_restored = is_erased and bool(plan.erased)
-            if is_restored or not is_erased:
-                if (made := erasures_made.get()) is not None:  # A receiver may raise SubjectErased.
-                    made.append(partial(subject_keys.is_erased, subject))
-                is_repeat = is_repeat or is_erased
-                subject_erasing.send(SubjectKey, subject=subject, using=using, is_repeat=is_repeat)
-                rows = _rows_of(subject, using, lock=True)  # A receiver may have created a key.
+            if (made := erasures_made.get()) is not None:  # A receiver may raise SubjectErased.
+                made.append(partial(subject_keys.is_erased, subject))
+            # It is sent for an erased person too, because only the receivers know their tables.
+            is_repeat = is_repeat or is_erased
+            subject_erasing.send(SubjectKey, subject=subject, using=using, is_repeat=is_repeat)
+            rows = _rows_of(subject, using, lock=True)  # A receiver may have created a key.
         is_new = not rows and not dry_run
         if is_new:
             row = subject_keys.new_row(subject)
@@ -153,8 +164,18 @@ def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Eras
                 living = [row for row in rows if subject_keys.family_of(row.id) == family]
             destroy(rows if is_new else living, using)
         report_uncovered(person, report)
+    if is_unknown and not report.erased:
+        report_not_found(report)
     report.not_reached |= never_reached(rows)
     return report
+
+
+def report_not_found(report: Erasure) -> None:
+    """Say in the report that the database has no trace of the person."""
+    report.not_reached[NOT_FOUND] = gettext(
+        "No row has this id, and no key for it was left to destroy. If a backup from before the"
+        " person got this id was restored, their data is still there under another id."
+    )
 
 
 def _clean_if_possible(person: Person, rows: list[SubjectKey], report: Erasure) -> None:

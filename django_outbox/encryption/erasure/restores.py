@@ -14,11 +14,13 @@ from django.db import transaction
 from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption.erasure import (
+    NOT_FOUND,
     addresses,
     clean,
     destroy,
     erase_in_tenant,
     journal,
+    report_not_found,
     subject_erasing,
 )
 from django_outbox.encryption.erasure.deleted_tenants import is_retired_name, refuse_keys_in_use
@@ -37,7 +39,12 @@ from django_outbox.encryption.scanning.locations import has_table, in_tenant, is
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.encryption.subjects import keys as subject_keys
-from django_outbox.encryption.subjects.columns import Columns, has_own_row
+from django_outbox.encryption.subjects.columns import (
+    Columns,
+    has_erased_values,
+    has_own_row,
+    lacks_rows,
+)
 from django_outbox.encryption.subjects.keys import (
     RETIRED,
     family_of,
@@ -49,8 +56,6 @@ from django_outbox.encryption.subjects.keys import (
 #: The name in ``Erasure.not_reached`` for data that was stored under the id of an erased person
 #: after a restore, and that may belong to somebody else.
 ID_IN_USE = gettext_noop("id in use again")
-#: The name in ``Erasure.not_reached`` if a restored database has no trace of an erased person's id.
-NOT_FOUND = gettext_noop("other ids")
 
 
 @dataclass(slots=True, eq=False)
@@ -213,9 +218,13 @@ def repeat(
         # If the tenant is deleted, receivers would take the subject for a person of no tenant.
         is_in_tenant = tenant == subject_keys.active_tenant()
         is_unknown = is_in_tenant and not (rows or family)
-        has_row = is_unknown and has_own_row(person)
+        is_keyless = is_unknown or (is_in_tenant and has_leftovers and not report.had_key)
+        has_row = is_keyless and has_own_row(person)
+        is_missing = not has_row and (is_unknown or (is_keyless and lacks_rows(person)))
         # Nothing shows whether such a row is from the backup, or of a newcomer who got the id.
-        is_doubtful = has_row and not has_uuid(subject) and not _has_values(person)
+        is_doubtful = has_row and not (
+            has_uuid(subject) or has_erased_values(person) or _has_values(person)
+        )
         person = replace(person, is_current=is_current and not is_doubtful)
         is_news = report.had_key or has_leftovers or not family
         announce = person.is_current and is_in_tenant and is_news
@@ -226,11 +235,8 @@ def repeat(
                 "A row has this id, but no key. A restore also resets sequences, so the row may"
                 " belong to another person. If it is the same person, erase them again."
             )
-        elif is_unknown and not (has_row or has_values or report.erased):
-            report.not_reached[NOT_FOUND] = gettext(
-                "If the backup is from before the person got this id, their data is still there"
-                " under another id."
-            )
+        elif is_missing and not (has_values or report.erased):
+            report_not_found(report)
         if not dry_run:
             for row in recorded:
                 if row.id not in family:

@@ -11,8 +11,8 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.contrib.auth import get_user_model
 from django.db import connections, router, transaction
-from django.db.models import F, Model, Q
-from django.db.models.lookups import Contains
+from django.db.models import F, Model, Q, QuerySet
+from django.db.models.lookups import Contains, Exact
 from django.utils.translation import gettext, gettext_noop
 
 from django_outbox.encryption import crypto
@@ -170,11 +170,34 @@ def has_own_row(person: Person) -> bool:
         origin = ids.origin_of(subject_column(field))
         if origin.model is field.model and may_be_of_other_tenant(field.model):
             continue  # Only the key of a value shows which tenant's person the row is.
-        if ids.is_unique(origin) and has_table(origin.model, person.using):
-            having = {f"{origin.attname}__in": ids.spellings(origin, person.subject)}
-            if all_rows(origin.model, person.using).filter(**having).exists():
-                return True
+        if ids.is_unique(origin) and _rows_with_id(origin, person).exists():
+            return True
     return False
+
+
+def lacks_rows(person: Person) -> bool:
+    """Return whether fields name this kind of person, but no row has the person's id."""
+    columns = {subject_column(field) for field in _fields_for(person)}
+    columns |= set(map(ids.origin_of, columns))
+    return bool(columns) and not any(_rows_with_id(each, person).exists() for each in columns)
+
+
+def has_erased_values(person: Person) -> bool:
+    """Return whether a row with the person's id has been through an erasure."""
+    return any(
+        _rows_with_id(subject_column(field), person)
+        .filter(Exact(stored_text(field), crypto.ERASED))
+        .exists()
+        for field in _fields_for(person)
+        if subject_column(field).model is field.model
+    )
+
+
+def _rows_with_id(column: Any, person: Person) -> QuerySet[Any]:
+    rows = all_rows(column.model, person.using)
+    if not has_table(column.model, person.using):
+        return rows.none()
+    return rows.filter(**{f"{column.attname}__in": ids.spellings(column, person.subject)})
 
 
 def is_password(model: type[Model], field: Any) -> bool:

@@ -19,7 +19,7 @@ from tests.integration.erasure.test_erasing import under_the_ring
 pytestmark = pytest.mark.usefixtures("clinic")
 
 
-def test_a_receiver_reads_the_address_once_before_the_erasure(connect):
+def test_a_receiver_reads_the_address_before_the_erasure_and_runs_for_a_repeated_one(connect):
     ada, seen = patient(ward="3"), []
 
     @connect(subject_erasing)
@@ -32,8 +32,10 @@ def test_a_receiver_reads_the_address_once_before_the_erasure(connect):
     assert erase(subject(ada), dry_run=True).uncovered == {"clinic.Patient": ["ward"]}
     assert seen == []
     assert erase(subject(ada)).uncovered == {}
-    erase(subject(ada))
     assert seen == [("ada@example.com", False)]
+    Patient.objects.update(ward="3")
+    assert erase(subject(ada)).uncovered == {}
+    assert [is_repeat for _, is_repeat in seen] == [False, True]
     assert isinstance(Patient.objects.get().email, Erased)
 
 

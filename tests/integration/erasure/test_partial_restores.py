@@ -154,6 +154,31 @@ def test_a_person_who_is_not_in_the_backup_is_not_reported_as_erased():
     printed = run("outbox_erase", "--again")
     assert ("is erased" in printed, "Warning" in printed) == (False, True)
     assert is_erased(subject(ada))
+    assert "is erased" not in run("outbox_erase", "--again", "--all")
+    assert "is erased" not in run("outbox_erase", subject(ada), "--noinput")
+
+
+def test_a_newcomer_who_gets_an_erased_number_after_the_repetition_is_spared(define, repeats):
+    account = define("Account")
+    profile = define(
+        "Profile",
+        account=models.OneToOneField(account, models.CASCADE),
+        phone=EncryptedTextField(subject=("user", "account")),
+    )
+    for pk in (4, 5):
+        profile.objects.create(account=account.objects.create(pk=pk), phone="1")
+        erase(("user", pk))
+    account.objects.filter(pk=5).delete()  # The backup lacks this one.
+    SubjectKey.objects.filter(subject="user:5").delete()
+    run("outbox_erase", "--again")
+    account.objects.create(pk=5)
+    repeats.clear()
+
+    with pytest.raises(CommandError, match="user:5"):
+        run("outbox_erase", "--again", "--all")
+    assert repeats == [True]  # Only for the number 4, whose row has an erased value.
+    erase("user:5")  # The newcomer closes the account.
+    assert repeats == [True, True]
 
 
 def test_receivers_do_not_run_for_a_newcomer_who_has_an_erased_persons_number(define, repeats):

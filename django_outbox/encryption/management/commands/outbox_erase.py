@@ -11,9 +11,16 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption.audit import Report, audited
-from django_outbox.encryption.erasure import deleted_tenants, erase, journal, leftovers, restores
+from django_outbox.encryption.erasure import (
+    NOT_FOUND,
+    deleted_tenants,
+    erase,
+    journal,
+    leftovers,
+    restores,
+)
 from django_outbox.encryption.erasure.places import Erasure
-from django_outbox.encryption.erasure.restores import ID_IN_USE, NOT_FOUND
+from django_outbox.encryption.erasure.restores import ID_IN_USE
 from django_outbox.encryption.exceptions import EncryptionError, one_line
 from django_outbox.encryption.management import (
     add_tenant_arguments,
@@ -230,7 +237,7 @@ class Command(BaseCommand):
 
         Return what is left to do.
         """
-        self.not_found = 0
+        self.not_found = set[str]()
         undone, refusals = restores.without_keys_in_use(undone)
         problems: list[str | None] = [*refusals]
         for each in undone:
@@ -245,11 +252,11 @@ class Command(BaseCommand):
             problems.append(self.repeat(leftover.keys[0].subject, erase_again, action))
         if self.not_found:
             self.warn(
-                f"{self.not_found:,} erased persons were not found. That is expected if they were"
-                " first stored after the backup. If the backup is from before their ids were assigned"
-                " or changed, they are still readable under other ids. Find them with your records of"
-                " their requests, and run outbox_erase for each. If the ids are numbers, also advance your"
-                " sequences past them. This warning is not repeated."
+                f"{len(self.not_found):,} erased persons were not found. That is expected if their rows were"
+                " deleted, or first stored after the backup. If the backup is from before their ids were"
+                " assigned or changed, they are still readable under other ids. Find them with your records"
+                " of their requests, and run outbox_erase with the id that each has now. If the ids are"
+                " numbers, also advance your sequences past them. Only --all repeats this warning."
             )
         return list(dict.fromkeys(filter(None, problems)))
 
@@ -269,7 +276,8 @@ class Command(BaseCommand):
             )
         self.show(report)
         action.count += 1
-        self.not_found += NOT_FOUND in report.not_reached
+        if NOT_FOUND in report.not_reached:
+            self.not_found.add(subject)
         if ID_IN_USE not in report.not_reached:
             return None
         return (
