@@ -33,7 +33,7 @@ _NOT_CONNECTED: Final = frozenset({errno.ECONNREFUSED, errno.ENETUNREACH, errno.
 _CHAIN: Final = 10
 #: Providers use no common code for a used-up quota or a missing login, so their words are read too.
 _ABOUT_THE_ACCOUNT: Final = re.compile(
-    r"^[45]\.(4\.5|7\.8|7\.57)\b|submissionquota|throttl|rate.?limit|credits exceeded"
+    r"^[45]\.(4\.5|7\.8|7\.57)\b|submissionquota|throttl|rate.?limit|credits exceeded|policy.{0,20}quota"
     r"|\b(daily|hourly|monthly|sending|sender|send|relay|outgoing)\b.{0,30}\b(quota|limit)"
     r"|\b(quota|limit|too many|max)\b.{0,40}\b(per|this|an|a) (hour|day|month)"
     r"|authentication (is )?(required|needed)|(requires?|without) authentication"
@@ -42,7 +42,7 @@ _ABOUT_THE_ACCOUNT: Final = re.compile(
 )
 #: A quota is often a rolling window, which lets single mails pass while it is used up.
 _ABOUT_A_QUOTA: Final = re.compile(
-    r"^[45]\.4\.5\b|quota|\b(daily|hourly|monthly)\b|(per|this) (hour|day)"
+    r"^[45]\.4\.5\b|quota|\b(daily|hourly|monthly)\b|(per|this) (hour|day)|\bsend(ing)? limit"
 )
 #: A recipient's mailbox has quotas and limits too, and so has the size of one mail.
 _ABOUT_THE_MAIL: Final = re.compile(

@@ -126,9 +126,10 @@ def _waiting(message: Message) -> OutboxMessageQuerySet:
 
 
 def _is_new_mail_due(message: Message) -> bool:
-    """Return whether another mail of this mailer is due that has never been tried."""
+    """Return whether another mail of this mailer is due that has never been tried, or was only deferred."""
     with suppress(DatabaseError):
-        new = _waiting(message).ready().filter(last_cause="").exclude(message_id=message.id)
+        new = _waiting(message).ready().filter(last_cause__in=["", Cause.MAIL_DEFERRED.value])
+        new = new.exclude(message_id=message.id)
         # From the end of the queue, because the refused mails are at its head.
         return new.order_by("-available_at").values_list("pk").first() is not None
     return False

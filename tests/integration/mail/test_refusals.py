@@ -10,6 +10,7 @@ from django.core.mail import EmailMultiAlternatives
 from django.utils import timezone, translation
 
 from django_outbox.mail import find_mail
+from django_outbox.models import OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.registry import close_publishers
@@ -142,7 +143,8 @@ def refuse_readers(body):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
-def test_new_mail_does_not_wait_for_a_refused_newsletter(service):
+@pytest.mark.parametrize("cause", ["", "mail_deferred"], ids=["new", "deferred once"])
+def test_new_mail_does_not_wait_for_a_refused_newsletter(service, cause):
     service.use("resend")
     service.answer = refuse_readers
     for number in range(25):
@@ -152,6 +154,7 @@ def test_new_mail_does_not_wait_for_a_refused_newsletter(service):
     assert (outage.is_any_broker_down, len(service.requests)) == (True, 25)
     Outbox().make_due()
     send(ADA)
+    OutboxMessage.objects.filter(last_cause="").update(last_cause=cause)
     RelayWithMail().drain()
     assert statuses(ADA) == ["published"]
     assert ADA.encode() in b"".join(each.body for each in service.requests[25:27])

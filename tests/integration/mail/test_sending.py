@@ -255,6 +255,7 @@ def test_an_unavailable_server_counts_no_attempt(smtp, answer):
         ("454 Throttling failure: Daily message quota exceeded", ("pending", 0)),
         ("554 5.2.2 mailbox full; SubmissionQuotaExceededException", ("pending", 0)),
         ("550 Domain has exceeded the max emails per hour", ("pending", 0)),
+        ("554 5.7.1 Recipient address rejected: Policy Rejection- Quota Exceeded", ("pending", 0)),
         ("530 5.7.0 Must issue a STARTTLS command first", ("pending", 0)),
         ("550 5.7.1 Authentication required", ("pending", 0)),
         ("554 5.7.1 Relay access denied", ("pending", 0)),
