@@ -42,6 +42,7 @@ from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import (
     Columns,
     has_erased_values,
+    has_id_from_sequence,
     has_own_row,
     lacks_rows,
 )
@@ -197,11 +198,16 @@ def has_restored_data(erasure: Undone) -> bool:
 
 
 def repeat(
-    recorded: list[SubjectKey], *, dry_run: bool = False, has_leftovers: bool = False
+    recorded: list[SubjectKey],
+    *,
+    dry_run: bool = False,
+    has_leftovers: bool = False,
+    is_restored: bool = False,
 ) -> Erasure:
     """Erase the family of these keys, which the journal or a fixture has as erased.
 
-    With ``has_leftovers``, the signals are sent even if the keys are erased already.
+    With ``has_leftovers``, the signals are sent even if the keys are erased already. ``is_restored``
+    says that the database comes from a backup, whose sequences will hand out later ids again.
     """
     subject, tenant = Subject.of(recorded[0].subject), recorded[0].tenant
     report = Erasure(subject, dry_run, is_journalled=True)
@@ -238,9 +244,11 @@ def repeat(
         elif is_missing and not (has_values or report.erased):
             report_not_found(report)
         if not dry_run:
+            is_lost = is_restored and NOT_FOUND in report.not_reached
+            is_free = is_doubtful or (is_lost and has_id_from_sequence(person))
             for row in recorded:
                 if row.id not in family:
-                    _insert(row, others, start, using, keep_id_free=is_doubtful)
+                    _insert(row, others, start, using, keep_id_free=is_free)
                 _take_over(family.setdefault(row.id, row), row)
             ordered = sorted(family.values(), key=lambda row: row.generation)
             destroy(ordered, using, announce=announce)

@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from django.apps import apps
 from django.contrib.auth import get_user_model
 from django.db import connections, router, transaction
-from django.db.models import F, Model, Q, QuerySet
+from django.db.models import AutoField, F, Model, Q, QuerySet
 from django.db.models.lookups import Contains, Exact
 from django.utils.translation import gettext, gettext_noop
 
@@ -173,6 +173,12 @@ def has_own_row(person: Person) -> bool:
         if ids.is_unique(origin) and _rows_with_id(origin, person).exists():
             return True
     return False
+
+
+def has_id_from_sequence(person: Person) -> bool:
+    """Return whether the database generates the ids of this kind of person, as it does for ``auth.User``."""
+    origins = (ids.origin_of(subject_column(field)) for field in _fields_for(person))
+    return any(isinstance(each, AutoField) for each in origins)
 
 
 def lacks_rows(person: Person) -> bool:

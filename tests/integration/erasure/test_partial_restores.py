@@ -171,14 +171,17 @@ def test_a_newcomer_who_gets_an_erased_number_after_the_repetition_is_spared(def
     account.objects.filter(pk=5).delete()  # The backup lacks this one.
     SubjectKey.objects.filter(subject="user:5").delete()
     run("outbox_erase", "--again")
-    account.objects.create(pk=5)
+    profile.objects.create(account=account.objects.create(pk=5), phone="")
     repeats.clear()
 
-    with pytest.raises(CommandError, match="user:5"):
-        run("outbox_erase", "--again", "--all")
+    run("outbox_erase", "--again", "--all")
     assert repeats == [True]  # Only for the number 4, whose row has an erased value.
     erase("user:5")  # The newcomer closes the account.
-    assert repeats == [True, True]
+    assert (repeats, len(journal.entries())) == ([True, False], 3)
+
+    profile.objects.filter(account=4).delete()  # Now nothing shows whose account this is.
+    with pytest.raises(CommandError, match="user:4"):
+        run("outbox_erase", "--again", "--all")
 
 
 def test_receivers_do_not_run_for_a_newcomer_who_has_an_erased_persons_number(define, repeats):

@@ -242,7 +242,7 @@ class Command(BaseCommand):
         problems: list[str | None] = [*refusals]
         for each in undone:
             if rows := each.read():  # Otherwise complete_journal() reports the damaged files.
-                erase_again = partial(restores.repeat, rows, dry_run=dry_run)
+                erase_again = partial(restores.repeat, rows, dry_run=dry_run, is_restored=True)
                 problems.append(self.repeat(rows[0].subject, erase_again, action))
         found = leftovers.find(every_tenant(), scan=True)
         if self.repeats_all:
@@ -256,7 +256,7 @@ class Command(BaseCommand):
                 " deleted, or first stored after the backup. If the backup is from before their ids were"
                 " assigned or changed, they are still readable under other ids. Find them with your records"
                 " of their requests, and run outbox_erase with the id that each has now. If the ids are"
-                " numbers, also advance your sequences past them. Only --all repeats this warning."
+                " numbers, also advance your sequences past them. This warning may not be repeated."
             )
         return list(dict.fromkeys(filter(None, problems)))
 
@@ -282,7 +282,8 @@ class Command(BaseCommand):
             return None
         return (
             f"The id {report.subject} is in use, possibly by somebody who got it after the restore. If it belongs to the"
-            " erased person, run outbox_erase for it."
+            " erased person, run outbox_erase for it, which may send their last mail again. Note the id,"
+            " because it may not be named again."
         )
 
     def complete_journal(self, entries: list[journal.Entry], *, dry_run: bool) -> int:
