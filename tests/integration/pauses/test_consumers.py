@@ -235,6 +235,8 @@ def test_a_worker_leaves_a_paused_rabbitmq_queue_and_keeps_its_other_one(plant, 
         wait_until(partial(attached, plant), "the worker has subscribed")
         pause(queue=plant.queue, **WHO)
         wait_until(lambda: not attached(plant), "the worker has left the queue")
+        # The worker has bound both queues to the exchange in its settings.
+        plant.broker.channel.queue_unbind(other.queue, plant.exchange, "#")
         for each in waiting:
             plant.publish(each)
         other.publish(passing)
