@@ -346,21 +346,28 @@ class InFlightBatches:
         message whose consumer hangs eventually runs out of attempts.
         """
         self._call_ends = inf
+        due = batch.half_time + 0.01  # No sub-batch starts after this time.
+
+        def until_due() -> float:
+            return min(max(due - monotonic(), 0.001), INLINE_HEARTBEAT_INTERVAL)
 
         def prolong() -> float:
-            for part in (*self._in_flight, *self._held) if monotonic() < self._call_ends else ():
-                kept = self._prolong(part.batch, set(part.waiting))
-                part.released += len(part.batch) - len(kept)
-                part.batch = kept
-            return batch.lease.total_seconds() / 3
+            nonlocal due
+            if monotonic() >= due:
+                due = monotonic() + batch.lease.total_seconds() / 3
+                parts = (*self._in_flight, *self._held) if monotonic() < self._call_ends else ()
+                for part in parts:
+                    kept = self._prolong(part.batch, set(part.waiting))
+                    part.released += len(part.batch) - len(kept)
+                    part.batch = kept
+            return until_due()
 
         def beat() -> None:
             if monotonic() < self._call_ends:
                 self._beat()
 
-        first = max(batch.half_time - monotonic(), 0) + 0.01  # No sub-batch starts after that.
         beats = min(INLINE_HEARTBEAT_INTERVAL, batch.lease.total_seconds() / 3)
-        with Ticker("outbox lease", prolong, first), Ticker("outbox heartbeat", beat, beats):
+        with Ticker("outbox lease", prolong, until_due()), Ticker("outbox heartbeat", beat, beats):
             yield
 
     def _is_blocked(self, claimed: Claimed, blocked: Set[tuple[tuple[str, str], str]]) -> bool:
