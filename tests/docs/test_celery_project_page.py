@@ -1,4 +1,4 @@
-"""The page "Add the outbox to a Celery project", followed with real beat and prefork workers."""
+"""The guides for a Celery project, followed with real beat and prefork workers."""
 
 from __future__ import annotations
 
@@ -34,6 +34,20 @@ for number in ("123456789", "987654321"):
     entries = client.get("/admin/ledger/entry/", {"q": number})
     messages = client.post("/admin/django_outbox/outboxmessage/search/", {"text": number}, follow=True)
     print(*(b'name="_selected_action"' in page.content for page in (entries, messages)))
+"""
+MODELS = """
+from django.db import models
+
+class Entry(models.Model):
+    number = models.CharField(max_length=20)
+"""
+CONSUMER = """
+from django_outbox.consumers import consumer
+from ledger.models import Entry
+
+@consumer("invoice.issued", name="ledger")
+def book(message):
+    Entry.objects.create(number=message.payload["number"])
 """
 
 
@@ -89,6 +103,29 @@ def wait_for_entries(project, numbers):
 
 def outbox_stats(project, *, fails=False):
     return json.loads(project.run("python manage.py outbox_stats --json", fails=fails))
+
+
+@pytest.mark.parametrize(
+    ("project", "page", "consumers"),
+    [("redis", "relay-from-beat.md", CONSUMER), ("rabbitmq", "celery.md", "")],
+    indirect=["project"],
+    ids=["beat", "mixin"],
+)
+def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
+    project.run("python manage.py startapp ledger")
+    project.append("shop/settings.py", 'INSTALLED_APPS += ["ledger"]\n')
+    project.append("ledger/models.py", MODELS)
+    project.run("python manage.py makemigrations ledger")
+    project.append("ledger/consumers.py", consumers)
+    text = (DOCS / "howto" / page).read_text()
+    recipe, processes, _ = text.partition(f"$ {WORKER}\n$ {BEAT}\n")
+    assert processes
+    project.reader.do(f"{recipe}```")
+    project.python(enqueue("A-1"))
+    project.start("worker", WORKER)
+    project.start("beat", BEAT)
+    wait_for_entries(project, ["A-1"])
+    assert project.query(ENTRIES) == ["A-1"]
 
 
 @pytest.mark.parametrize("project", ["rabbitmq", "redis"], indirect=True)

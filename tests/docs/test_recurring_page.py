@@ -9,18 +9,28 @@ from tests.support.small_project import SETTINGS, small_project
 from tests.support.tasks import PACKAGE
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/recurring.md").read_text("utf-8")
-PROJECT = """
-INSTALLED_APPS = ["django_outbox", "shop"]
-TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+FILES = re.findall(r":caption: (\S+).*?\n\n(.*?)```", PAGE, re.DOTALL)
+MIGRATE, WORKER = re.findall(r"^\$ python manage.py (.+)$", PAGE, re.MULTILINE)
+A_NIGHT_PASSES = """
+from django.db.models import F
+from django_outbox.models import Schedule, ScheduleTiming
+
+Schedule.objects.update(handled_until=0)
+ScheduleTiming.objects.filter(name="sales-report").update(next_due=F("next_due") - 86400)
 """
 
 
 @pytest.mark.thorough
 def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        project.write("settings.py", SETTINGS + PROJECT)
-        for path, text in re.findall(r":caption: (\S+)\n\n(.*?)```", PAGE, re.DOTALL):
-            project.write(path, text.replace("django.tasks", PACKAGE))
+        files = {"shop/settings.py": SETTINGS + 'INSTALLED_APPS = ["shop"]\n'}
+        for path, text in FILES:
+            files[path] = files.get(path, "") + text.replace("django.tasks", PACKAGE)
+        files["settings.py"] = files.pop("shop/settings.py")
+        for path, text in files.items():
+            project.write(path, text)
+        once = f"$ {WORKER} --once"
+        assert "The sales report for" in project.run(f"$ {MIGRATE}", once, A_NIGHT_PASSES, once)
         output = project.run("$ test shop")
         assert "Ran 2 tests" in output
         assert "The sales report for" in output
