@@ -10,23 +10,23 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from django_outbox.cancelling import cancel
     from django_outbox.context import current_context
-    from django_outbox.message_keys import Cancellation, KeyOutcome, Replace, Unique
+    from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
     from django_outbox.messages import Message, TypedMessage
     from django_outbox.producer import Event, enqueue, enqueue_many
+    from django_outbox.producer.cancelling import cancel
 
 __version__ = "0.2.0"
 
 _HOMES = {
-    "Cancellation": "django_outbox.message_keys",
+    "Cancellation": "django_outbox.keys",
     "Event": "django_outbox.producer",
-    "KeyOutcome": "django_outbox.message_keys",
+    "KeyOutcome": "django_outbox.keys",
     "Message": "django_outbox.messages",
-    "Replace": "django_outbox.message_keys",
+    "Replace": "django_outbox.keys",
     "TypedMessage": "django_outbox.messages",
-    "Unique": "django_outbox.message_keys",
-    "cancel": "django_outbox.cancelling",
+    "Unique": "django_outbox.keys",
+    "cancel": "django_outbox.producer.cancelling",
     "current_context": "django_outbox.context",
     "enqueue": "django_outbox.producer",
     "enqueue_many": "django_outbox.producer",
@@ -51,7 +51,7 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name in ("cancel", "enqueue", "enqueue_many"):
-        from django_outbox.lazy import function_with_models
+        from django_outbox.startup.lazy import function_with_models
 
         return function_with_models(_HOMES[name], name)
     return getattr(import_module(_HOMES[name]), name)

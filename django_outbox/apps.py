@@ -14,12 +14,12 @@ from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import DISCOVERED, derive_routes, excluded_modules, task_backends
-from django_outbox.lazy import on_use
 from django_outbox.logs import safety as log_safety
+from django_outbox.messages.policies import PublisherConfig
+from django_outbox.messages.routing import Route
 from django_outbox.migrating.receiver import install as install_migration_rules
-from django_outbox.parts import MAIL_SETTINGS, outbox_mailers
-from django_outbox.policies import PublisherConfig
-from django_outbox.routing import Route
+from django_outbox.startup.lazy import on_use
+from django_outbox.startup.parts import MAIL_SETTINGS, outbox_mailers
 
 
 class OutboxConfig(AppConfig):

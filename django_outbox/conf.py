@@ -20,7 +20,7 @@ from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.policies import (
+from django_outbox.messages.policies import (
     ArchiveConfig,
     CelerySettings,
     ConsumerSettings,
@@ -29,7 +29,15 @@ from django_outbox.policies import (
     Retention,
     RetryPolicy,
 )
-from django_outbox.routing import Kind, OnDead, Ordering, Route, Routes, form_problem, pattern_regex
+from django_outbox.messages.routing import (
+    Kind,
+    OnDead,
+    Ordering,
+    Route,
+    Routes,
+    form_problem,
+    pattern_regex,
+)
 
 LOCAL_PUBLISHER = "django_outbox.publishers.local.LocalPublisher"
 
@@ -75,7 +83,7 @@ class OutboxSettings:
     celery: CelerySettings = field(default_factory=CelerySettings)
     mail: MailSettings = field(default_factory=MailSettings)
     topology: Any = field(default_factory=dict)
-    """The unparsed value of ``OUTBOX["TOPOLOGY"]``. rabbitmq/topology.py parses it."""
+    """The unparsed value of ``OUTBOX["TOPOLOGY"]``. brokers/rabbitmq/topology.py parses it."""
     begin_anew_topic: str = ""
 
     @property

@@ -20,8 +20,8 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, ExactJSONField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
 from django_outbox.databases.parking import is_parked
-from django_outbox.message_keys import KeyOutcome
-from django_outbox.routing import Kind
+from django_outbox.keys import KeyOutcome
+from django_outbox.messages.routing import Kind
 
 __all__ = [
     "AggregateCursor",

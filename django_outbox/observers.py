@@ -15,10 +15,10 @@ from types import TracebackType
 from typing import TYPE_CHECKING
 from uuid import UUID
 
-from django_outbox.error_details import error_summary
 from django_outbox.exceptions import is_interrupt
+from django_outbox.logs.error_details import error_summary
 from django_outbox.messages import HeaderValue, Message
-from django_outbox.wire.amqp import headers_problem
+from django_outbox.messages.amqp import headers_problem
 
 if TYPE_CHECKING:
     from django_outbox.consumers.policy import Failed, Processed

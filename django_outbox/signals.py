@@ -16,12 +16,12 @@ from datetime import timedelta
 
 from django.dispatch import Signal
 
-from django_outbox.batches import Claimed, Dead, Retry
 from django_outbox.causes import Cause
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, messages_in_words
 from django_outbox.messages import Message
-from django_outbox.routing import server_of
+from django_outbox.messages.batches import Claimed, Dead, Retry
+from django_outbox.messages.routing import server_of
 
 logger = logging.getLogger("django_outbox.relay")
 

@@ -33,7 +33,7 @@ except ModuleNotFoundError as error:
     if not TYPE_CHECKING:
         shared_task = _plain_function
 else:
-    import django_outbox.celery.queues  # noqa: F401 - keeps expired calls out of the dead letters
+    import django_outbox.brokers.celery.queues  # noqa: F401 - keeps expired calls out of the dead letters
 
 
 @shared_task(name="django_outbox.tasks.relay", ignore_result=True)

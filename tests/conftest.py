@@ -261,7 +261,7 @@ def nobody_watches_afterwards() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def no_migration_is_running() -> None:
     """Forget a ``migrate`` that an earlier test let fail, which would exempt task calls in this one."""
-    if state := sys.modules.get("django_outbox.celery.state"):
+    if state := sys.modules.get("django_outbox.brokers.celery.state"):
         state._migrating.clear()
 
 

@@ -18,7 +18,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member
 from django_outbox.logs import class_name
 from django_outbox.messages import Message, read_json
-from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS
+from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS
 
 #: The details of an audit log entry for a reveal that shows arguments.
 WITH_ARGUMENTS: Final = "Including the arguments, if the message calls a task."
@@ -52,7 +52,7 @@ def arguments_html(message: Message) -> SafeString:
 def _arguments(message: Message) -> Any:
     __traceback_hide__ = True
     if message.topic.startswith(f"{CELERY_TASKS}."):
-        from django_outbox.celery.calls import stored_call
+        from django_outbox.brokers.celery.calls import stored_call
 
         return stored_call(message).arguments()
     stored = read_json(message.body)["arguments"]

@@ -13,8 +13,8 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import router
 
+from django_outbox.logs.text import printable
 from django_outbox.models import ExternalCall, OutboxMessage
-from django_outbox.text import printable
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

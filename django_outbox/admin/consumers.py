@@ -34,6 +34,7 @@ from django_outbox.databases import alias_for
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.messages.routing import overlap
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.delivery_lists import GROUPED, Fault
@@ -44,7 +45,6 @@ from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK
 from django_outbox.operations.pauses.status import recent_topics
-from django_outbox.routing import overlap
 
 TITLE: Final = gettext_lazy("Consumers and tasks")
 #: The number of rows on one page of the list.

@@ -22,6 +22,8 @@ from django_outbox.admin.problems import problems
 from django_outbox.admin.steps import Step, steps_of, totals, visible_status
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import database_publishers
+from django_outbox.logs.times import in_words
+from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import diagnose, headline
 from django_outbox.operations.messages.changes import REQUEUE
@@ -34,8 +36,6 @@ from django_outbox.operations.monitoring.stats import (
     RelaySeen,
     Stats,
 )
-from django_outbox.routing import EVERY_TOPIC
-from django_outbox.times import in_words
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5

@@ -37,7 +37,6 @@ from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
 from django_outbox.admin.story import failures_of_letters
 from django_outbox.causes import CAUSE_LENGTH
-from django_outbox.consumers.dead_letters import Decision
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.encryption.masking import MASK
@@ -59,6 +58,7 @@ from django_outbox.operations.dead_letters.actions import (
 from django_outbox.operations.dead_letters.queues import ON_BROKER
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.transports.dead_letters import Decision
 
 
 @dataclass(frozen=True, slots=True)

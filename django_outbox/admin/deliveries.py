@@ -18,6 +18,7 @@ from django_outbox.admin.steps import Step
 from django_outbox.causes import Cause
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.messages.routing import form_problem
 from django_outbox.models import Delivery, DestinationKind
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.messages import delivery_lists
@@ -32,7 +33,6 @@ from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.tallies import LABELS
-from django_outbox.routing import form_problem
 
 #: The number of deliveries on one page.
 PER_PAGE = 50

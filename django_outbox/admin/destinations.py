@@ -17,8 +17,8 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.databases import outbox_alias
-from django_outbox.lazy import on_use
 from django_outbox.models import Destination, DestinationKind
+from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django.urls import URLPattern

@@ -12,8 +12,8 @@ from django.db.models import DateTimeField, Model
 from django.http import HttpRequest, HttpResponse
 from django.template.response import SimpleTemplateResponse
 
-from django_outbox.text import printable
-from django_outbox.times import as_element
+from django_outbox.logs.text import printable
+from django_outbox.logs.times import as_element
 
 #: The characters that embed, override or isolate a direction of writing.
 _DIRECTIONS: Final = re.compile("[\u202a-\u202e\u2066-\u2069]")

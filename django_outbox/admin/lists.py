@@ -12,12 +12,12 @@ from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.logs.times import local
+from django_outbox.messages.routing import pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.selection import FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.monitoring.figures import COUNTED
-from django_outbox.routing import pattern_regex
-from django_outbox.times import local
 
 if TYPE_CHECKING:
     from django.db.models import QuerySet

@@ -33,7 +33,9 @@ from django_outbox.admin.story import name_of, story_context
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
+from django_outbox.logs.times import in_words
 from django_outbox.messages import Message
+from django_outbox.messages.routing import Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
@@ -49,9 +51,7 @@ from django_outbox.operations.messages.states import (
 )
 from django_outbox.operations.messages.story import Progress, Receiver, Story, story_of
 from django_outbox.operations.messages.task_names import task_of
-from django_outbox.routing import Kind
 from django_outbox.tenants import bound_to_outbox
-from django_outbox.times import in_words
 
 if TYPE_CHECKING:
     from django.contrib.admin.models import LogEntry

@@ -19,13 +19,13 @@ from django.utils.translation import gettext_lazy
 from django_outbox.admin import menu
 from django_outbox.admin.badges import aggregate_query, badge
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.lazy import on_use
+from django_outbox.logs.times import as_element, in_words
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.states import (
     MessageState,
     state_of,
 )
-from django_outbox.times import as_element, in_words
+from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList

@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING
 from django.http import HttpRequest
 
 from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.lazy import on_use
 from django_outbox.models import Schedule
+from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django.urls import URLPattern

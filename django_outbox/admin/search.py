@@ -21,7 +21,7 @@ from django_outbox.event_types.registry import all_event_types
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.personal_data.index_tags import tags_to_search
-from django_outbox.parts import outbox_mailers
+from django_outbox.startup.parts import outbox_mailers
 
 logger = logging.getLogger("django_outbox.admin.messages")
 

@@ -18,6 +18,7 @@ from django_outbox.admin.lists import query_string
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.messages.routing import overlap
 from django_outbox.models import PauseKind
 from django_outbox.operations.dead_letters.queues import IN_TABLE
 from django_outbox.operations.diagnoses import Diagnosis, Level
@@ -29,7 +30,6 @@ from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE,
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.monitoring.tallies import LABELS, STATES, TASK, Tallies
-from django_outbox.routing import overlap
 
 OUTBOX: Final = "outbox"
 _LETTERS: Final = "dead_letters"

@@ -19,7 +19,6 @@ from django_outbox.admin.delivery_actions import ACTIONS, DeliveryAction
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import KINDS
 from django_outbox.causes import Cause
-from django_outbox.consumers.dead_letters import DeadLetter
 from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -34,6 +33,7 @@ from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.operations.stopping import outcome_of
 from django_outbox.tenants import bound_to_outbox
+from django_outbox.transports.dead_letters import DeadLetter
 
 _KINDS = {
     "publisher": gettext_lazy("Publisher"),

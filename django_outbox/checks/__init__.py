@@ -14,9 +14,9 @@ from typing import Any, Final
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox import parts
 from django_outbox.conf import settings_problems
-from django_outbox.lazy import on_use
+from django_outbox.startup import parts
+from django_outbox.startup.lazy import on_use
 
 __all__ = ["register_checks"]
 
@@ -42,15 +42,15 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.idempotency.check_sealing",
     "checks.dead_letters.check_table",
     "checks.dead_letters.check_own_transports",
-    "celery.checks.check_calls",
-    "celery.checks.check_queues",
-    "celery.checks.check_published_queues",
+    "brokers.celery.checks.check_calls",
+    "brokers.celery.checks.check_queues",
+    "brokers.celery.checks.check_published_queues",
     "checks.django_tasks.check_task_routes",
     "checks.mail.check_backends",
-    "rabbitmq.checks.check_partitions",
+    "brokers.rabbitmq.checks.check_partitions",
     "checks.retry_schedules.check_retry_schedules",
     "checks.schedules.check_schedules",
-    "kafka.checks.check_config",
+    "brokers.kafka.checks.check_config",
     "checks.deliveries.check_routes",
     "checks.databases.check_database",
     "checks.databases.check_business_models",
@@ -61,10 +61,10 @@ _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_retention",
     "checks.settings.check_source_is_set",
     "checks.settings.check_seen_in_cache",
-    "celery.checks.check_dead_letters",
-    "celery.checks.check_task_classes",
+    "brokers.celery.checks.check_dead_letters",
+    "brokers.celery.checks.check_task_classes",
     "checks.mail.check_encryption",
-    "rabbitmq.checks.check_dead_letters",
+    "brokers.rabbitmq.checks.check_dead_letters",
 )
 _WITH_DATABASE: Final = (
     "checks.databases.check_server",
@@ -78,11 +78,11 @@ _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
 )
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
-    "celery.checks": parts.uses_celery,
+    "brokers.celery.checks": parts.uses_celery,
     "checks.mail": parts.outbox_mailers,
     "checks.schedules": parts.uses_schedules,
-    "kafka.checks": parts.uses_kafka,
-    "rabbitmq.checks": parts.uses_topology,
+    "brokers.kafka.checks": parts.uses_kafka,
+    "brokers.rabbitmq.checks": parts.uses_topology,
 }
 
 

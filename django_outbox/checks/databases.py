@@ -20,8 +20,8 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
 from django_outbox.encryption.tenancy import detected
+from django_outbox.logs.times import in_words
 from django_outbox.models import OutboxMessage, RelayProcess
-from django_outbox.times import in_words
 
 if TYPE_CHECKING:
     from django_outbox.operations.diagnoses import Diagnosis

@@ -10,11 +10,11 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.policies import SCHEDULE_JITTER
+from django_outbox.messages.policies import SCHEDULE_JITTER
 from django_outbox.publishers.registry import all_brokers
+from django_outbox.transports.queues import ConsumedQueue
 
 
 def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -49,7 +49,7 @@ def _total_delay(consumer: Consumer) -> timedelta:
     """
     if not consumer.retry:
         return timedelta(0)
-    from django_outbox.consumers.delivery import retry_policy
+    from django_outbox.consumers.attempt import retry_policy
 
     repeats = retry_policy(consumer).max_attempts - 1 - len(consumer.retry)
     total = sum(consumer.retry, consumer.retry[-1] * repeats)

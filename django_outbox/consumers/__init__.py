@@ -1,4 +1,6 @@
-"""The public API for receiving messages and processing each of them only once.
+"""Declare consumers, and make one attempt to process one message exactly once.
+
+Code belongs here if it is the same whoever has received the message: a worker, Celery or the relay.
 
 The names are imported on first use (PEP 562), so that a ``consumers.py`` module can import
 ``@consumer`` without loading models or settings.
@@ -49,7 +51,7 @@ def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
     if name in ("handling", "once_outside", "process_once"):
-        from django_outbox.lazy import function_with_models
+        from django_outbox.startup.lazy import function_with_models
 
         return function_with_models(_HOMES[name], name)
     return getattr(import_module(_HOMES[name]), name)

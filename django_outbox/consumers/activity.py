@@ -16,8 +16,8 @@ from typing import Any, Final, NamedTuple, Protocol, runtime_checkable
 
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import Postpone, RetryLater
+from django_outbox.logs.text import printable, shortened
 from django_outbox.messages import Message
-from django_outbox.text import printable, shortened
 
 #: The number of seconds that the recent counts of handled and failed messages cover.
 WINDOW: Final = 60.0

@@ -65,7 +65,6 @@ from django_outbox.encryption.exceptions import (
     is_about_erased,
     provider_outage,
 )
-from django_outbox.error_details import error_message
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
     HandlerStopped,
@@ -83,6 +82,8 @@ from django_outbox.exceptions import (
     reason_text,
 )
 from django_outbox.logs import class_name
+from django_outbox.logs.error_details import error_message
+from django_outbox.logs.text import printable, shortened
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from django_outbox.observers import Consuming, consuming
@@ -99,7 +100,6 @@ from django_outbox.tenants import (
     tenant_of,
     unscoped,
 )
-from django_outbox.text import printable, shortened
 
 T = TypeVar("T")
 

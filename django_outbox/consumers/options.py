@@ -6,8 +6,8 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Final, Self
 
-from django_outbox.consumers.schedules import read_schedule
-from django_outbox.policies import RetryPolicy
+from django_outbox.consumers.retry_schedules import read_schedule
+from django_outbox.messages.policies import RetryPolicy
 
 MAX_ATTEMPTS: Final = 32_000
 

@@ -16,8 +16,8 @@ from enum import Enum, auto
 from typing import Final, TypeAlias, assert_never
 
 from django_outbox.causes import Cause
-from django_outbox.policies import RetryPolicy, retry_delay
-from django_outbox.text import shortened
+from django_outbox.logs.text import shortened
+from django_outbox.messages.policies import RetryPolicy, retry_delay
 
 _random = random.SystemRandom()
 

@@ -20,13 +20,13 @@ from typing import Any, TypeAlias, TypeVar, overload
 from django.db import connections
 
 from django_outbox.consumers.options import AttemptOptions
-from django_outbox.consumers.schedules import Schedule
+from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
 from django_outbox.messages import Message, TypedMessage
-from django_outbox.routing import pattern_regex, subscribes
+from django_outbox.messages.routing import pattern_regex, subscribes
 
 #: A function that takes a Message, or a list of them for a batch consumer. Its return value is
 #: ignored.

@@ -3,11 +3,11 @@
 See docs/howto/celery-project.md and docs/howto/celery-calls.md.
 """
 
-from django_outbox.celery.app import OutboxCelery, send_through_outbox
-from django_outbox.celery.keys import cancel_task, send_with_key
-from django_outbox.celery.queues import add_consumer_queue, use_topology_queues
-from django_outbox.celery.receiver import install
-from django_outbox.celery.task_classes import OutboxTask
+from django_outbox.brokers.celery.app import OutboxCelery, send_through_outbox
+from django_outbox.brokers.celery.keys import cancel_task, send_with_key
+from django_outbox.brokers.celery.queues import add_consumer_queue, use_topology_queues
+from django_outbox.brokers.celery.receiver import install
+from django_outbox.brokers.celery.task_classes import OutboxTask
 
 __all__ = [
     "OutboxCelery",

@@ -24,11 +24,6 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, Q, QuerySet
 
-from django_outbox.batches import (
-    Batch,
-    Limits,
-    Settlement,
-)
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import bounded, compat
 from django_outbox.databases.bounded import Group, ScalarQuery
@@ -61,7 +56,12 @@ from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     MessageInProgress,
 )
-from django_outbox.routing import Kind, Ordering, TopicSelection
+from django_outbox.messages.batches import (
+    Batch,
+    Limits,
+    Settlement,
+)
+from django_outbox.messages.routing import Kind, Ordering, TopicSelection
 
 logger = logging.getLogger("django_outbox.databases.base")
 

@@ -27,7 +27,12 @@ from operator import itemgetter
 from typing import Any, NamedTuple, TypeAlias, assert_never
 from uuid import UUID, uuid4
 
-from django_outbox.batches import (
+from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.clock import as_aware
+from django_outbox.logs.text import shortened
+from django_outbox.messages import Message
+from django_outbox.messages.batches import (
     Claimed,
     Dead,
     Expired,
@@ -37,12 +42,7 @@ from django_outbox.batches import (
     Retry,
     Settlement,
 )
-from django_outbox.causes import CAUSE_LENGTH
-from django_outbox.conf import outbox_settings
-from django_outbox.databases.clock import as_aware
-from django_outbox.messages import Message
-from django_outbox.routing import TopicSelection, pattern_regex
-from django_outbox.text import shortened
+from django_outbox.messages.routing import TopicSelection, pattern_regex
 
 #: A piece of SQL, and its parameters in the order of their placeholders.
 Fragment: TypeAlias = tuple[str, tuple[Any, ...]]

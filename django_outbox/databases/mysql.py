@@ -20,7 +20,6 @@ from uuid import UUID, uuid4
 from django.db import DatabaseError, Error, IntegrityError, connections
 from django.db.backends.utils import CursorWrapper
 
-from django_outbox.batches import Limits
 from django_outbox.databases import compat
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
@@ -50,7 +49,8 @@ from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.exceptions import EffectUndone
-from django_outbox.routing import Kind
+from django_outbox.messages.batches import Limits
+from django_outbox.messages.routing import Kind
 
 if TYPE_CHECKING:
     from django.db.backends.mysql.base import DatabaseWrapper

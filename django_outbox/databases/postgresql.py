@@ -22,7 +22,6 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models import BooleanField, F, Func, Q, QuerySet, Value
 from django.db.transaction import atomic
 
-from django_outbox.batches import Limits
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
 from django_outbox.databases.base import (
@@ -58,7 +57,8 @@ from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.databases.sessions import TRANSACTION
 from django_outbox.databases.watchdog import note_transaction
-from django_outbox.routing import EVERY_TOPIC, Kind
+from django_outbox.messages.batches import Limits
+from django_outbox.messages.routing import EVERY_TOPIC, Kind
 
 if TYPE_CHECKING:
     from django.db.backends.postgresql.base import DatabaseWrapper

@@ -17,7 +17,6 @@ from uuid import UUID
 
 from django.db import connections
 
-from django_outbox.batches import Limits
 from django_outbox.databases import compat
 from django_outbox.databases.base import (
     NEW_COLUMNS,
@@ -32,6 +31,7 @@ from django_outbox.databases.base import (
 )
 from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
 from django_outbox.databases.clock import as_stored
+from django_outbox.messages.batches import Limits
 
 if TYPE_CHECKING:
     from django.db.backends.sqlite3.base import DatabaseWrapper

@@ -19,8 +19,8 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import covers, may_subscribe, overlap
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
-from django_outbox.routing import covers, may_subscribe, overlap
 
 DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
 

@@ -21,11 +21,11 @@ from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lanes import Lookout
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.lookout import Lookout
 from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.messages.policies import listening_interval
 from django_outbox.pauses.state import INTERVAL, PauseWatch
-from django_outbox.policies import listening_interval
 from django_outbox.runtime.liveness import Progress
 
 #: The name of the consumer that runs Django tasks.

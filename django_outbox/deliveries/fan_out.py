@@ -18,8 +18,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
-from django_outbox.routing import DJANGO_TASKS, OnDead, Ordering
-from django_outbox.validation import niceness_of
+from django_outbox.messages.routing import DJANGO_TASKS, OnDead, Ordering, niceness_of
 
 _TASKS: Final = f"{DJANGO_TASKS}."
 #: The size of the column ``Delivery.queue``.

@@ -64,9 +64,9 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.deliveries.table import FROM_DELIVERY, DeliveryTable, NewDelivery, Statement
 from django_outbox.messages import Message
+from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 from django_outbox.pauses.state import is_movable, lock_matching, locked_pauses
-from django_outbox.routing import TopicSelection, pattern_regex
 
 # The states.
 

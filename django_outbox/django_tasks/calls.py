@@ -80,7 +80,6 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
-from django_outbox.error_details import error_traceback
 from django_outbox.exceptions import (
     InvalidKey,
     MessageInProgress,
@@ -90,13 +89,15 @@ from django_outbox.exceptions import (
     UnstorableReturnValue,
     is_interrupt,
 )
+from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.logs import class_name
-from django_outbox.message_keys import Key, KeyedResult, KeyOutcome
+from django_outbox.logs.error_details import error_traceback
 from django_outbox.messages import Message
+from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
-from django_outbox.packed_messages import refuse_unstorable
 from django_outbox.producer import enqueue, uuid7
-from django_outbox.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.producer.packed import refuse_unstorable
+from django_outbox.producer.validation import json_text, refuse_oversized
 from django_outbox.runtime.limits import running_in
 from django_outbox.signals import notify
 from django_outbox.tenants import (
@@ -109,7 +110,6 @@ from django_outbox.tenants import (
     scoped_id,
     sharing_tenant,
 )
-from django_outbox.validation import json_text, refuse_oversized
 
 if TYPE_CHECKING:
     from django.tasks.backends.base import BaseTaskBackend

@@ -18,7 +18,7 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import OPTIONS_BY_TASK, task_backends
 from django_outbox.consumers.options import AttemptOptions
-from django_outbox.consumers.schedules import Schedule
+from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.django_tasks.compat import is_task
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message

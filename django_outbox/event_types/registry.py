@@ -25,7 +25,7 @@ from django_outbox.event_types.adapters import (
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
 from django_outbox.exceptions import InvalidReceivedPayload
-from django_outbox.routing import form_problem
+from django_outbox.messages.routing import form_problem
 
 #: The schema of an encrypted field: an object that wraps a JWE in compact form (RFC 7516).
 SEALED_MEMBER: Schema = {

@@ -48,7 +48,7 @@ from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
-from django_outbox.routing import DJANGO_TASKS, DOCUMENT_PREFIXES
+from django_outbox.messages.routing import DJANGO_TASKS, DOCUMENT_PREFIXES
 
 #: The name of the payload field that holds the content of an e-mail or an incoming webhook.
 CONTENT = "content"

@@ -31,11 +31,11 @@ from django_outbox.history.figures import TOTAL, UNKNOWN, Figures, Series
 from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
 from django_outbox.logs import class_name
+from django_outbox.logs.text import printable
 from django_outbox.messages import Message
-from django_outbox.routing import DJANGO_TASKS
+from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant
-from django_outbox.text import printable
 
 logger = logging.getLogger(__name__)
 

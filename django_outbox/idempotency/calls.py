@@ -25,7 +25,6 @@ from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.mysql_json import is_short
 from django_outbox.encryption.scanning.locations import has_table, is_configured
-from django_outbox.error_details import error_summary
 from django_outbox.exceptions import (
     CallInProgress,
     CallRefused,
@@ -34,11 +33,12 @@ from django_outbox.exceptions import (
     OutcomeUnknown,
 )
 from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
+from django_outbox.logs.error_details import error_summary
+from django_outbox.logs.text import shortened
 from django_outbox.messages import Message
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet, ProcessedMessage
+from django_outbox.producer.validation import MAX_DEPTH
 from django_outbox.tenants import current_tenant, keeping_tenant, scope_of, scoped_id
-from django_outbox.text import shortened
-from django_outbox.validation import MAX_DEPTH
 
 # Reservations: rows that are committed before the work starts, so that other workers can see it.
 

@@ -12,7 +12,7 @@ from types import TracebackType
 from typing import Final
 
 from django_outbox.context import current_context
-from django_outbox.text import printable
+from django_outbox.logs.text import printable
 
 #: The path prefixes of the standard library and of installed packages.
 _INSTALLED: Final = (

@@ -19,7 +19,7 @@ from time import monotonic
 from typing import Final, TypeAlias
 
 from django_outbox.logs import package_loggers
-from django_outbox.times import in_words
+from django_outbox.logs.times import in_words
 
 #: Seconds until the first summary. The interval doubles after each summary.
 _FIRST_INTERVAL: Final = 10.0

@@ -12,9 +12,9 @@ from collections.abc import Callable
 from functools import cache
 from typing import Any, Final
 
-from django_outbox.error_details import error_traceback
 from django_outbox.logs import Traceback, package_loggers
-from django_outbox.text import printable
+from django_outbox.logs.error_details import error_traceback
+from django_outbox.logs.text import printable
 
 #: The attributes of every record. The others come from ``extra``.
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({})))

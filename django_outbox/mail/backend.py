@@ -22,9 +22,9 @@ from django_outbox.mail.content import Content, content_size, to_content
 from django_outbox.mail.mailers import real_backend, real_backend_class, topic_of
 from django_outbox.mail.options import UnstorableOption
 from django_outbox.mail.recipients import stored_form, tags_to_store
-from django_outbox.packed_messages import write_document
-from django_outbox.parts import DEFAULT_MAILER
-from django_outbox.routing import Kind
+from django_outbox.messages.routing import Kind
+from django_outbox.producer.packed import write_document
+from django_outbox.startup.parts import DEFAULT_MAILER
 
 logger = logging.getLogger("django_outbox.mail")
 

@@ -47,10 +47,10 @@ from django_outbox.mail.services import (
     was_accepted,
 )
 from django_outbox.messages import Message
-from django_outbox.packed_messages import read_document
-from django_outbox.parts import DEFAULT_MAILER
+from django_outbox.producer.packed import read_document
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.signals import mail_sent, notify
+from django_outbox.startup.parts import DEFAULT_MAILER
 from django_outbox.tenants import TenantRefused, UnknownTenant, current_tenant, in_tenant_of
 
 logger = logging.getLogger("django_outbox.mail")

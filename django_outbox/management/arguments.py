@@ -22,14 +22,14 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
+from django_outbox.logs.times import moment_or_age
 from django_outbox.management.output import OutboxCommand
+from django_outbox.messages.routing import pattern_regex
 from django_outbox.models import Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.routing import pattern_regex
-from django_outbox.times import moment_or_age
 
 
 @contextmanager

@@ -8,7 +8,7 @@ from typing import Any, TextIO, cast
 from django.core.management.base import BaseCommand, CommandError, OutputWrapper, SystemCheckError
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.text import printable
+from django_outbox.logs.text import printable
 
 
 class Verbatim(str):

@@ -12,6 +12,7 @@ from typing import Any, ClassVar
 from django.db import connections
 
 from django_outbox.databases import serving
+from django_outbox.logs.times import with_zone
 from django_outbox.management.arguments import (
     database_errors_in_words,
     not_empty,
@@ -23,7 +24,6 @@ from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.status import other_pauses
-from django_outbox.times import with_zone
 
 
 class PauseCommand(OutboxCommand, ABC):

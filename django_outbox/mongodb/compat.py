@@ -34,10 +34,10 @@ class Method(Enum):
     START_TRANSACTION = DatabaseWrapper, "start_transaction_mongo", ()
     COMMIT = DatabaseWrapper, "commit_mongo", ()
     VALIDATE_NO_ATOMIC_BLOCK = DatabaseWrapper, "validate_no_atomic_block", ()
-    # packed_messages.py: the options of our collections, and ``flush``.
+    # producer/packed.py: the options of our collections, and ``flush``.
     GET_COLLECTION = DatabaseWrapper, "get_collection", ("name", "kwargs")
     MIGRATABLE_MODELS = DatabaseIntrospection, "get_migratable_models", ()
-    # tags.py: blind indexes. packed_messages.py also wraps INSERT, for its errors.
+    # tags.py: blind indexes. producer/packed.py also wraps INSERT, for its errors.
     EXECUTE_INSERT = SQLInsertCompiler, "execute_sql", ("returning_fields",)
     INSERT = SQLInsertCompiler, "insert", ("docs", "returning_fields")
     UPDATE = SQLUpdateCompiler, "update", ("criteria", "pipeline")

@@ -28,7 +28,6 @@ from django.db.models import Model, Q, QuerySet, UniqueConstraint
 from django_mongodb_backend import transaction
 from pymongo import ReturnDocument, UpdateOne
 
-from django_outbox.batches import Limits
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
@@ -59,11 +58,12 @@ from django_outbox.databases.claims import (
 from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.exceptions import EffectUndone, MessageInProgress
+from django_outbox.messages.batches import Limits
+from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.mongodb import compat
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
 from django_outbox.mongodb.order import BusyAggregates, selected
 from django_outbox.mongodb.sessions import database_errors
-from django_outbox.routing import Ordering, TopicSelection
 from django_outbox.runtime.ticker import Ticker
 
 T = TypeVar("T")

@@ -16,7 +16,7 @@ from typing import Any
 
 from django.db.models import Min, Q
 
-from django_outbox.routing import TopicSelection, pattern_regex
+from django_outbox.messages.routing import TopicSelection, pattern_regex
 
 NOTHING = Q(pk__in=())
 EVERYTHING = ~NOTHING

@@ -23,10 +23,10 @@ from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_utc
-from django_outbox.error_details import error_message
 from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
+from django_outbox.logs.error_details import error_message
+from django_outbox.messages.routing import MAIL, RECIPIENTS_HEADER
 from django_outbox.models import OutboxMessage
-from django_outbox.routing import MAIL, RECIPIENTS_HEADER
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

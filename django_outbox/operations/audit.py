@@ -24,9 +24,9 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured, confined_tenant
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.text import printable, shortened
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.tenants import current_tenant, retirement_of, sharing_tenant
-from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
     from django.http import HttpRequest

@@ -6,12 +6,12 @@ from functools import partial
 
 from django.apps import apps
 
-from django_outbox.lazy import on_use
 from django_outbox.models import DeadLetterStatus
 from django_outbox.operations.dead_letters.status import StoredLettersStatus
 from django_outbox.operations.monitoring.extensions import add_extension
 from django_outbox.operations.prunable import register_cleanup, register_expired
 from django_outbox.operations.schedules.extension import ScheduleStatus
+from django_outbox.startup.lazy import on_use
 
 
 def install() -> None:

@@ -17,9 +17,9 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import SHIFT, is_parked_time, shifted
+from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.models import OutboxMessage
 from django_outbox.pauses.state import is_movable, lock_matching
-from django_outbox.routing import Ordering, TopicSelection
 
 #: The number of rows that are inspected in one transaction.
 CHUNK: Final = 1000

@@ -17,8 +17,8 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
 from django_outbox.databases.parking import is_parked
+from django_outbox.messages.routing import NO_TOPIC, TopicSelection
 from django_outbox.models import Pause, PauseKind
-from django_outbox.routing import NO_TOPIC, TopicSelection
 
 logger = logging.getLogger("django_outbox.pauses")
 

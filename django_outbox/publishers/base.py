@@ -13,7 +13,7 @@ from uuid import UUID
 from django_outbox.causes import Cause
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
-from django_outbox.policies import RetryPolicy
+from django_outbox.messages.policies import RetryPolicy
 
 __all__ = ["Bounded", "Outcome", "Publisher", "Receipt"]
 

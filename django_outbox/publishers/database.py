@@ -18,9 +18,9 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
+from django_outbox.messages.routing import subscribes
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
-from django_outbox.routing import subscribes
 
 __all__ = ["DatabasePublisher"]
 

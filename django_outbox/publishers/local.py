@@ -12,7 +12,7 @@ from typing import Any, assert_never
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.delivery import attempt
+from django_outbox.consumers.attempt import attempt
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result
@@ -23,9 +23,9 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
-from django_outbox.policies import RetryPolicy
+from django_outbox.messages.policies import RetryPolicy
+from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
-from django_outbox.routing import DJANGO_TASKS
 
 _OPTION = "WITHOUT_CONSUMER"
 _CHOICES = ("reject", "confirm")

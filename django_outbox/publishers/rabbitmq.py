@@ -1,5 +1,5 @@
 """The import path of the RabbitMQ publisher, for use in ``OUTBOX["PUBLISHERS"]``."""
 
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
+from django_outbox.brokers.rabbitmq.publisher import RabbitMQPublisher
 
 __all__ = ["RabbitMQPublisher"]

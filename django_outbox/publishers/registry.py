@@ -106,7 +106,7 @@ setting_changed.connect(_reset, dispatch_uid="django_outbox.publishers")
 
 #: The class of the broker that ``OUTBOX["TOPOLOGY"]`` describes. The queues of other brokers are
 #: configured in their publishers' options.
-_TOPOLOGY_BROKER: Final = "django_outbox.rabbitmq.broker.RabbitMQBroker"
+_TOPOLOGY_BROKER: Final = "django_outbox.brokers.rabbitmq.broker.RabbitMQBroker"
 
 
 def all_brokers() -> list[Broker]:
@@ -224,7 +224,7 @@ def receiver_for(
 
 def _worker(source: Source, consumers: Sequence[str], on_turn: Callable[[], object]) -> Worker:
     # These modules need Django's models, and this one is imported before the apps are loaded.
-    from django_outbox.consumers.queues import named_consumers
     from django_outbox.transports import Worker
+    from django_outbox.transports.queues import named_consumers
 
     return Worker(source, named_consumers(consumers), on_turn=on_turn)

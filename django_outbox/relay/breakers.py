@@ -14,9 +14,9 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
+from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
 from django_outbox.relay.policy import Breaker
-from django_outbox.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 
 logger = logging.getLogger(__name__)
 

@@ -17,7 +17,17 @@ from uuid import UUID
 
 from django.db import Error as DatabaseError
 
-from django_outbox.batches import (
+from django_outbox.conf import OutboxSettings
+from django_outbox.databases import Database
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.connecting import temporary_connection
+from django_outbox.databases.errors import is_unmigrated
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lanes import Lookout
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.batches import (
     Batch,
     Claimed,
     Dead,
@@ -27,16 +37,7 @@ from django_outbox.batches import (
     Retry,
     Settlement,
 )
-from django_outbox.conf import OutboxSettings
-from django_outbox.databases import Database
-from django_outbox.databases.claims import Lease
-from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.errors import is_unmigrated
-from django_outbox.deliveries.gate import DeliveryGate
-from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.lookout import Lookout
-from django_outbox.deliveries.store import DeliveryStore, Lane
-from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import (
     DeliveryStatus,
     Destination,
@@ -47,7 +48,6 @@ from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
 from django_outbox.relay.settle import Totals, report, write_patiently
-from django_outbox.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.tenants import claiming
 
 _MESSAGE_GONE = "the message is no longer in the outbox"

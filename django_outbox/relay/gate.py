@@ -19,15 +19,15 @@ from typing import Final
 
 from django.db.models import Q
 
-from django_outbox.batches import Batch, Limits
 from django_outbox.databases import Database
 from django_outbox.databases.clock import as_parameter
 from django_outbox.databases.parking import SHIFT
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.batches import Batch, Limits
+from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage
 from django_outbox.pauses.messages import CHUNK, Row, held_back, move, rows_of
 from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, delete_pauses, locked_pauses
-from django_outbox.routing import TopicSelection
 
 _MICROSECOND: Final = timedelta(microseconds=1)
 

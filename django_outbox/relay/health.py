@@ -26,11 +26,11 @@ from django_outbox.databases import Database
 from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
+from django_outbox.messages.routing import TopicSelection, server_of
 from django_outbox.models import BEAT_RELAY, RelayProcess
 from django_outbox.publishers.base import Publisher
 from django_outbox.relay.breakers import Outage, Probe
 from django_outbox.relay.settle import Totals
-from django_outbox.routing import TopicSelection, server_of
 from django_outbox.runtime.liveness import is_hanging
 from django_outbox.schedules.registry import all_schedules
 

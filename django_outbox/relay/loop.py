@@ -22,7 +22,6 @@ from time import monotonic, sleep
 
 from django.db import Error as DatabaseError
 
-from django_outbox.batches import Batch, Claimed, Limits
 from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
 from django_outbox.databases import Database, database_for, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
@@ -32,8 +31,10 @@ from django_outbox.deliveries.fan_out import relaying
 from django_outbox.history.figures import RELAYS
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs.repeats import counting_repeats
+from django_outbox.messages.batches import Batch, Claimed, Limits
+from django_outbox.messages.policies import UnroutablePolicy, retry_delay
+from django_outbox.messages.routing import EVERY_TOPIC, Ordering, TopicSelection
 from django_outbox.models import Delivery
-from django_outbox.policies import UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
@@ -52,7 +53,6 @@ from django_outbox.relay.process import Wakeup, wakeup_for
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
-from django_outbox.routing import EVERY_TOPIC, Ordering, TopicSelection
 from django_outbox.runtime.liveness import Progress
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.threads import start_thread

@@ -13,14 +13,22 @@ from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, TypeAlias, assert_never
 from uuid import UUID
 
-from django_outbox.batches import Claimed, Dead, Expired, Published, Released, Retry, Settlement
 from django_outbox.causes import Cause
-from django_outbox.policies import retry_delay
+from django_outbox.messages.batches import (
+    Claimed,
+    Dead,
+    Expired,
+    Published,
+    Released,
+    Retry,
+    Settlement,
+)
+from django_outbox.messages.policies import retry_delay
+from django_outbox.messages.routing import Ordering
 from django_outbox.publishers.base import Outcome, Receipt
-from django_outbox.routing import Ordering
 
 if TYPE_CHECKING:
-    from django_outbox.policies import RetryPolicy, UnroutablePolicy
+    from django_outbox.messages.policies import RetryPolicy, UnroutablePolicy
 
 # The circuit breaker. It is closed while the broker is up and open while the broker is down. The
 # caller passes in the current time.

@@ -25,10 +25,11 @@ from typing import TypeAlias
 
 from django.db import InterfaceError
 
-from django_outbox.batches import Batch, Claimed
 from django_outbox.causes import Cause
 from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import is_interrupt
+from django_outbox.messages.batches import Batch, Claimed
+from django_outbox.messages.routing import Ordering
 from django_outbox.observers import Publishing, publishing
 from django_outbox.publishers.base import (
     Outcome,
@@ -39,7 +40,6 @@ from django_outbox.publishers.base import (
     unexpected_error,
 )
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
-from django_outbox.routing import Ordering
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import refusals

@@ -18,7 +18,12 @@ from time import monotonic
 from django.db import Error as DatabaseError
 
 from django_outbox import signals
-from django_outbox.batches import (
+from django_outbox.databases import Database
+from django_outbox.databases.claims import ALONE
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.connecting import temporary_connection
+from django_outbox.databases.errors import is_transient
+from django_outbox.messages.batches import (
     Batch,
     Claimed,
     Dead,
@@ -28,13 +33,8 @@ from django_outbox.batches import (
     Retry,
     Settlement,
 )
-from django_outbox.databases import Database
-from django_outbox.databases.claims import ALONE
-from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.connecting import temporary_connection
-from django_outbox.databases.errors import is_transient
+from django_outbox.messages.policies import RetryPolicy, retry_delay
 from django_outbox.models import OutboxMessage
-from django_outbox.policies import RetryPolicy, retry_delay
 
 logger = logging.getLogger(__name__)
 

@@ -14,9 +14,9 @@ from typing import Any
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import Database
+from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.threads import start_thread
 

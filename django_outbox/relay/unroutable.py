@@ -13,10 +13,10 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 
-from django_outbox.batches import Claimed, Published, Retry, Settlement
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.logs import messages_in_words
+from django_outbox.messages.batches import Claimed, Published, Retry, Settlement
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 logger = logging.getLogger(__name__)

@@ -15,16 +15,16 @@ from django.db import connections
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.databases.errors import is_transient
-from django_outbox.error_details import error_summary
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageInProgress, RefusedMessage
 from django_outbox.logs import class_name, raised_at
+from django_outbox.logs.error_details import error_summary
+from django_outbox.logs.text import printable, shortened
 from django_outbox.models import Schedule, ScheduleTiming
 from django_outbox.runtime.liveness import forget_queries
 from django_outbox.schedules.registry import DeclaredSchedule
 from django_outbox.schedules.store import Store, store_for
 from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import claiming
-from django_outbox.text import printable, shortened
 
 if TYPE_CHECKING:
     from django_outbox.runtime.stop import Stop

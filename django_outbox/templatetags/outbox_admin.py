@@ -14,7 +14,7 @@ from django.utils import formats
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
-from django_outbox.times import as_element, in_words
+from django_outbox.logs.times import as_element, in_words
 
 if TYPE_CHECKING:
     from django_outbox.admin.steps import Figure

@@ -9,16 +9,16 @@ import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from django_outbox.celery.format import task_for
+from django_outbox.brokers.celery.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
-from django_outbox.policies import RetryPolicy
+from django_outbox.messages.policies import RetryPolicy
+from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import publisher_class
-from django_outbox.routing import DJANGO_TASKS
 
 logger = logging.getLogger("django_outbox.testing")
 
@@ -29,7 +29,7 @@ def celery_publishers() -> dict[str, Mapping[str, Any]]:
     for alias, config in outbox_settings().publishers.items():
         if isinstance(config.options.get("TASKS"), Mapping):
             try:
-                from django_outbox.celery.publisher import CeleryPublisher
+                from django_outbox.brokers.celery.publisher import CeleryPublisher
 
                 if issubclass(publisher_class(config.backend), CeleryPublisher):
                     found[alias] = config.options
@@ -125,7 +125,7 @@ class PublisherWithTasks(LocalPublisher):
 
 
 def _task_named(name: str, app_path: str) -> Any:
-    from django_outbox.celery.task import consumer_task_named
+    from django_outbox.brokers.celery.task import consumer_task_named
 
     task = consumer_task_named(name, app_path)
     if task is None:

@@ -9,14 +9,14 @@ from datetime import timedelta
 from typing import Any
 
 from django_outbox.conf import OutboxSettings
-from django_outbox.consumers.delivery import retry_policy
+from django_outbox.consumers.attempt import retry_policy
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.messages import Message
-from django_outbox.routing import Route, Routes
+from django_outbox.messages.routing import Route, Routes
 from django_outbox.runtime.stop import Stop
 from django_outbox.signals import consumer_failed
 

@@ -20,10 +20,16 @@ from django_outbox.encryption.conf import keyring
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
+from django_outbox.messages.routing import (
+    CELERY_TASKS,
+    DJANGO_TASKS,
+    fitting_topic,
+    form_problem,
+    matches,
+)
 from django_outbox.models import OutboxMessage
 from django_outbox.producer import Event
-from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS, fitting_topic, form_problem, matches
-from django_outbox.validation import check_class, json_text, topic_of_class
+from django_outbox.producer.validation import check_class, json_text, topic_of_class
 
 if TYPE_CHECKING:
     from django.tasks.base import Task

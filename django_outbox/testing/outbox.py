@@ -23,7 +23,6 @@ from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.test import TransactionTestCase
 from django.utils import timezone
 
-from django_outbox.cancelling import was_cancelled
 from django_outbox.conf import TASK_BACKEND, OutboxSettings, outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers, consumers_for, is_registered
@@ -41,8 +40,11 @@ from django_outbox.event_types.registry import latest_version
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
+from django_outbox.messages.policies import RetryPolicy
+from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
 from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
-from django_outbox.policies import RetryPolicy
+from django_outbox.producer.cancelling import was_cancelled
+from django_outbox.producer.validation import topic_of_class
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import (
     InProcessPublisher,
@@ -55,7 +57,6 @@ from django_outbox.publishers.base import (
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
 from django_outbox.schedules.occurrences import prepare
 from django_outbox.schedules.registry import schedule_named
 from django_outbox.signals import consumer_failed
@@ -66,7 +67,6 @@ from django_outbox.testing.celery_tasks import (
 )
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
-from django_outbox.validation import topic_of_class
 
 if TYPE_CHECKING:
     from django.tasks.base import Task

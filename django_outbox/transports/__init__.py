@@ -1,6 +1,7 @@
-"""Interfaces for receiving messages from a broker or another transport.
+"""The worker, and the interfaces through which it receives messages from any transport.
 
-A ``Source`` fetches and acknowledges messages, and a ``Worker`` runs the consumers on them.
+A ``Source`` fetches and acknowledges messages, and a ``Worker`` runs the consumers on them. Code
+belongs here if it concerns a queue of messages and is the same for every transport.
 
 Import this package only after Django has loaded its apps.
 """

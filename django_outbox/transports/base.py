@@ -14,9 +14,9 @@ from datetime import datetime, timedelta
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
-from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.messages import Message
+from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.wire import decode
 
 

@@ -20,8 +20,7 @@ from uuid import UUID
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity, Subscriber, attempted
-from django_outbox.consumers.commit import BeforeCommit
-from django_outbox.consumers.delivery import (
+from django_outbox.consumers.attempt import (
     PROCESS_ENDED,
     AttemptRecord,
     deliver,
@@ -31,6 +30,7 @@ from django_outbox.consumers.delivery import (
     report_failure,
     retry_policy,
 )
+from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.inbox import database_answers, failure_of, inbox_alias
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
@@ -49,7 +49,7 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.history.recorder import count_attempt, count_running_time
 from django_outbox.messages import Message
-from django_outbox.routing import overlap
+from django_outbox.messages.routing import overlap
 from django_outbox.runtime.limits import Call, running_calls
 from django_outbox.signals import message_unwanted, notify
 from django_outbox.tenants import tenant_of

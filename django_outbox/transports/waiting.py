@@ -18,7 +18,7 @@ from uuid import UUID
 
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import messages_in_words
-from django_outbox.policies import retry_delay
+from django_outbox.messages.policies import retry_delay
 from django_outbox.transports.base import Incoming, Pausable, Source, SourceUnavailable
 from django_outbox.transports.handling import Fetched, Received
 

@@ -11,8 +11,8 @@ from typing import Any, Final
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import HeaderValue, Message, json_fault, read_json
-from django_outbox.wire.amqp import received_headers
-from django_outbox.wire.cloudevents import PREFIXES, attributes_of, read_event, split_headers
+from django_outbox.messages.amqp import received_headers
+from django_outbox.messages.cloudevents import PREFIXES, attributes_of, read_event, split_headers
 
 _CONTENT_TYPE: Final = "content-type"
 

@@ -22,7 +22,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.history.recorder import recording
 from django_outbox.logs.repeats import counting_repeats
-from django_outbox.policies import retry_delay
+from django_outbox.messages.policies import retry_delay
 from django_outbox.runtime.limits import Call
 from django_outbox.runtime.liveness import forget_queries
 from django_outbox.transports.base import (

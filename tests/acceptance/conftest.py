@@ -6,7 +6,7 @@ from uuid import uuid4
 import psycopg
 import pytest
 
-from django_outbox.rabbitmq.topology import Queue, read_topology
+from django_outbox.brokers.rabbitmq.topology import Queue, read_topology
 from tests.support import services
 from tests.support.rabbitmq import Broker
 

@@ -144,9 +144,9 @@ def travel() -> None:
     from django.test import override_settings
 
     from django_outbox import enqueue
+    from django_outbox.brokers.rabbitmq.source import create_worker, read_consumer_options
     from django_outbox.event_types import event_type
     from django_outbox.models import OutboxMessage, Status
-    from django_outbox.rabbitmq.source import create_worker, read_consumer_options
     from django_outbox.runtime.stop import Stop
     from example_project.billing.services import draw_up_invoice, issue_invoice
     from tests.support.rabbitmq import blocking_connection

@@ -33,13 +33,13 @@ from django.conf import settings
 from django.db import connection, connections, transaction
 from django.test.utils import setup_databases, teardown_databases
 
-from django_outbox.batches import Limits, Published
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.messages.batches import Limits, Published
+from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC
 from django_outbox.models import OutboxMessage
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import EVERY_TOPIC, NO_TOPIC
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text

@@ -41,11 +41,11 @@ from django.db import connection
 from django.db.models import Max, Min
 from django.test.utils import setup_databases, teardown_databases
 
-from django_outbox.celery.publisher import CeleryPublisher
+from django_outbox.brokers.celery.publisher import CeleryPublisher
+from django_outbox.brokers.rabbitmq.publisher import RabbitMQPublisher
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 from django_outbox.publishers.base import Outcome
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from tests.benchmarks.consuming import INBOXES, consume
 from tests.support import services
 from tests.support.children import Child

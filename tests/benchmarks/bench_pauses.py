@@ -22,14 +22,14 @@ from dataclasses import replace
 from django.db import connection
 from django.test.utils import setup_databases, teardown_databases
 
-from django_outbox.batches import Published
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
+from django_outbox.messages.batches import Published
+from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC
 from django_outbox.models import Pause
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.loop import limits_of
-from django_outbox.routing import EVERY_TOPIC, NO_TOPIC
 
 
 def insert(topic, count, aggregates):

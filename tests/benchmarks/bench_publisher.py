@@ -21,9 +21,9 @@ from django.conf import settings
 if not settings.configured:
     settings.configure()
 
+from django_outbox.brokers.rabbitmq.publisher import RabbitMQPublisher
 from django_outbox.messages import Message
 from django_outbox.publishers.base import Outcome
-from django_outbox.rabbitmq.publisher import RabbitMQPublisher
 from tests.benchmarks.limit_pika import limit_rate, messages
 from tests.support import services
 from tests.support.rabbitmq import Broker

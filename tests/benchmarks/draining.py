@@ -8,7 +8,7 @@ from pathlib import Path
 
 from django.conf import settings
 
-from django_outbox.batches import Batch, Limits
+from django_outbox.messages.batches import Batch, Limits
 from django_outbox.publishers.registry import close_publishers
 from django_outbox.relay.loop import Relay
 from tests.support.children import Say

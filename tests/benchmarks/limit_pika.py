@@ -24,7 +24,7 @@ import pika
 from pika import spec
 
 from django_outbox.messages import Message
-from django_outbox.wire.amqp import AmqpProperties, to_amqp
+from django_outbox.messages.amqp import AmqpProperties, to_amqp
 from tests.support import services
 from tests.support.rabbitmq import Broker
 

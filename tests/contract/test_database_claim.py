@@ -13,9 +13,9 @@ import pytest
 from django.db import connection
 from django.db.models import F
 
-from django_outbox.batches import Batch, Limits, Released, Retry
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.messages.batches import Batch, Limits, Released, Retry
 from django_outbox.models import OutboxMessage
 from tests.conftest import WITH_MONGODB
 from tests.support.bulk_rows import fill

@@ -13,12 +13,20 @@ from uuid import UUID
 import pytest
 from django.db import OperationalError
 
-from django_outbox.batches import Batch, Dead, Limits, Published, Released, Retry, Settlement
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.errors import is_transient
+from django_outbox.messages.batches import (
+    Batch,
+    Dead,
+    Limits,
+    Published,
+    Released,
+    Retry,
+    Settlement,
+)
+from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
 from tests.conftest import WITH_MONGODB
 from tests.support.isolation import isolation  # noqa: F401 - a fixture
 from tests.support.rows import LIMITS, new_message, write

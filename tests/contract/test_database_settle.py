@@ -8,9 +8,9 @@ from uuid import uuid4
 import pytest
 from django.db.models import F
 
-from django_outbox.batches import Batch, Dead, Expired, Published, Released, Retry
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.messages.batches import Batch, Dead, Expired, Published, Released, Retry
 from django_outbox.models import OutboxMessage, Status
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS, new_message, write

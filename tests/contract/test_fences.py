@@ -6,12 +6,12 @@ from uuid import uuid4
 
 import pytest
 
-from django_outbox.batches import Published
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries import store as store_module
 from django_outbox.deliveries import vendors
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.messages.batches import Published
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import prolong_lease

@@ -7,13 +7,13 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import cancel, enqueue
-from django_outbox.batches import Retry
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.message_keys import Cancellation, KeyOutcome, Replace, Unique
+from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
+from django_outbox.messages.batches import Retry
+from django_outbox.messages.routing import NO_TOPIC
 from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages import changes
 from django_outbox.operations.pauses import pause, resume
-from django_outbox.routing import NO_TOPIC
 from tests.conftest import EVERY_DATABASE
 from tests.contract.test_pauses import WHO, drain, project, put
 from tests.support.rows import LIMITS

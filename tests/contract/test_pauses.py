@@ -10,9 +10,10 @@ import pytest
 from django.db.models import F
 
 from django_outbox import enqueue
-from django_outbox.batches import Released, Retry
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.messages.batches import Released, Retry
+from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage, Pause
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages import changes
@@ -20,7 +21,6 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.pauses import active_pauses, pause, resume
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import TopicSelection
 from django_outbox.runtime.stop import Stop
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS

@@ -10,7 +10,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import lookout
+from django_outbox.deliveries import lanes as lookout
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage

@@ -14,9 +14,9 @@ from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Cancellation, KeyOutcome, Replace, Unique, cancel, enqueue
-from django_outbox.batches import Dead, Published, Released, Retry
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import DuplicateMessageId, InvalidPayload
+from django_outbox.messages.batches import Dead, Published, Released, Retry
 from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages.changes import replay, requeue
 from django_outbox.operations.prune import prune

@@ -17,12 +17,12 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import Message, enqueue
+from django_outbox.brokers.kafka.records import KafkaRecord, from_kafka, headers_of
 from django_outbox.databases.capturing import heartbeat_topic
-from django_outbox.kafka.records import KafkaRecord, from_kafka, headers_of
+from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.changes import replay
 from django_outbox.relay.loop import Relay
-from django_outbox.wire.amqp import from_amqp
 from tests.acceptance.example import consuming, manage, manage_well
 from tests.acceptance.test_example_project import ISSUE
 from tests.support.kafka import KafkaBroker, kafka

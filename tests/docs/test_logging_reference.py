@@ -16,7 +16,7 @@ from django.db import transaction
 
 from django_outbox import Message, enqueue
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay

@@ -8,11 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from django_outbox.brokers.rabbitmq.options import ConnectionOptions, read_connection_options
+from django_outbox.brokers.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, OPTIONS
+from django_outbox.messages.amqp import HEADERS_BYTES, bucket_of, header_problem
+from django_outbox.messages.cloudevents import ATTRIBUTES, PREFIXES
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.rabbitmq.options import ConnectionOptions, read_connection_options
-from django_outbox.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, OPTIONS
-from django_outbox.wire.amqp import HEADERS_BYTES, bucket_of, header_problem
-from django_outbox.wire.cloudevents import ATTRIBUTES, PREFIXES
 
 ROOT = Path(__file__).parents[2]
 HOWTO = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")

@@ -14,7 +14,7 @@ from django.dispatch import Signal
 from django_outbox import enqueue, signals
 from django_outbox.causes import Cause
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.operations.prune import prune
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
@@ -58,7 +58,7 @@ def test_the_causes_in_the_reference_are_those_of_the_code() -> None:
     causes = PAGE.split("## Causes")[1]
     listed = set(re.findall(r"^\| `(\w+)` \|", causes, re.M))
     in_code = {"rejected", "failed", "postponed"}  # outcomes that are their own cause
-    for path in ("rabbitmq/publisher.py", "publishers/local.py", "relay/policy.py"):
+    for path in ("brokers/rabbitmq/publisher.py", "publishers/local.py", "relay/policy.py"):
         source = (ROOT / "django_outbox" / path).read_text("utf-8")
         in_code |= {Cause[name].value for name in re.findall(r"\bcause=Cause\.(\w+)", source)}
     assert listed == in_code

@@ -41,7 +41,7 @@ DRAIN = "$ outbox_consume --relay --once"
 #: What a relay leaves behind when it is killed: a claim whose lease has ended.
 ABANDON = """
 from datetime import timedelta
-from django_outbox.batches import Limits
+from django_outbox.messages.batches import Limits
 from django_outbox.databases import database_for
 
 limits = Limits(rows=1, bytes=1 << 20, lease=timedelta(milliseconds=1))

@@ -12,11 +12,11 @@ import pika
 import pytest
 
 from django_outbox import Message
-from django_outbox.celery.format import ARGS_REPR
-from django_outbox.consumers.delivery import PROCESS_ENDED
+from django_outbox.brokers.celery.format import ARGS_REPR
+from django_outbox.brokers.rabbitmq.subscription import Subscription
+from django_outbox.consumers.attempt import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from django_outbox.rabbitmq.subscription import Subscription
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.proxy import TcpProxy

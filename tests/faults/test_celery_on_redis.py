@@ -15,7 +15,7 @@ from celery import Celery
 from kombu import Connection, Producer
 
 from django_outbox import Message
-from django_outbox.celery.format import to_celery
+from django_outbox.brokers.celery.format import to_celery
 from django_outbox.databases import Database
 from django_outbox.models import ProcessedMessage
 from django_outbox.publishers.base import Outcome

@@ -19,12 +19,12 @@ import pika
 import pytest
 
 from django_outbox import Message
+from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.delivery import PROCESS_ENDED
+from django_outbox.consumers.attempt import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import ProcessedMessage
-from django_outbox.rabbitmq.subscription import Subscription
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, reason_of

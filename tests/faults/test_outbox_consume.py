@@ -12,14 +12,14 @@ from typing import Any
 import pytest
 from django.db import connection
 
+from django_outbox.brokers.rabbitmq.connection import Connection
+from django_outbox.brokers.rabbitmq.source import ConsumerOptions, RabbitMQSource, create_worker
+from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.delivery import PROCESS_ENDED
-from django_outbox.consumers.headers import POISON
+from django_outbox.consumers.attempt import PROCESS_ENDED
+from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from django_outbox.rabbitmq.connection import Connection
-from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource, create_worker
-from django_outbox.rabbitmq.subscription import Subscription
-from django_outbox.wire.amqp import to_amqp
+from django_outbox.transports.headers import POISON
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
@@ -312,8 +312,8 @@ def test_what_kills_its_consumer_is_set_aside_and_its_neighbours_are_not(databas
 
 def test_a_poison_message_takes_no_earlier_acks_with_it(database, plant, monkeypatch):
     """Among them is that of the delivery whose copy it is: it would come back twice, and end as two letters."""
-    monkeypatch.setattr("django_outbox.rabbitmq.subscription._GATHER", 3600)
-    monkeypatch.setattr("django_outbox.rabbitmq.subscription._FLUSH_TIMEOUT", PATIENCE)
+    monkeypatch.setattr("django_outbox.brokers.rabbitmq.subscription._GATHER", 3600)
+    monkeypatch.setattr("django_outbox.brokers.rabbitmq.subscription._FLUSH_TIMEOUT", PATIENCE)
     done, poison = order(), order()
 
     def die(message: Any) -> None:

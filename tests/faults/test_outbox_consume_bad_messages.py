@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 
 import pika
 
-from django_outbox.wire.amqp import to_amqp
+from django_outbox.messages.amqp import to_amqp
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.raw_headers import EVERY_TYPE, long, raw_properties, short

@@ -8,9 +8,9 @@ from uuid import uuid4
 
 import pytest
 
+from django_outbox.brokers.rabbitmq.frames import publish_frames
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.rabbitmq.frames import publish_frames
 from tests.support.publishing import by_message, make_message, make_messages, outcomes
 from tests.support.rabbitmq import NODE_FRAME_MAX, NODE_MAX_MESSAGE_SIZE, impatient
 from tests.support.threads import Worker, wait_until
@@ -183,7 +183,7 @@ def test_a_message_that_makes_the_broker_close_the_whole_connection_is_found(
 
     publisher, queue, broker = low_limits
     # Without our own look at frame_max such a message would get this far.
-    monkeypatch.setattr("django_outbox.rabbitmq.publisher.publish_frames", boundless)
+    monkeypatch.setattr("django_outbox.brokers.rabbitmq.publisher.publish_frames", boundless)
     sent = make_messages(40)
     sent[9] = make_message(9, headers={"large": "x" * NODE_FRAME_MAX})
     receipts = by_message(publisher.publish(sent))

@@ -8,7 +8,7 @@ import pytest
 from django.db import connection, transaction
 
 from django_outbox import Event, enqueue, enqueue_many
-from django_outbox.batches import Batch
+from django_outbox.messages.batches import Batch
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import publisher_for

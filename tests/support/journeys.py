@@ -9,10 +9,10 @@ from typing import Any
 from django.db import transaction
 
 from django_outbox import enqueue
+from django_outbox.brokers.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.registry import Handler
 from django_outbox.models import OutboxMessage
-from django_outbox.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.stop import Stop

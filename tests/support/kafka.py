@@ -17,8 +17,8 @@ from confluent_kafka import Consumer, Message, Producer, TopicPartition
 from confluent_kafka.admin import AdminClient, NewTopic
 
 from django_outbox import Message as Event
-from django_outbox.kafka.options import read_options, topics_of
-from django_outbox.kafka.records import to_kafka
+from django_outbox.brokers.kafka.options import read_options, topics_of
+from django_outbox.brokers.kafka.records import to_kafka
 from tests.support.kafka_gate import Gate
 from tests.support.ports import free_port
 from tests.support.proxy import TcpProxy

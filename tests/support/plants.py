@@ -10,11 +10,17 @@ import pika
 import pytest
 
 from django_outbox import Message
-from django_outbox.celery.format import to_celery
-from django_outbox.rabbitmq.options import read_connection_options
-from django_outbox.rabbitmq.subscription import Subscription
-from django_outbox.rabbitmq.topology import Exchange, Queue, Topology, declare, read_topology
-from django_outbox.wire.amqp import to_amqp
+from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.rabbitmq.options import read_connection_options
+from django_outbox.brokers.rabbitmq.subscription import Subscription
+from django_outbox.brokers.rabbitmq.topology import (
+    Exchange,
+    Queue,
+    Topology,
+    declare,
+    read_topology,
+)
+from django_outbox.messages.amqp import to_amqp
 from tests.support.rabbitmq import Broker
 from tests.support.threads import wait_until
 

@@ -11,9 +11,9 @@ from uuid import UUID, uuid4
 from django.db import connections
 
 from django_outbox import enqueue
-from django_outbox.batches import Limits
 from django_outbox.databases import Database
 from django_outbox.databases.base import Inserted, NewMessage
+from django_outbox.messages.batches import Limits
 
 #: A claim that takes whatever is due.
 LIMITS = Limits(rows=500, bytes=1 << 30, lease=timedelta(seconds=60))

@@ -42,7 +42,7 @@ def nested(levels: int) -> list[object]:
 @st.composite
 def messages(draw: st.DrawFn, *, headers: bool = True) -> Message:
     """Any message that ``enqueue`` would let through."""
-    from django_outbox.wire.amqp import is_reserved
+    from django_outbox.messages.amqp import is_reserved
 
     own = draw(st.dictionaries(HEADER_NAMES, HEADER_VALUES, max_size=4)) if headers else {}
     return Message(

@@ -5,9 +5,9 @@ import socket
 import pytest
 from celery import Celery
 
-from django_outbox.celery.publisher import connection_options
-from django_outbox.rabbitmq.connection import Connection
-from django_outbox.rabbitmq.options import read_connection_options
+from django_outbox.brokers.celery.publisher import connection_options
+from django_outbox.brokers.rabbitmq.connection import Connection
+from django_outbox.brokers.rabbitmq.options import read_connection_options
 
 
 def addresses(broker):

@@ -1,4 +1,4 @@
-"""Canaries for django_outbox/celery/compat.py. A failure means that an undocumented part changed."""
+"""Canaries for django_outbox/brokers/celery/compat.py. A failure means that an undocumented part changed."""
 
 import inspect
 from types import SimpleNamespace
@@ -17,13 +17,13 @@ from celery.worker.consumer import Consumer, Tasks
 from celery.worker.request import Request
 from kombu.asynchronous.timer import Timer
 
-from django_outbox.celery import compat
-from django_outbox.celery.calls import encoded
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.calls import encoded
 
 
 def changed(what):
     versions = f"Celery {celery.__version__} or kombu {kombu.__version__}"
-    return f"{versions} changed {what}: update django_outbox/celery/compat.py"
+    return f"{versions} changed {what}: update django_outbox/brokers/celery/compat.py"
 
 
 @pytest.fixture

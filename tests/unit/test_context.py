@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox.context import context, fitted
-from django_outbox.validation import identifier_of
+from django_outbox.producer.validation import identifier_of
 
 
 @pytest.mark.parametrize(

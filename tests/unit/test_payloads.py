@@ -13,7 +13,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox.exceptions import InvalidPayload
-from django_outbox.validation import MAX_DEPTH, byte_length, json_text
+from django_outbox.producer.validation import MAX_DEPTH, byte_length, json_text
 
 Point = namedtuple("Point", "x y")
 

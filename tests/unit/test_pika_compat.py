@@ -1,4 +1,4 @@
-"""Canaries for django_outbox/rabbitmq/compat.py. A failure means that pika changed an undocumented part."""
+"""Canaries for django_outbox/brokers/rabbitmq/compat.py. A failure means that pika changed an undocumented part."""
 
 import inspect
 import socket
@@ -9,11 +9,13 @@ from pika.adapters.select_connection import IOLoop
 from pika.adapters.utils import connection_workflow as workflow
 from pika.adapters.utils.selector_ioloop_adapter import SelectorIOServicesAdapter
 
-from django_outbox.rabbitmq import compat
+from django_outbox.brokers.rabbitmq import compat
 
 
 def changed(what):
-    return f"pika {pika.__version__} changed {what}: update django_outbox/rabbitmq/compat.py"
+    return (
+        f"pika {pika.__version__} changed {what}: update django_outbox/brokers/rabbitmq/compat.py"
+    )
 
 
 def test_our_stream_has_the_methods_that_pika_expects():

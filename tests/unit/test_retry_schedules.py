@@ -5,7 +5,7 @@ from datetime import timedelta
 import pytest
 
 from django_outbox.consumers import consumer
-from django_outbox.consumers.delivery import retry_policy
+from django_outbox.consumers.attempt import retry_policy
 from django_outbox.consumers.policy import Failed, Failure, GiveUp, disposition_of
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox

@@ -5,7 +5,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.routing import TopicSelection, covers, matches, overlap, pattern_regex
+from django_outbox.messages.routing import TopicSelection, covers, matches, overlap, pattern_regex
 
 WORDS = st.text("abz09_-", min_size=1, max_size=3)
 TOPICS = st.lists(WORDS, min_size=1, max_size=5).map(".".join)

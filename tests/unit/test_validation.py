@@ -8,7 +8,6 @@ import uuid
 
 import pytest
 
-from django_outbox import validation
 from django_outbox.exceptions import (
     InvalidHeader,
     InvalidIdentifier,
@@ -18,6 +17,7 @@ from django_outbox.exceptions import (
     InvalidSequence,
     InvalidTopic,
 )
+from django_outbox.producer import validation
 from tests.testapp.models import Invoice
 
 NOW = datetime.datetime.now(datetime.UTC)

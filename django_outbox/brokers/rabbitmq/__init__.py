@@ -1,0 +1,1 @@
+"""RabbitMQ support: connections, publishing, consuming, retries, dead letters and topology."""

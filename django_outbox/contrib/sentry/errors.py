@@ -19,8 +19,8 @@ import sentry_sdk
 from sentry_sdk.scope import add_global_event_processor
 
 from django_outbox.causes import Cause
-from django_outbox.error_details import error_message
 from django_outbox.logs import from_project_code
+from django_outbox.logs.error_details import error_message
 from django_outbox.messages import Message
 
 if TYPE_CHECKING:

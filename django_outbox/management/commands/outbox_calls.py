@@ -9,6 +9,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.idempotency.calls import idempotency_key, resolve, unresolved_calls
+from django_outbox.logs.times import shown
 from django_outbox.management.arguments import (
     add_message_ids,
     database_errors_in_words,
@@ -19,7 +20,6 @@ from django_outbox.models import AuditEntry, AuditOutcome, ExternalCall, Externa
 from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.actions import shortfall
 from django_outbox.operations.dead_letters.calls import requeue_for, resolution
-from django_outbox.times import shown
 
 #: The maximum number of requests that are listed for each database, oldest first.
 _LISTED = 100

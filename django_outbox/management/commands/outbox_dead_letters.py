@@ -13,9 +13,9 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
-from django_outbox.consumers.dead_letters import DeadLetter, Decision
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import messages_in_words
+from django_outbox.logs.times import in_words, shown
 from django_outbox.management.arguments import (
     ProgressLine,
     add_shared_filters,
@@ -43,7 +43,7 @@ from django_outbox.operations.dead_letters.queues import (
 )
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.times import in_words, shown
+from django_outbox.transports.dead_letters import DeadLetter, Decision
 
 #: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.
 _NAMED: Final = 3

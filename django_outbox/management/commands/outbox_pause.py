@@ -7,11 +7,11 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.logs.times import duration, moment_or_age, with_zone
 from django_outbox.management.pausing import PauseCommand
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.pauses import pause
 from django_outbox.operations.pauses.status import pause_warnings
-from django_outbox.times import duration, moment_or_age, with_zone
 
 
 class Command(PauseCommand):

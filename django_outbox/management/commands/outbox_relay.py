@@ -34,6 +34,14 @@ from django_outbox.management.process import (
     recording_history,
     task_consumer,
 )
+from django_outbox.messages.routing import (
+    DJANGO_TASKS,
+    EVENT_KINDS,
+    EVERY_TOPIC,
+    TopicSelection,
+    fitting_topic,
+    pattern_regex,
+)
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.relay.health import (
@@ -47,14 +55,6 @@ from django_outbox.relay.health import (
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.threads import RelayWithMail, without_mail
-from django_outbox.routing import (
-    DJANGO_TASKS,
-    EVENT_KINDS,
-    EVERY_TOPIC,
-    TopicSelection,
-    fitting_topic,
-    pattern_regex,
-)
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import Stop, stop_on_signals
 from django_outbox.runtime.stuck import HandlerStuck

@@ -14,6 +14,8 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.databases import outbox_alias, serving
+from django_outbox.logs.text import printable
+from django_outbox.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.advice import advice_for
@@ -22,8 +24,6 @@ from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.stats import FailureGroup, RelaySeen, Stats
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.text import printable
-from django_outbox.times import duration, in_words, with_zone
 
 #: The exit code if a message or an external request has waited longer than --max-age.
 TOO_OLD: Final = 2

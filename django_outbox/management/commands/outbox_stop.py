@@ -11,6 +11,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.databases import serving
+from django_outbox.logs.times import duration
 from django_outbox.management.arguments import (
     database_errors_in_words,
     interruption_in_words,
@@ -21,7 +22,6 @@ from django_outbox.management.arguments import (
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.stopping import TIMEOUT, StopOutcome, stop
-from django_outbox.times import duration
 
 
 class Command(OutboxCommand):

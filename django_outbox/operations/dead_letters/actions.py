@@ -10,21 +10,21 @@ from dataclasses import dataclass, replace
 from datetime import datetime
 from typing import Final, Protocol
 
-from django_outbox.celery.format import from_task_message, is_task_message
-from django_outbox.consumers.dead_letters import (
+from django_outbox.brokers.celery.format import from_task_message, is_task_message
+from django_outbox.event_types.sealing import hide_arguments, masked_payload
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.logs import messages_in_words
+from django_outbox.logs.text import printable
+from django_outbox.messages import Message, json_fault
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.publishers.registry import configured_brokers
+from django_outbox.transports.dead_letters import (
     DeadLetter,
     DeadLetterStore,
     Decision,
     SeveralStores,
     Visit,
 )
-from django_outbox.event_types.sealing import hide_arguments, masked_payload
-from django_outbox.exceptions import MalformedMessage
-from django_outbox.logs import messages_in_words
-from django_outbox.messages import Message, json_fault
-from django_outbox.operations.messages.selection import Selection
-from django_outbox.publishers.registry import configured_brokers
-from django_outbox.text import printable
 
 logger = logging.getLogger("django_outbox.operations.dead_letters")
 

@@ -9,7 +9,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 from uuid import UUID
 
-from django_outbox.consumers.dead_letters import Decision, Visit
 from django_outbox.databases import outbox_alias
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import configured
@@ -23,6 +22,7 @@ from django_outbox.operations.dead_letters.table import DeadLetterTable, redis_q
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.tenants import current_tenant, scoped_id, scopes_of
+from django_outbox.transports.dead_letters import Decision, Visit
 
 #: The maximum number of (dead letter, tenant) combinations that are tried in one queue to find the
 #: messages of external requests.

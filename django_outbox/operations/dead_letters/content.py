@@ -8,10 +8,10 @@ from typing import Any
 
 from django.apps import apps
 
-from django_outbox.consumers.dead_letters import RawLetter
 from django_outbox.encryption.conf import DEFAULT, encryption_settings
 from django_outbox.idempotency.sealing import Binding, token_in
 from django_outbox.models import StoredDeadLetter
+from django_outbox.transports.dead_letters import RawLetter
 
 
 def encrypts() -> bool:

@@ -10,7 +10,6 @@ from uuid import UUID
 
 from django.db.models import Count, Max
 
-from django_outbox.consumers.dead_letters import DeadLetter, Decision, Visit
 from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
@@ -33,6 +32,7 @@ from django_outbox.operations.dead_letters.actions import (
 from django_outbox.operations.messages.changes import CHUNK, discard_line
 from django_outbox.operations.messages.replay_to_consumer import messages_of
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
 
 
 @dataclass(frozen=True)

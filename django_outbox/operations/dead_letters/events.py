@@ -7,7 +7,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any
 
-from django_outbox.consumers.dead_letters import MovableStore, RawLetter
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message, read_json
@@ -15,7 +14,8 @@ from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of, raw_in
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
-from django_outbox.validation import write_json
+from django_outbox.producer.validation import write_json
+from django_outbox.transports.dead_letters import MovableStore, RawLetter
 
 
 @dataclass(frozen=True, slots=True)

@@ -17,14 +17,6 @@ from django.db import connections
 from django.db.models import F
 
 from django_outbox.causes import CAUSE_LENGTH
-from django_outbox.consumers.dead_letters import (
-    DeadLetter,
-    DeadLetterStore,
-    MovableStore,
-    TakenLetter,
-    Visit,
-)
-from django_outbox.consumers.headers import dead_letter_headers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
@@ -34,6 +26,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.idempotency.sealing import verify_key
 from django_outbox.logs import class_name, messages_in_words
+from django_outbox.logs.text import printable, shortened
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of, encrypts
@@ -48,8 +41,15 @@ from django_outbox.operations.dead_letters.queues import (
 from django_outbox.publishers.registry import all_brokers
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import TENANT_HEADER, tenant_of
-from django_outbox.text import printable, shortened
 from django_outbox.transports import Incoming, SourceMisconfigured, SourceUnavailable
+from django_outbox.transports.dead_letters import (
+    DeadLetter,
+    DeadLetterStore,
+    MovableStore,
+    TakenLetter,
+    Visit,
+)
+from django_outbox.transports.headers import dead_letter_headers
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import QueueMonitor

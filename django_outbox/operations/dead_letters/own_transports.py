@@ -9,7 +9,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
-from django_outbox.consumers.dead_letters import (
+from django_outbox.logs import class_name
+from django_outbox.transports import Requeueable, decode
+from django_outbox.transports.dead_letters import (
     DeadLetter,
     Decision,
     Keep,
@@ -18,8 +20,6 @@ from django_outbox.consumers.dead_letters import (
     Visit,
     letter_of,
 )
-from django_outbox.logs import class_name
-from django_outbox.transports import Requeueable, decode
 
 
 def dead_letter_queue_of(queue: str) -> str:

@@ -9,11 +9,11 @@ from importlib.util import find_spec
 from typing import Final
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.dead_letters import DeadLetterStore, SeveralStores
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.operations.dead_letters.own_transports import OwnStore
 from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.transports import Requeueable
+from django_outbox.transports.dead_letters import DeadLetterStore, SeveralStores
 
 #: A queue's dead letters can be on the broker and in the table. The place that ``DEAD_LETTERS_IN`` selects is
 #: shown under the queue's name, and the other one under that name with one of these suffixes.
@@ -66,7 +66,7 @@ def dead_letter_queues(stored: Iterable[str] = ()) -> dict[str, DeadLetterQueue]
     names = [name for alias, _, name in (key.partition(":") for key in stored) if alias == ON_REDIS]
     if not (names or (keeps_in_table() and _uses_celery())) or not find_spec("celery"):
         return queues
-    from django_outbox.celery.redis_dead_letters import configured_store
+    from django_outbox.brokers.celery.redis_dead_letters import configured_store
 
     has_others = queues or names or uses_deliveries(outbox_settings())
     store, configured = configured_store(needs_queue=not has_others)

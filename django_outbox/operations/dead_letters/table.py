@@ -16,14 +16,6 @@ from django.db import connections
 from django.db.models import Count, Max, QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.dead_letters import (
-    DeadLetter,
-    Decision,
-    MovableStore,
-    RawLetter,
-    SendBack,
-    Visit,
-)
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
@@ -48,6 +40,14 @@ from django_outbox.operations.dead_letters.queues import (
 )
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.tenants import TenantRefused, bound_to_outbox, refuse_misplaced
+from django_outbox.transports.dead_letters import (
+    DeadLetter,
+    Decision,
+    MovableStore,
+    RawLetter,
+    SendBack,
+    Visit,
+)
 
 #: The number of dead letters that are requeued or discarded in one step.
 STEP: Final = 200

@@ -13,6 +13,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.logs.times import in_words, with_zone
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import deliveries
 from django_outbox.operations.diagnoses.absence import Absence, fate
@@ -27,7 +28,6 @@ from django_outbox.operations.monitoring.flow import (
 )
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK, Tallies
-from django_outbox.times import in_words, with_zone
 
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
 _FAILURES: Final = 3

@@ -20,6 +20,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.logs.times import in_words
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
@@ -27,7 +28,6 @@ from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import MANY_ATTEMPTS, STATES, TASK, Cohort, Tallies
-from django_outbox.times import in_words
 
 #: A consumer that has succeeded within this time is judged by the rates in its heartbeats.
 _RECENTLY: Final = timedelta(minutes=1)

@@ -8,11 +8,11 @@ from typing import Final
 
 from django.utils.translation import gettext as _
 
+from django_outbox.logs.times import in_words, with_zone
 from django_outbox.models import PauseKind
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.flow import QUEUE
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
-from django_outbox.times import in_words, with_zone
 
 #: After this time, every worker that obeys a pause has left its queue, unless its handler is still running.
 _GRACE: Final = timedelta(seconds=30)

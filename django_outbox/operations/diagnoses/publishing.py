@@ -13,6 +13,8 @@ from django.utils.translation import ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.logs.times import in_words, with_zone
+from django_outbox.messages.routing import MAIL
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
@@ -21,10 +23,8 @@ from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.parts import uses_celery
 from django_outbox.publishers.base import InProcessPublisher
-from django_outbox.routing import MAIL
-from django_outbox.times import in_words, with_zone
+from django_outbox.startup.parts import uses_celery
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
 

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 from django.utils.translation import gettext as _
 
+from django_outbox.logs.times import in_words
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.times import in_words
 
 
 def not_pruned(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -15,10 +15,10 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.replay import clear_for_replay
+from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
-from django_outbox.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 
 #: The number of rows changed per transaction. It is small because relays wait for each transaction.
 CHUNK = 1_000

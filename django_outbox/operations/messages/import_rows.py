@@ -13,9 +13,9 @@ from typing import Any, Final
 from django.db.models import QuerySet
 
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.error_details import error_summary
 from django_outbox.exceptions import ImportStopped, RefusedMessage
 from django_outbox.logs import raised_at
+from django_outbox.logs.error_details import error_summary
 from django_outbox.producer import Event, enqueue_many
 
 #: The number of rows that are imported in one transaction.

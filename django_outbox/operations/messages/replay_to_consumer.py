@@ -17,7 +17,7 @@ from functools import partial
 from django.db.models import TextField
 from django.db.models.functions import Cast
 
-from django_outbox.celery.format import task_for
+from django_outbox.brokers.celery.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import forget
 from django_outbox.consumers.registry import consumer_named, is_registered
@@ -34,6 +34,7 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.exceptions import ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
+from django_outbox.messages.routing import EVENT_KINDS, Kind, subscribes
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
@@ -41,7 +42,6 @@ from django_outbox.operations.messages.selection import every_message
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
-from django_outbox.routing import EVENT_KINDS, Kind, subscribes
 
 _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 

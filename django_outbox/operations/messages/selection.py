@@ -16,14 +16,14 @@ from django.utils.translation import gettext as _
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
+from django_outbox.logs.times import with_zone
+from django_outbox.messages.routing import matches, pattern_regex
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.messages.search import IndexRows, Match, Search, rows_of_time
 from django_outbox.operations.messages.states import MessageState
-from django_outbox.routing import matches, pattern_regex
-from django_outbox.times import with_zone
 
 if TYPE_CHECKING:
-    from django_outbox.consumers.dead_letters import DeadLetter
+    from django_outbox.transports.dead_letters import DeadLetter
 
 
 def every_message() -> OutboxMessageQuerySet:

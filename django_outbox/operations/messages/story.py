@@ -30,6 +30,7 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
+from django_outbox.messages.routing import Kind
 from django_outbox.models import (
     DeadLetterStatus,
     Delivery,
@@ -44,7 +45,6 @@ from django_outbox.models import (
 )
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.messages.states import MessageState, is_postponed, state_of
-from django_outbox.routing import Kind
 from django_outbox.tenants import UnknownTenant, in_tenant_of
 
 #: The maximum number of deliveries that are shown for a message. An event can have thousands of

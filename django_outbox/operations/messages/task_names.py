@@ -5,7 +5,7 @@ from __future__ import annotations
 from django.conf import settings
 
 from django_outbox.conf import task_backends
-from django_outbox.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 
 
 def _dotted_queues() -> list[str]:

@@ -19,6 +19,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
+from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.own_transports import OwnMonitor
@@ -26,7 +27,6 @@ from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers, own_transports
-from django_outbox.routing import CELERY_TASKS
 
 # Deliveries.
 
@@ -196,7 +196,7 @@ def _watched(reported: Mapping[str, set[str]]) -> Iterator[_Watched]:
         known, monitors = set(), {}
     of_workers = reported.get("celery", set())
     if CELERY_TASKS in outbox_settings().publishers or (of_workers and find_spec("celery")):
-        from django_outbox.celery.monitor import celery_monitor
+        from django_outbox.brokers.celery.monitor import celery_monitor
 
         monitors[CELERY_TASKS] = celery_monitor(of_workers, known)
     for name, monitor in monitors.items():

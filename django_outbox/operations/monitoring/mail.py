@@ -9,8 +9,8 @@ from __future__ import annotations
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage
-from django_outbox.routing import Kind
 
 
 def refusing_mailers(alias: str) -> dict[str, str]:

@@ -26,6 +26,7 @@ from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.idempotency.calls import unresolved_calls
+from django_outbox.messages.routing import MAIL, Kind, TopicSelection
 from django_outbox.models import (
     BEAT_RELAY,
     IsBlocked,
@@ -44,7 +45,6 @@ from django_outbox.operations.monitoring.figures import (
 from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
 from django_outbox.operations.monitoring.tallies import Tallies
 from django_outbox.pauses.messages import held_back, rows_of
-from django_outbox.routing import MAIL, Kind, TopicSelection
 
 # How many messages are in which state.
 

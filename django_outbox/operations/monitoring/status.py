@@ -10,6 +10,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import Kind
 from django_outbox.models import PauseKind
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
 from django_outbox.operations.monitoring.extensions import extensions
@@ -30,7 +31,6 @@ from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_
 from django_outbox.operations.monitoring.subscriptions import with_subscriptions
 from django_outbox.operations.monitoring.tallies import count_deliveries
 from django_outbox.operations.pauses.targets import broker_queues
-from django_outbox.routing import Kind
 
 
 def collect_status(*, database: str | None = None, with_brokers: bool = True) -> Stats:

@@ -23,11 +23,11 @@ from django_outbox.deliveries.destinations import (
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
+from django_outbox.messages.routing import covers
 from django_outbox.models import Destination
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.pauses.targets import broker_queues
-from django_outbox.routing import covers
 
 logger = logging.getLogger("django_outbox.operations")
 
@@ -37,7 +37,7 @@ _LONGEST_NAME: Final = 100
 
 def record_bindings(declared: Sequence[object]) -> None:
     """Store which topic patterns these declared items bind to each queue. A failure is only logged."""
-    from django_outbox.rabbitmq.topology import topology  # It imports pika.
+    from django_outbox.brokers.rabbitmq.topology import topology  # It imports pika.
 
     planned, alias = topology(), outbox_alias()
     patterns = {

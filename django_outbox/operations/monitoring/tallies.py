@@ -36,6 +36,7 @@ from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -46,7 +47,6 @@ from django_outbox.models import (
 )
 from django_outbox.operations.monitoring import figures
 from django_outbox.operations.monitoring.figures import Count, in_seconds
-from django_outbox.routing import DJANGO_TASKS
 
 #: The states that operators see, by the names that URLs, JSON and metrics use.
 STATES: Final = {

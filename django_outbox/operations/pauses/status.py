@@ -10,12 +10,12 @@ from django.utils.translation import gettext as _
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.messages.routing import form_problem, matches
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Pause, PauseKind
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import older_relays
-from django_outbox.routing import form_problem, matches
 
 #: How many messages are read to find out which topics are in use.
 RECENT: Final = 10_000

@@ -11,18 +11,25 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Report
-from django_outbox.consumers.queues import ConsumedQueue
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import is_on_mongodb
 from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import PauseRefused
+from django_outbox.messages.routing import (
+    Kind,
+    Route,
+    covers,
+    may_subscribe,
+    overlap,
+    pattern_regex,
+)
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.monitoring.flow import consumer_processes
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import all_brokers, own_transports
-from django_outbox.routing import Kind, Route, covers, may_subscribe, overlap, pattern_regex
 from django_outbox.tenants import current_tenant
+from django_outbox.transports.queues import ConsumedQueue
 
 
 def held_topics(kind: PauseKind, name: str, alias: str) -> tuple[str, ...]:

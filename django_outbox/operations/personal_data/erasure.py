@@ -56,8 +56,8 @@ from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLett
 from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.personal_data import announcements
+from django_outbox.producer.validation import byte_length, write_json
 from django_outbox.tenants import TENANT_HEADER, is_of_predecessor
-from django_outbox.validation import byte_length, write_json
 
 _LABEL = "django_outbox.OutboxMessage"
 _DEAD_LETTERS = "django_outbox.StoredDeadLetter"

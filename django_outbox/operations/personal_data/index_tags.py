@@ -29,7 +29,7 @@ from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
 from django_outbox.event_types.sealing import indexed_text, sealed_members, tag_under
 from django_outbox.models import OutboxMessage
-from django_outbox.parts import outbox_mailers
+from django_outbox.startup.parts import outbox_mailers
 
 #: Separates a tag from the id of the normalisers that it is valid for.
 _SCOPE = "~"

@@ -44,11 +44,11 @@ from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.messages.routing import MAIL
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
 from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.personal_data.index_tags import has_stale_tag
-from django_outbox.routing import MAIL
-from django_outbox.validation import byte_length, json_text
+from django_outbox.producer.validation import byte_length, json_text
 
 _PENDING_OR_DEAD = Q(status__in=(Status.PENDING, Status.DEAD))
 #: The number of rows read per query in a full scan. It is small because payloads can be large.

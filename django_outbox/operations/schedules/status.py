@@ -11,13 +11,13 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_moment
+from django_outbox.logs.times import in_words
 from django_outbox.models import Schedule
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
 from django_outbox.schedules.scheduler import next_due
 from django_outbox.schedules.store import Store, store_for
 from django_outbox.schedules.timing import Interval, as_datetime
-from django_outbox.times import in_words
 
 #: The most rows of tenants with a skipped occurrence that one snapshot reads.
 _MOST_SKIPPED: Final = 1_000

@@ -16,8 +16,8 @@ from django_outbox.databases import outbox_alias
 from django_outbox.encryption.conf import DEFAULT, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import INCOMING_WEBHOOKS
 from django_outbox.models import OutboxMessage
-from django_outbox.routing import INCOMING_WEBHOOKS
 from django_outbox.webhooks.incoming.models import ReceivedWebhook
 from django_outbox.webhooks.incoming.senders import SETTING, configured_senders, read_sender
 

@@ -23,9 +23,9 @@ from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.event_types.sealing import CONTENT
 from django_outbox.exceptions import InvalidReceivedPayload
 from django_outbox.messages import Message
-from django_outbox.packed_messages import read_document, write_document
+from django_outbox.messages.routing import INCOMING_WEBHOOKS, Kind, fitting_topic
 from django_outbox.producer import uuid7
-from django_outbox.routing import INCOMING_WEBHOOKS, Kind, fitting_topic
+from django_outbox.producer.packed import read_document, write_document
 from django_outbox.tenants import current_tenant, scope_of
 from django_outbox.webhooks.incoming.models import ReceivedWebhook
 from django_outbox.webhooks.incoming.senders import Sender

@@ -20,8 +20,8 @@ from django.utils.module_loading import import_string
 from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, settings_error, text
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.policies import PublisherConfig
-from django_outbox.routing import INCOMING_WEBHOOKS, Kind, Route
+from django_outbox.messages.policies import PublisherConfig
+from django_outbox.messages.routing import INCOMING_WEBHOOKS, Kind, Route
 from django_outbox.webhooks.conf import duration
 from django_outbox.webhooks.incoming.verifiers import Verifier
 

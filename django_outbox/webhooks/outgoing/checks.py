@@ -16,8 +16,8 @@ from django.db import DatabaseError, connections, router, transaction
 from django_outbox import conf
 from django_outbox.databases import outbox_alias
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery
-from django_outbox.routing import Kind
 from django_outbox.webhooks.conf import settings_problems, webhook_settings
 from django_outbox.webhooks.outgoing.declarations import (
     TENANT,

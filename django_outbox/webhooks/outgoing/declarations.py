@@ -17,7 +17,7 @@ from django.db.models import Model
 from django_outbox.event_types.registry import InvalidEventType, all_event_types
 from django_outbox.event_types.schemas import member_at
 from django_outbox.messages import Message
-from django_outbox.routing import CELERY_TASKS, DJANGO_TASKS
+from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS
 
 if TYPE_CHECKING:
     from django_outbox.models import OutboxMessage

@@ -19,10 +19,10 @@ from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
+from django_outbox.messages.routing import matches
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.database import fan_out_failed
-from django_outbox.routing import matches
 from django_outbox.tenants import tenant_of
 from django_outbox.webhooks.outgoing.declarations import OwnerKey, declared_events, owner_of
 from django_outbox.webhooks.outgoing.health_events import TOPICS

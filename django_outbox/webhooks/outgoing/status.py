@@ -15,13 +15,13 @@ from django.utils.translation import ngettext
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_utc, read_clock
 from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.logs.times import in_words
 from django_outbox.operations.diagnoses import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.monitoring.extensions import Gauge, StatusExtension
 from django_outbox.operations.monitoring.figures import missing_processes
 from django_outbox.operations.monitoring.flow import ConsumerSeen
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.times import in_words
 from django_outbox.webhooks.outgoing.flow import flow_row
 from django_outbox.webhooks.outgoing.models import Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import webhook_publishers

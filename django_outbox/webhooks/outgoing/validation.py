@@ -11,7 +11,7 @@ from django.core.exceptions import ValidationError
 from django.db.models import Model
 from django.utils.translation import gettext as _
 
-from django_outbox.routing import matches, pattern_regex
+from django_outbox.messages.routing import matches, pattern_regex
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing.declarations import (

@@ -13,12 +13,12 @@ from types import SimpleNamespace
 
 import django
 
-from django_outbox.batches import Dead, Published, Released, Retry
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import RejectMessage
+from django_outbox.messages.batches import Dead, Published, Released, Retry
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.publish import InFlightBatch

@@ -15,9 +15,9 @@ from django.db import connection, connections
 from django.utils import timezone
 
 from django_outbox.admin.actions import ACTIONS, Chosen, preview
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import Action, Changed
-from django_outbox.routing import Kind
 from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, hours, in_flight, make, to_the_end
 

@@ -20,7 +20,7 @@ __all__ = ["kafka", "plant"]
 @pytest.fixture
 def letters(plant, kafka, outbox_settings, monkeypatch):
     """The ids of one dead letter on RabbitMQ and one on Kafka."""
-    monkeypatch.setattr("django_outbox.kafka.dead_letters._COUNT_TIMEOUT", 8.0)
+    monkeypatch.setattr("django_outbox.brokers.kafka.dead_letters._COUNT_TIMEOUT", 8.0)
     group = Group(kafka, partitions=1)
     for name in (plant.dead_letter_queue, f"{plant.queue}.retry"):
         kafka.make_topic(name)

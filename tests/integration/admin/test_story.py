@@ -12,16 +12,15 @@ from django.db import connection, transaction
 
 from django_outbox import enqueue
 from django_outbox.consumers import consumer, failures, process_once
+from django_outbox.consumers.attempt import deliver, deliver_batch, dispose_unknown
 from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.consumers.dead_letters import Decision
-from django_outbox.consumers.delivery import deliver, deliver_batch, dispose_unknown
 from django_outbox.consumers.policy import GiveUp, RetryLater
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
-from django_outbox.error_details import MAX_TRACEBACK
 from django_outbox.exceptions import PostponeMessage
+from django_outbox.logs.error_details import MAX_TRACEBACK
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, Status, StoredFailure
 from django_outbox.operations.dead_letters.mover import move_queue
 from django_outbox.operations.dead_letters.queues import dead_letter_queues
@@ -33,6 +32,7 @@ from django_outbox.operations.messages.story import as_received, story_of
 from django_outbox.operations.prune import prune
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.loop import Relay
+from django_outbox.transports.dead_letters import Decision
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, make
 from tests.integration.consumers.test_celery_tasks import event

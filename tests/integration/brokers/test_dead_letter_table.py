@@ -10,7 +10,7 @@ from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
-from django_outbox.consumers.dead_letters import Decision
+from django_outbox.brokers.rabbitmq.subscription import Delivery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
@@ -25,8 +25,8 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
-from django_outbox.rabbitmq.subscription import Delivery
 from django_outbox.runtime.stop import Stop
+from django_outbox.transports.dead_letters import Decision
 from tests.conftest import WITH_MONGODB
 from tests.integration.brokers.test_dead_letters import give_up
 from tests.integration.encryption.conftest import entry, rings

@@ -17,15 +17,15 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_outbox import Message
+from django_outbox.brokers.rabbitmq.management import read_delivery_limit
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.dead_letters import Decision
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
 from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import RejectMessage
 from django_outbox.operations.dead_letters.actions import dead_letters
 from django_outbox.publishers.broker import BrokerUnavailable
-from django_outbox.rabbitmq.management import read_delivery_limit
+from django_outbox.transports.dead_letters import Decision
 from tests.support.journeys import consume
 from tests.support.plants import Plant
 from tests.support.publishing import make_message, make_messages
@@ -344,7 +344,7 @@ def test_two_people_who_look_at_the_same_time_both_see_every_letter(plant):
 
 
 def test_who_waits_too_long_for_another_visit_is_told(plant, monkeypatch):
-    monkeypatch.setattr("django_outbox.rabbitmq.dead_letters._PATIENCE", 0.2)
+    monkeypatch.setattr("django_outbox.brokers.rabbitmq.dead_letters._PATIENCE", 0.2)
     give_up(plant, make_message())
     told = []
 

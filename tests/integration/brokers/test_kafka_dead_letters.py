@@ -26,7 +26,7 @@ def group(
     kafka: KafkaBroker, outbox_settings: Any, monkeypatch: pytest.MonkeyPatch
 ) -> Iterator[Group]:
     """A queue whose consumers have given up what the test sends to its dead letters."""
-    monkeypatch.setattr("django_outbox.kafka.dead_letters._COUNT_TIMEOUT", 8.0)
+    monkeypatch.setattr("django_outbox.brokers.kafka.dead_letters._COUNT_TIMEOUT", 8.0)
     made = Group(kafka, partitions=1)
     outbox_settings(**made.outbox)
     yield made
@@ -88,7 +88,7 @@ def test_what_is_done_with_stays_done_however_often_people_look(group: Group) ->
 def test_a_letter_whose_queue_is_gone_stays(group: Group, monkeypatch: pytest.MonkeyPatch) -> None:
     message = received()
     give_up(group, message)
-    monkeypatch.setattr("django_outbox.kafka.options.GroupQueue.entrance", "a b")
+    monkeypatch.setattr("django_outbox.brokers.kafka.options.GroupQueue.entrance", "a b")
     with pytest.raises(CommandError, match=group.dead_letter_topic):
         command("--requeue", "--all")
     assert str(message.id) in command()
@@ -126,15 +126,17 @@ def test_letters_are_moved_to_the_table_once_and_requeued_from_there(
     command("--discard", "--id", str(gone.id), "--reason", "merged")
     outbox_settings(**{**group.outbox, "CONSUMERS": {"DEAD_LETTERS_IN": "table"}})
     # The test broker reports too low an end offset after a batch of several records.
-    monkeypatch.setattr("django_outbox.kafka.dead_letters._MOVED_PORTION", 1)
+    monkeypatch.setattr("django_outbox.brokers.kafka.dead_letters._MOVED_PORTION", 1)
     with monkeypatch.context() as patch:  # The process ends after the commit.
-        patch.setattr("django_outbox.kafka.dead_letters.KafkaDeadLetters._remove", lambda *_: [])
+        patch.setattr(
+            "django_outbox.brokers.kafka.dead_letters.KafkaDeadLetters._remove", lambda *_: []
+        )
         command("--move")
     command("--move")
     rows = StoredDeadLetter.objects.order_by("id")
     assert [row.message_id for row in rows] == [again.id, kept.id]
     # A topic that is too long to be read is counted from the offset that the mover has committed.
-    monkeypatch.setattr("django_outbox.kafka.dead_letters._COUNTED", 0)
+    monkeypatch.setattr("django_outbox.brokers.kafka.dead_letters._COUNTED", 0)
     assert read_brokers().dead_letters == {group.dead_letter_topic: 0}
     command("--requeue", "--topic", "invoice.paid")
     [record] = group.broker.records(f"{group.queue}.retry", 1)

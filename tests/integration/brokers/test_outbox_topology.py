@@ -12,8 +12,8 @@ import pika
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_outbox.brokers.rabbitmq.topology import Exchange, Queue, topology
 from django_outbox.models import AuditEntry
-from django_outbox.rabbitmq.topology import Exchange, Queue, topology
 from tests.support.rabbitmq import Broker
 
 Settings = Callable[..., None]

@@ -15,12 +15,12 @@ import pytest
 from django.core.management import call_command
 
 from django_outbox import Message
+from django_outbox.brokers.rabbitmq.retries import Republisher
+from django_outbox.brokers.rabbitmq.subscription import Subscription
+from django_outbox.brokers.rabbitmq.topology import AskingConnection, declare
+from django_outbox.messages.amqp import BUCKETS, bucket_of, to_amqp
 from django_outbox.publishers.broker import State
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.rabbitmq.retries import Republisher
-from django_outbox.rabbitmq.subscription import Subscription
-from django_outbox.rabbitmq.topology import AskingConnection, declare
-from django_outbox.wire.amqp import BUCKETS, bucket_of, to_amqp
 from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Node

@@ -14,13 +14,13 @@ import pika
 import pytest
 from django.core.management import call_command
 
+from django_outbox.brokers.rabbitmq.options import ConnectionOptions, read_connection_options
+from django_outbox.brokers.rabbitmq.source import ConsumerOptions, RabbitMQSource
+from django_outbox.brokers.rabbitmq.topology import declare, topology
 from django_outbox.consumers import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.broker import State
-from django_outbox.rabbitmq.options import ConnectionOptions, read_connection_options
-from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource
-from django_outbox.rabbitmq.topology import declare, topology
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.publishing import make_message

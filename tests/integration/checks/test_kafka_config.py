@@ -6,9 +6,9 @@ from django.core.management import CommandError, call_command
 
 pytest.importorskip("confluent_kafka", reason="the Kafka client is not installed")
 
+from django_outbox.brokers.kafka.options import GroupQueue, valid_options
+from django_outbox.brokers.kafka.source import KafkaSource
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.kafka.options import GroupQueue, valid_options
-from django_outbox.kafka.source import KafkaSource
 from django_outbox.operations.monitoring.backlog import read_brokers
 from tests.support.ports import free_port
 

@@ -9,11 +9,11 @@ from celery import Celery
 from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
 from kombu import pools
 
-from django_outbox.celery.format import to_celery
-from django_outbox.celery.task import DeadLettered
+from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.task import DeadLettered
+from django_outbox.brokers.rabbitmq.topology import declare
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
-from django_outbox.rabbitmq.topology import declare
 from tests.support.messages import received
 from tests.support.plants import Plant
 
@@ -22,8 +22,8 @@ pytestmark = pytest.mark.usefixtures("database")
 
 @pytest.fixture
 def plant(request, rabbitmq, outbox_settings, monkeypatch):
-    monkeypatch.setattr("django_outbox.celery.task._count_repeats", lambda: None)
-    monkeypatch.setattr("django_outbox.celery.task._REQUEUE_DELAY", 0)
+    monkeypatch.setattr("django_outbox.brokers.celery.task._count_repeats", lambda: None)
+    monkeypatch.setattr("django_outbox.brokers.celery.task._REQUEUE_DELAY", 0)
     made = Plant(rabbitmq, TYPE=getattr(request, "param", "classic"))
     outbox_settings(**made.outbox)
     yield made

@@ -11,8 +11,8 @@ import pytest
 from celery import Celery
 from celery.utils.quorum_queues import detect_quorum_queues
 
-from django_outbox.celery import queues
-from django_outbox.celery.monitor import celery_monitor
+from django_outbox.brokers.celery import queues
+from django_outbox.brokers.celery.monitor import celery_monitor
 from django_outbox.contrib.celery import add_consumer_queue
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
@@ -102,7 +102,7 @@ def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
 ):
     app = Celery(broker=redis_server.url, set_as_current=False)
     add_consumer_queue(app, "ledger")
-    monkeypatch.setattr("django_outbox.celery.monitor.current_app", app)
+    monkeypatch.setattr("django_outbox.brokers.celery.monitor.current_app", app)
     redis_server.client.lpush("ledger", "{}")
     with closing(celery_monitor(reported, ())) as monitor:
         found = {each.name: (each.backlog, each.attached) for each in monitor.read()}
@@ -115,7 +115,7 @@ def test_dead_letters_that_are_still_on_redis_are_counted(
 ):
     outbox_settings(CONSUMERS={"DEAD_LETTERS_IN": "table"})
     app = Celery(broker=redis_server.url, set_as_current=False)
-    monkeypatch.setattr("django_outbox.celery.monitor.current_app", app)
+    monkeypatch.setattr("django_outbox.brokers.celery.monitor.current_app", app)
     monkeypatch.setattr(status, "reported_queues", lambda *args: {"celery": {"ledger"}})
     for _ in range(number):
         redis_server.client.rpush("ledger.dead", "{}")

@@ -12,9 +12,9 @@ from celery.exceptions import Retry, WorkerTerminate
 from django.db import OperationalError, transaction
 
 from django_outbox import Message, current_context, enqueue
-from django_outbox.celery.format import to_celery
+from django_outbox.brokers.celery.format import to_celery
+from django_outbox.consumers.attempt import PROCESS_ENDED
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
-from django_outbox.consumers.delivery import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, RejectMessage
 from django_outbox.models import ProcessedMessage
@@ -203,7 +203,7 @@ def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is
     database: Database, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a pool of threads two poison messages lost each other's acks, and multiplied without end."""
-    monkeypatch.setattr("django_outbox.celery.task._count_repeats", lambda: None)
+    monkeypatch.setattr("django_outbox.brokers.celery.task._count_repeats", lambda: None)
     app.conf.task_always_eager = False
     poison, made = received(), []
 

@@ -9,7 +9,7 @@ from django.db import DatabaseError, IntegrityError, OperationalError, connectio
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed
-from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver, deliver_batch
 from django_outbox.consumers.inbox import database_answers, failure_of
 from django_outbox.consumers.lost_connections import MAX_LOST_CONNECTIONS
 from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, RetryLater

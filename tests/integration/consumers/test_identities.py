@@ -15,7 +15,9 @@ from django.core.cache import cache
 from pika import BasicProperties
 
 from django_outbox import Message, current_context, enqueue
-from django_outbox.celery.format import from_celery, to_celery
+from django_outbox.brokers.celery.format import from_celery, to_celery
+from django_outbox.brokers.kafka.records import to_kafka
+from django_outbox.brokers.rabbitmq.frames import encoded_properties, parse_properties
 from django_outbox.consumers import (
     Consumer,
     Found,
@@ -25,10 +27,17 @@ from django_outbox.consumers import (
     once_outside,
     process_once,
 )
-from django_outbox.consumers.delivery import process_batch
+from django_outbox.consumers.attempt import process_batch
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.context import context
-from django_outbox.kafka.records import to_kafka
+from django_outbox.messages.amqp import from_amqp
+from django_outbox.messages.cloudevents import (
+    header_value,
+    message_from,
+    parse_structured,
+    split_headers,
+    structured_text,
+)
 from django_outbox.models import (
     AggregateCursor,
     CallState,
@@ -37,15 +46,6 @@ from django_outbox.models import (
     ProcessedMessage,
 )
 from django_outbox.publishers.local import LocalPublisher
-from django_outbox.rabbitmq.frames import encoded_properties, parse_properties
-from django_outbox.wire.amqp import from_amqp
-from django_outbox.wire.cloudevents import (
-    header_value,
-    message_from,
-    parse_structured,
-    split_headers,
-    structured_text,
-)
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received
 

@@ -12,7 +12,7 @@ from django.db.models import F
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed, delivery, process_once
-from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.databases import Database
 from django_outbox.exceptions import EffectUndone, MessageInProgress

@@ -11,10 +11,10 @@ import pytest
 from prometheus_client import CollectorRegistry
 
 from django_outbox import Message
+from django_outbox.brokers.rabbitmq.source import read_consumer_options
 from django_outbox.consumers import Consumer, consumer
 from django_outbox.contrib import prometheus
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.rabbitmq.source import read_consumer_options
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, reason_of

@@ -13,10 +13,10 @@ from opentelemetry import trace
 from opentelemetry.sdk.trace import TracerProvider
 
 from django_outbox import Message
+from django_outbox.brokers.rabbitmq.topology import declare
 from django_outbox.consumers import Consumer
 from django_outbox.contrib import opentelemetry as outbox_tracing
 from django_outbox.publishers.registry import publisher_for
-from django_outbox.rabbitmq.topology import declare
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.plants import Plant, plant
 from tests.support.threads import wait_until

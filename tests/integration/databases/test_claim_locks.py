@@ -14,8 +14,8 @@ from typing import Any, Generic, TypeVar
 import pytest
 from django.db import connection, transaction
 
-from django_outbox.batches import Batch, Limits, Published
 from django_outbox.databases import Database, base, mysql, postgresql
+from django_outbox.messages.batches import Batch, Limits, Published
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.changes import discard, requeue
 from tests.support.isolation import isolation

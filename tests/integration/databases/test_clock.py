@@ -10,8 +10,8 @@ import pytest
 from django.db import connection, connections
 from django.utils import timezone
 
-from django_outbox.batches import Published, Retry
 from django_outbox.databases import Database
+from django_outbox.messages.batches import Published, Retry
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from tests.support.rows import LIMITS, new_message, write
 

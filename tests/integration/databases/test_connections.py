@@ -10,11 +10,11 @@ from uuid import uuid4
 import pytest
 from django.db import DatabaseError, connection, transaction
 
-from django_outbox.batches import Published
 from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect
 from django_outbox.databases.listening import PostgreSQLListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.batches import Published
 from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up
 from tests.support.children import Child

@@ -10,9 +10,9 @@ from typing import Any
 import pytest
 from django.db import connection
 
-from django_outbox.batches import Batch, Limits
 from django_outbox.databases import Database
 from django_outbox.databases.clock import read_clock
+from django_outbox.messages.batches import Batch, Limits
 from tests.support.bulk_rows import fill, text
 from tests.support.plans import explain
 from tests.support.rows import LIMITS

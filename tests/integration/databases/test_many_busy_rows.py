@@ -13,8 +13,8 @@ from django.db import connection
 
 from django_outbox.databases import claims
 from django_outbox.databases.clock import read_clock
+from django_outbox.messages.routing import NO_TOPIC, TopicSelection
 from django_outbox.models import OutboxMessage
-from django_outbox.routing import NO_TOPIC, TopicSelection
 from tests.support.bulk_rows import fill, text
 from tests.support.rows import LIMITS
 

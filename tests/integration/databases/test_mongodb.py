@@ -17,7 +17,7 @@ from django_outbox.checks.deliveries import check_routes
 from django_outbox.checks.django_tasks import check_task_routes
 from django_outbox.checks.settings import forgetful_publisher
 from django_outbox.consumers import Processed, once_outside, process_once
-from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.consumers.registry import Consumer, Mode
 from django_outbox.databases import Database

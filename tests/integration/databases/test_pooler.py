@@ -9,9 +9,9 @@ from dataclasses import replace
 import pytest
 from django.db import connection
 
-from django_outbox.batches import Published
 from django_outbox.consumers import Consumer, Processed, process_once
 from django_outbox.databases import Database
+from django_outbox.messages.batches import Published
 from tests.support.aliases import set_up
 from tests.support.messages import received
 from tests.support.pgbouncer import pgbouncer

@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 from django.db import connection, transaction
 
-from django_outbox.batches import Batch, Limits, Published
 from django_outbox.databases import Database, base, postgresql
-from django_outbox.routing import EVERY_TOPIC
+from django_outbox.messages.batches import Batch, Limits, Published
+from django_outbox.messages.routing import EVERY_TOPIC
 from tests.support.bulk_rows import fill, text
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere

@@ -6,8 +6,8 @@ import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
-from django_outbox.batches import Dead, Published, Settlement
 from django_outbox.databases import Database
+from django_outbox.messages.batches import Dead, Published, Settlement
 from django_outbox.models import OutboxMessage, Status
 from tests.support.rows import LIMITS, new_message, write
 

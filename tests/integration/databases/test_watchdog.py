@@ -12,7 +12,7 @@ from django.db import Error as DatabaseError
 from django.db import connection, connections
 
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.registry import Mode
 from django_outbox.databases import watchdog
 from django_outbox.databases.interrupting import sever

@@ -15,7 +15,7 @@ from django.core import checks
 from django.core.management import CommandError, call_command
 
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import Postpone
 from django_outbox.encryption import conf, crypto, keyring, load_keyrings, reload_keyrings
 from django_outbox.encryption.exceptions import KeyringError, provider_outage

@@ -18,7 +18,7 @@ from typing_extensions import TypedDict
 
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.delivery import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, Processed
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.contrib import prometheus
@@ -32,7 +32,7 @@ from django_outbox.event_types import InvalidEventType, event_type, upcasts
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import InvalidPayload, RejectMessage
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, StoredFailure
-from django_outbox.validation import byte_length, write_json
+from django_outbox.producer.validation import byte_length, write_json
 from tests.integration.erasure.conftest import (
     OWN,
     PERSONAL,

@@ -19,11 +19,11 @@ from django_outbox import conf, enqueue
 from django_outbox.consumers import consumer
 from django_outbox.contrib.prometheus import ProcessMetrics
 from django_outbox.exceptions import NoRoute
+from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.operations.prune import prune
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import EVENT_KINDS
 from django_outbox.signals import webhook_received
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.incoming import IncomingWebhook, webhook_view

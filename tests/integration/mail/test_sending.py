@@ -30,11 +30,11 @@ from django_outbox.admin.payload import revealed_html
 from django_outbox.context import context
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge, NoRoute
 from django_outbox.mail import EmailBackend
+from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.threads import RelayWithMail
-from django_outbox.routing import EVENT_KINDS
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB

@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from django_outbox.batches import Published
+from django_outbox.messages.batches import Published
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import discard
 from django_outbox.operations.messages.selection import every_message

@@ -10,16 +10,16 @@ from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
 
+from django_outbox.brokers.rabbitmq.subscription import Subscription
+from django_outbox.brokers.rabbitmq.topology import declare, read_topology
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
+from django_outbox.messages.amqp import from_amqp
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.messages.selection import every_message
-from django_outbox.rabbitmq.subscription import Subscription
-from django_outbox.rabbitmq.topology import declare, read_topology
-from django_outbox.routing import Kind
-from django_outbox.wire.amqp import from_amqp
 from tests.conftest import EVERY_DATABASE
 from tests.support.plants import Plant, plant
 from tests.support.stored import in_flight, stored

@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from django_outbox.conf import outbox_settings as settings_in_force
+from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.relay.loop import limits_of
-from django_outbox.routing import EVERY_TOPIC
 from tests.conftest import EVERY_DATABASE
 from tests.support.stored import backing_off, in_flight, lapsed, scheduled, stored
 

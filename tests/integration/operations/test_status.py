@@ -26,6 +26,7 @@ from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.exceptions import RejectMessage
+from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import (
     ConsumerProcess,
     Delivery,
@@ -49,7 +50,6 @@ from django_outbox.operations.monitoring.stats import Count
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import DJANGO_TASKS
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, browse, hours, make
 from tests.support.messages import received

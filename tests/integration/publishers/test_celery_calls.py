@@ -29,6 +29,7 @@ from kombu.transport.native_delayed_delivery import (
 )
 
 from django_outbox import conf, enqueue
+from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.contrib.celery import send_through_outbox, use_topology_queues
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
@@ -41,7 +42,6 @@ from django_outbox.exceptions import (
 )
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import Observer, add_observer, remove_observer
-from django_outbox.rabbitmq.subscription import Subscription
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
 from tests.support import services

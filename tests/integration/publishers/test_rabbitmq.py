@@ -9,8 +9,8 @@ from collections import Counter
 
 import pytest
 
+from django_outbox.messages.amqp import from_amqp
 from django_outbox.publishers.base import Outcome
-from django_outbox.wire.amqp import from_amqp
 from tests.support.publishing import make_message, make_messages, outcomes
 from tests.support.threads import Worker
 

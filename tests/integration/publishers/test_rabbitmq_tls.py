@@ -4,11 +4,11 @@ from contextlib import closing
 
 import pytest
 
+from django_outbox.brokers.rabbitmq.options import read_connection_options
+from django_outbox.brokers.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.consumers import Consumer
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.rabbitmq.options import read_connection_options
-from django_outbox.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.runtime.stop import Stop
 from tests.support.certificates import Authority
 from tests.support.messages import received

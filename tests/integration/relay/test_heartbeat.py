@@ -9,12 +9,12 @@ from django.db import connection, transaction
 
 from django_outbox import enqueue
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import RelayProcess
 from django_outbox.operations.prune import prune
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
-from django_outbox.routing import TopicSelection
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE

@@ -18,6 +18,7 @@ from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage, RelayProcess, Status
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.messages.states import blocked_by
@@ -26,7 +27,6 @@ from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health, loop, publish
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.routing import TopicSelection
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.conftest import EVERY_DATABASE

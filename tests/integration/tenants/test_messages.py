@@ -11,21 +11,21 @@ from django.http import HttpResponse
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Cancellation, Unique, cancel, enqueue
-from django_outbox.celery.format import to_celery
+from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.kafka.records import from_kafka, headers_of, to_kafka
 from django_outbox.consumers import consumer, process_once
+from django_outbox.consumers.attempt import AttemptRecord, attempt, deliver, process_batch
 from django_outbox.consumers.celery import ConsumerTask
-from django_outbox.consumers.delivery import AttemptRecord, attempt, deliver, process_batch
 from django_outbox.consumers.policy import Failed, Failure, Processed
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.exceptions import DuplicateMessageId, InvalidIdentifier
 from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
-from django_outbox.kafka.records import from_kafka, headers_of, to_kafka
+from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from django_outbox.testing import Outbox, ScriptedPublisher
-from django_outbox.wire.amqp import from_amqp
 from tests.support.messages import received
 from tests.support.tenants import HOOK, active, tenant
 

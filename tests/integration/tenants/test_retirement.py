@@ -15,7 +15,7 @@ from django.http import HttpResponse
 
 from django_outbox import KeyOutcome, Unique, enqueue
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.delivery import deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.policy import GiveUp, Processed
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.databases import database_for

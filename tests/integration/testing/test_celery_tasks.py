@@ -100,7 +100,7 @@ def test_tasks_can_be_named_if_the_settings_have_no_celery_publisher(outbox_sett
     outbox_settings(
         PUBLISHERS={"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
     )
-    monkeypatch.setattr("django_outbox.celery.task.current_app", app)
+    monkeypatch.setattr("django_outbox.brokers.celery.task.current_app", app)
     send("invoice.issued")
     send("order.placed")
     with pytest.raises(ImproperlyConfiguredOutbox, match="CeleryPublisher"):

@@ -9,10 +9,10 @@ from unittest import mock
 import pytest
 from django.core.management import CommandError, call_command
 
+from django_outbox.brokers.rabbitmq.topology import WorkQueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import PostponeMessage
-from django_outbox.rabbitmq.topology import WorkQueue
 from django_outbox.transports import InMemorySource, Worker
 from tests.support.deliveries import book, booked
 from tests.support.messages import received

@@ -11,9 +11,9 @@ from typing import ClassVar
 import pika
 import pytest
 
-from django_outbox.rabbitmq.options import read_connection_options
-from django_outbox.rabbitmq.source import ConsumerOptions, RabbitMQSource
-from django_outbox.rabbitmq.topology import WorkQueue, declare
+from django_outbox.brokers.rabbitmq.options import read_connection_options
+from django_outbox.brokers.rabbitmq.source import ConsumerOptions, RabbitMQSource
+from django_outbox.brokers.rabbitmq.topology import WorkQueue, declare
 from django_outbox.testing import TransportConformance
 from tests.support.plants import Plant, reason_of
 from tests.support.threads import PATIENCE

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.rabbitmq.subscription import AckWindow
+from django_outbox.brokers.rabbitmq.subscription import AckWindow
 
 
 def window(*tags: int) -> AckWindow:

@@ -7,10 +7,10 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox.brokers.rabbitmq.connection import CloseReason
+from django_outbox.brokers.rabbitmq.frames import Outgoing
+from django_outbox.brokers.rabbitmq.publisher import PendingConfirms
 from django_outbox.publishers.base import Outcome
-from django_outbox.rabbitmq.connection import CloseReason
-from django_outbox.rabbitmq.frames import Outgoing
-from django_outbox.rabbitmq.publisher import PendingConfirms
 
 
 def outgoing(count):

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from pika import exceptions
 
-from django_outbox.rabbitmq.connection import why_lost
+from django_outbox.brokers.rabbitmq.connection import why_lost
 
 REFUSED = "ConnectionClosedByBroker: (403) 'ACCESS_REFUSED - Login was refused. See the log.'"
 

@@ -7,7 +7,7 @@ from types import SimpleNamespace
 
 from confluent_kafka import KafkaError
 
-from django_outbox.kafka.dead_letters import DONE, _commit_start, _scan
+from django_outbox.brokers.kafka.dead_letters import DONE, _commit_start, _scan
 
 
 def record(partition, offset, *, removes=None, error=None):

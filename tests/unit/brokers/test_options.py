@@ -2,9 +2,9 @@ from datetime import timedelta
 
 import pytest
 
+from django_outbox.brokers.rabbitmq.options import read_connection_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.rabbitmq.options import read_connection_options
 
 WHERE = "OUTBOX['PUBLISHERS']['default']"
 GOOD = {"URL": "amqp://app:s3cr3t-w0rd@mq.example.com/billing", "EXCHANGE": "domain.events"}

@@ -7,7 +7,7 @@ from typing import Any
 
 import pytest
 
-from django_outbox.rabbitmq.source import may_be_poison
+from django_outbox.brokers.rabbitmq.source import may_be_poison
 
 
 @pytest.mark.parametrize(

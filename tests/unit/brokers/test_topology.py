@@ -7,10 +7,7 @@ from typing import Any
 
 import pytest
 
-from django_outbox.consumers import consumer
-from django_outbox.consumers.queues import Wait
-from django_outbox.consumers.registry import all_consumers, isolated_registry
-from django_outbox.rabbitmq.topology import (
+from django_outbox.brokers.rabbitmq.topology import (
     Binding,
     Exchange,
     Queue,
@@ -18,8 +15,11 @@ from django_outbox.rabbitmq.topology import (
     WorkQueue,
     read_topology,
 )
-from django_outbox.rabbitmq.topology import topology as configured_topology
-from django_outbox.wire.amqp import BUCKETS
+from django_outbox.brokers.rabbitmq.topology import topology as configured_topology
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import all_consumers, isolated_registry
+from django_outbox.messages.amqp import BUCKETS
+from django_outbox.transports.queues import Wait
 
 LEDGER = WorkQueue("ledger", ("invoice.*", "receipt.#"), retry_delays=(1, 10))
 

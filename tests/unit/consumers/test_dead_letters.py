@@ -5,11 +5,11 @@ from uuid import uuid4
 import pika
 import pytest
 
-from django_outbox.consumers.dead_letters import letter_of
+from django_outbox.brokers.rabbitmq.dead_letters import limit_in_force
+from django_outbox.brokers.rabbitmq.topology import NO_LIMIT
+from django_outbox.messages.amqp import from_amqp
 from django_outbox.operations.dead_letters.actions import content
-from django_outbox.rabbitmq.dead_letters import limit_in_force
-from django_outbox.rabbitmq.topology import NO_LIMIT
-from django_outbox.wire.amqp import from_amqp
+from django_outbox.transports.dead_letters import letter_of
 
 
 @pytest.mark.parametrize("levels", [600, 200_000])

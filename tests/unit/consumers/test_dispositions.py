@@ -19,7 +19,7 @@ from django_outbox.consumers.policy import (
     combined,
     disposition_of,
 )
-from django_outbox.policies import RetryPolicy, retry_delay
+from django_outbox.messages.policies import RetryPolicy, retry_delay
 
 POLICY = RetryPolicy(base=timedelta(seconds=1), cap=timedelta(minutes=5), max_attempts=3)
 HOPELESS = [Failure.REJECTED, Failure.MALFORMED, Failure.INVALID]

@@ -6,9 +6,9 @@ from datetime import timedelta
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.batches import Limits
 from django_outbox.databases.claims import EVERYTHING, NOTHING, Dialect, claimable, selected
-from django_outbox.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
+from django_outbox.messages.batches import Limits
+from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
 
 DIALECT = Dialect(now="NOW()", matches="topic ~ %s", seconds_until_due="0", due="NOW()")
 

@@ -2,8 +2,8 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-from django_outbox.batches import Dead, Published, Released, Retry
 from django_outbox.databases.claims import LAST_ERROR_LENGTH, FailedAttempt, Lease, Settled
+from django_outbox.messages.batches import Dead, Published, Released, Retry
 
 
 def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:

@@ -4,8 +4,8 @@ from uuid import uuid4
 
 import pytest
 
-from django_outbox.kafka import publisher
-from django_outbox.kafka.publisher import ENDS_PRODUCER, receipt_of
+from django_outbox.brokers.kafka import publisher
+from django_outbox.brokers.kafka.publisher import ENDS_PRODUCER, receipt_of
 from django_outbox.publishers.base import Outcome
 
 MEANS = {

@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.batches import Claimed, Dead, Published, Released, Retry
 from django_outbox.causes import Cause
-from django_outbox.policies import RetryPolicy, UnroutablePolicy, retry_delay
+from django_outbox.messages.batches import Claimed, Dead, Published, Released, Retry
+from django_outbox.messages.policies import RetryPolicy, UnroutablePolicy, retry_delay
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.relay.policy import BatchSize, Breaker, is_exhausted, settlement, settlements
 from tests.support.messages import received

@@ -13,8 +13,8 @@ from uuid import uuid4
 import pytest
 
 from django_outbox import Message
-from django_outbox.batches import Batch, Claimed
 from django_outbox.conf import outbox_settings
+from django_outbox.messages.batches import Batch, Claimed
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.testing import ScriptedPublisher

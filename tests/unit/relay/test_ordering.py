@@ -4,9 +4,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox import Message
-from django_outbox.batches import Claimed
+from django_outbox.messages.batches import Claimed
+from django_outbox.messages.routing import Ordering
 from django_outbox.relay.policy import ordering_key, rounds
-from django_outbox.routing import Ordering
 
 ORDERINGS = {"strict": Ordering.STRICT, "relaxed": Ordering.RELAXED, "none": Ordering.NONE}
 

@@ -10,8 +10,8 @@ from uuid import uuid4
 import pytest
 from django.db import OperationalError
 
-from django_outbox.batches import Batch, Claimed, Published
 from django_outbox.databases import Database
+from django_outbox.messages.batches import Batch, Claimed, Published
 from django_outbox.relay.settle import settle
 from tests.support.publishing import make_message
 

@@ -13,11 +13,10 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from django_outbox import Message
+from django_outbox.brokers.rabbitmq.frames import encoded_properties
 from django_outbox.conf import settings_problems
 from django_outbox.exceptions import MalformedMessage, UnsendableMessage
-from django_outbox.rabbitmq.frames import encoded_properties
-from django_outbox.validation import headers_of
-from django_outbox.wire.amqp import (
+from django_outbox.messages.amqp import (
     BUCKETS,
     HEADERS_BYTES,
     bucket_of,
@@ -27,6 +26,7 @@ from django_outbox.wire.amqp import (
     is_reserved,
     to_amqp,
 )
+from django_outbox.producer.validation import headers_of
 from tests.support.strategies import HEADER_VALUES, messages
 
 MESSAGE = Message(id=uuid4(), topic="invoice.issued", body="{}", source="/billing")

@@ -11,14 +11,14 @@ from hypothesis import given
 from hypothesis import strategies as st
 from pika import spec
 
-from django_outbox.exceptions import UnsendableMessage
-from django_outbox.rabbitmq.frames import (
+from django_outbox.brokers.rabbitmq.frames import (
     HEARTBEAT,
     DeliveryReader,
     Outgoing,
     RawDelivery,
     publish_frames,
 )
+from django_outbox.exceptions import UnsendableMessage
 
 short = st.text(max_size=40)
 deliveries = st.builds(

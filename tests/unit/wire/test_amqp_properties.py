@@ -13,7 +13,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from django_outbox.rabbitmq.frames import parse_properties
+from django_outbox.brokers.rabbitmq.frames import parse_properties
 
 names = st.text(st.characters(max_codepoint=0x7F), min_size=1, max_size=20)
 # What pika writes and reads back unchanged; the rest is in the table of types below.

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from django_outbox import Message
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.wire.cloudevents import (
+from django_outbox.messages.cloudevents import (
     ATTRIBUTES,
     PREFIXES,
     attributes_of,

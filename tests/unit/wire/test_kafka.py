@@ -5,16 +5,16 @@ import pytest
 from hypothesis import given
 
 from django_outbox import Message
-from django_outbox.consumers.headers import ATTEMPTS, failed_attempts
-from django_outbox.exceptions import MalformedMessage
-from django_outbox.kafka.records import (
+from django_outbox.brokers.kafka.records import (
     KafkaRecord,
     from_kafka,
     has_attributes,
     headers_of,
     to_kafka,
 )
-from django_outbox.wire.cloudevents import message_from, split_headers
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages.cloudevents import message_from, split_headers
+from django_outbox.transports.headers import ATTEMPTS, failed_attempts
 from tests.support.messages import received
 from tests.support.strategies import messages
 

@@ -1,0 +1,157 @@
+"""The functions that a project's ``celery.py`` uses to connect its Celery app to the outbox.
+
+That module is imported before Django's settings are loaded, so code that needs the settings is
+imported lazily.
+"""
+
+from __future__ import annotations
+
+import traceback
+from functools import partial
+from typing import Any
+
+from celery import Celery, current_app
+from celery.app.amqp import AMQP
+from celery.signals import worker_init, worker_process_init
+from django.apps import apps
+from django.core import checks
+from kombu.utils.imports import symbol_by_name
+from kombu.utils.objects import cached_property
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.task_classes import OutboxTask, adapt, uses_outbox
+from django_outbox.conf import add_route
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.policies import PublisherConfig
+from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
+from django_outbox.startup.installation import check_app_is_installed
+
+#: The base classes that Celery itself gives to tasks.
+_STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
+#: Maps the app that sends its task calls through the outbox to the file and line that set it up. It
+#: has at most one entry.
+_installed: dict[Celery, tuple[str, int]] = {}
+
+
+class OutboxCelery(Celery):
+    """A Celery app whose task calls commit or roll back with the surrounding transaction.
+
+    Write ``OutboxCelery("project")`` instead of ``Celery("project")``. It takes the same arguments
+    as ``Celery``, and calls ``send_through_outbox`` on itself.
+    """
+
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
+        super().__init__(*args, **kwargs)
+        if kwargs.get("amqp") is not OutboxAMQP:  # Otherwise, this is a copy in a spawned process.
+            send_through_outbox(self)
+
+
+def send_through_outbox(app: Celery) -> None:
+    """Make the app's task calls commit or roll back with the surrounding transaction.
+
+    Each call is stored in the outbox, and a relay later sends it as Celery would have.
+    ``OUTBOX["CELERY"]`` decides what happens to calls outside a transaction, and which tasks are
+    excluded.
+
+    :param app: The project's Celery app. Call this function in the module that creates the app.
+    :raises ImproperlyConfiguredOutbox: Another Celery app already uses the outbox.
+    """
+    caller = _caller(app)
+    for known, (path, line) in _installed.items():
+        # An app with the same name from the same line of code means that its module was reloaded.
+        if app is not known and (app.main, caller) != (known.main, (path, line)):
+            raise ImproperlyConfiguredOutbox(
+                f"The Celery app {app.main!r} cannot use the outbox, because the app {known.main!r}"
+                f" already does ({path}, line {line}). Relays support only one app, so use a plain"
+                " Celery app for the other."
+            )
+    _installed.clear()
+    _installed[app] = caller
+    anything: Any = app  # The type stubs lack the class attributes that are set below.
+    anything.amqp_cls = _through_outbox(symbol_by_name(anything.amqp_cls))
+    if anything.task_cls in _STOCK_TASKS:
+        anything.task_cls = OutboxTask
+    compat.forget_cached_classes(app)
+    compat.for_every_task(app, adapt)
+    send_heartbeats()
+    checks.register(_check_app_is_installed, "django_outbox")
+    add_route(
+        Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
+        PublisherConfig("django_outbox.brokers.celery.call_publisher.CallPublisher", {"APP": app}),
+    )
+
+
+def send_heartbeats() -> None:
+    """Make Celery workers that start in this process send heartbeats for the dashboard.
+
+    If the setting ``DEAD_LETTERS_IN`` is ``"table"``, these workers also move dead letters from the
+    broker to the database.
+    """
+    worker_init.connect(_add_heartbeat_steps)
+
+
+def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
+    if apps.ready and apps.is_installed("django_outbox"):
+        sender.app.steps["worker"].add("django_outbox.brokers.celery.heartbeat:SendsHeartbeats")
+        sender.app.steps["consumer"].add("django_outbox.brokers.celery.heartbeat:ReportsConnection")
+        sender.app.steps["worker"].add("django_outbox.brokers.celery.dead_letters:MovesDeadLetters")
+
+
+def _caller(app: Celery) -> tuple[str, int]:
+    """Return the file and line of the project's code that set up the app, skipping constructors."""
+    return next(
+        (frame.f_code.co_filename, line)
+        for frame, line in traceback.walk_stack(None)
+        if frame.f_globals is not globals() and frame.f_locals.get("self") is not app
+    )
+
+
+class _SendsThroughOutbox:
+    """A mixin for the class of ``app.amqp``, through which Celery sends every task message."""
+
+    app: Any
+    sends_through_outbox = True
+
+    @cached_property
+    def send_task_message(self) -> Any:
+        sender: Any = super()
+        return partial(_send_task_message, self.app, sender.send_task_message)
+
+
+class OutboxAMQP(_SendsThroughOutbox, AMQP):
+    """Celery's ``app.amqp`` class, extended to send task messages through the outbox."""
+
+
+def _through_outbox(amqp_cls: Any) -> Any:
+    if issubclass(amqp_cls, _SendsThroughOutbox):
+        return amqp_cls
+    if amqp_cls is AMQP:
+        return OutboxAMQP
+    return type(amqp_cls.__name__, (_SendsThroughOutbox, amqp_cls), {})
+
+
+def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
+    if not apps.models_ready:
+        # Django is not set up, as in `celery call`, so there is no outbox and no transaction.
+        return send(*args, **options)
+    from django_outbox.brokers.celery.calls import send_task_message
+
+    return send_task_message(app, send, *args, **options)
+
+
+@worker_process_init.connect
+def _adapt_copied_app(**kwargs: Any) -> None:
+    """Add the outbox's task methods in a worker process that was spawned instead of forked.
+
+    Such a process has a copy of the app, whose tasks are registered again without those methods.
+    """
+    if uses_outbox(current_app):
+        compat.for_every_task(current_app, adapt)
+
+
+def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
+    """Return a warning if ``django_outbox`` is missing from ``INSTALLED_APPS``.
+
+    The library's other system checks do not run in that case.
+    """
+    return check_app_is_installed("The Celery app sends its task calls through the outbox")

@@ -1,0 +1,119 @@
+"""Decide which Celery task calls go straight to the broker instead of through the outbox.
+
+Such calls are counted in a metric and logged.
+"""
+
+from __future__ import annotations
+
+import logging
+from contextlib import suppress
+from enum import StrEnum
+from typing import Any, Final
+
+from django.db import Error as DatabaseError
+
+from django_outbox import observers
+from django_outbox.brokers.celery import state
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.exceptions import InvalidKey
+from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
+from django_outbox.producer import require_transaction
+
+logger = logging.getLogger("django_outbox.contrib.celery")
+
+#: These tasks always bypass the outbox. If beat runs the relay, a stored call of the relay task
+#: would never be sent.
+_OWN_TASKS: Final = "django_outbox.tasks.*"
+#: The maximum number of different task names in the bypass metric. Further names are reported as
+#: "other", because ``send_task`` accepts any name and each one adds a time series.
+_MAX_NAMES: Final = 500
+
+
+class Bypass(StrEnum):
+    """The reasons why a task call bypasses the outbox, as they appear in the metric and the log."""
+
+    OUTSIDE_TRANSACTION = "outside_transaction"
+    SENT_BY_CELERY = "sent_by_celery"
+    EXCLUDED = "excluded"
+    RETRY = "retry"
+    NOT_MIGRATED = "not_migrated"
+    DATABASE_DOWN = "database_down"
+
+
+_EXPLANATIONS: Final = {
+    Bypass.OUTSIDE_TRANSACTION: (
+        logging.WARNING,
+        (
+            "it was made outside a transaction, for example in an on_commit callback. Set"
+            " OUTBOX['CELERY']['OUTSIDE_TRANSACTION'] to 'enqueue' to store such calls too"
+        ),
+    ),
+    Bypass.SENT_BY_CELERY: (logging.INFO, "beat or the main process of a worker made it"),
+    Bypass.EXCLUDED: (logging.INFO, "the task is excluded"),
+    Bypass.RETRY: (logging.INFO, "it retries or replaces a running task"),
+    Bypass.NOT_MIGRATED: (logging.WARNING, "the migrations of django_outbox are not applied yet"),
+    Bypass.DATABASE_DOWN: (logging.WARNING, "the database is unreachable"),
+}
+
+
+def is_excluded(task: str) -> bool:
+    """Return whether calls of the named task never go through the outbox.
+
+    This is true for this library's own tasks and those in ``OUTBOX["CELERY"]["EXCLUDE"]``.
+    """
+    return any(matches(each, task) for each in (_OWN_TASKS, *outbox_settings().celery.exclude))
+
+
+def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | None:
+    """Return why a task call made now bypasses the outbox, or None if it is to be stored there.
+
+    ``has_key`` says whether the call has a ``Replace`` or ``Unique`` key. Such a call is stored
+    even outside a transaction, because these keys only work in the outbox.
+
+    :raises InvalidKey: The call has a key, but the task is excluded.
+    :raises NotInTransaction: The call would bypass the outbox because no transaction is open, and
+        ``OUTSIDE_TRANSACTION`` is ``"error"``. Calls from a Celery worker, beat or a migration
+        never raise this.
+    """
+    if state.is_resending():
+        return Bypass.RETRY
+    if is_excluded(task):
+        if has_key:
+            reason = "the task is listed in OUTBOX['CELERY']['EXCLUDE']. Remove it there, or omit the key."
+            raise InvalidKey(fitting_topic(CELERY_TASKS, task), "key", reason)
+        return Bypass.EXCLUDED
+    alias, outside = outbox_alias(), outbox_settings().celery.outside_transaction
+    if database_for(alias).is_in_transaction or outside == "enqueue" or has_key:
+        # If the database is down, storing the call fails too, and the caller handles that.
+        with suppress(DatabaseError):
+            if state.is_migrating() and not state.has_outbox_table(alias):
+                return Bypass.NOT_MIGRATED
+        return None
+    if app.current_worker_task is None:
+        if state.is_worker_or_beat():
+            return Bypass.SENT_BY_CELERY
+        # A migration cannot always open a transaction, and old migrations are not edited.
+        if outside == "error" and not state.is_migrating():
+            require_transaction(fitting_topic(CELERY_TASKS, task))
+    return Bypass.OUTSIDE_TRANSACTION
+
+
+#: The bypass reasons that this process has already logged, by task name.
+_logged: dict[str, set[Bypass]] = {}
+
+
+def report_bypass(task: str, reason: Bypass) -> None:
+    """Count a task call that bypasses the outbox, and log it once per task and reason."""
+    name = task if task in _logged or len(_logged) < _MAX_NAMES else "other"
+    observers.task_bypassed(name, reason.value)
+    logged = _logged.setdefault(name, set())
+    if reason not in logged:
+        logged.add(reason)
+        level, explanation = _EXPLANATIONS[reason]
+        text = "A call of the task %r bypasses the outbox, because %s. This is logged once per process."
+        extra = {"event": "task_bypassed", "task": task, "reason": reason.value}
+        if level == logging.WARNING:
+            logger.warning(text, task, explanation, extra=extra)
+        else:
+            logger.info(text, task, explanation, extra=extra)

@@ -1,0 +1,360 @@
+"""Storing Celery task calls in the outbox, and reading them back.
+
+Celery builds each message as usual, with its routes, signals, serializer and compression. If the
+call belongs in the outbox, Celery is given a producer that captures the message instead of sending
+it.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from functools import lru_cache, partial
+from types import SimpleNamespace
+from typing import Any, Final
+
+from celery.utils.time import maybe_iso8601, maybe_make_aware
+from django.db import Error as DatabaseError
+from kombu import Exchange, Producer, Queue
+from kombu.common import Broadcast
+from kombu.compression import decompress
+from kombu.utils import json
+
+from django_outbox.brokers.celery import compat, declarations
+from django_outbox.brokers.celery.bypass import Bypass, reason_to_bypass, report_bypass
+from django_outbox.brokers.celery.keys import KEY_OPTION, KeyedCall
+from django_outbox.conf import outbox_settings
+from django_outbox.context import current_context
+from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases.base import NewMessage
+from django_outbox.databases.clock import as_utc
+from django_outbox.databases.errors import lost_connection
+from django_outbox.databases.parking import is_parked_time
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
+from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
+from django_outbox.messages import JSON_CONTENT_TYPE, Message, read_json
+from django_outbox.messages.cloudevents import TRACE_HEADERS
+from django_outbox.messages.routing import CELERY_TASKS, Kind, fitting_topic
+from django_outbox.models import OutboxMessage
+from django_outbox.observers import carried_headers
+from django_outbox.producer import insert, stored_aggregate_type, uuid7
+from django_outbox.producer.validation import byte_length, headers_of, identifier_of, json_text
+
+#: Task calls with the same value in this header are sent in order. For example:
+#: ``headers={"outbox-order-key": "invoice 7"}``.
+ORDER_KEY: Final = "outbox-order-key"
+
+# Writing a task call to the outbox.
+
+
+def send_task_message(
+    app: Any, send: Callable[..., Any], producer: Any, name: str, message: Any, **options: Any
+) -> Any:
+    """Store a task message in the outbox, or pass it to ``send`` if it bypasses the outbox.
+
+    This function replaces ``app.amqp.send_task_message``, and ``send`` is Celery's original. It
+    returns None for a stored message, and otherwise the result of ``send``. If no transaction is
+    open and the database is down, the message is sent directly.
+    """
+    keyed: KeyedCall | None = options.pop(KEY_OPTION, None)
+    if reason := reason_to_bypass(app, name, has_key=keyed is not None):
+        report_bypass(name, reason)
+        return send(producer, name, message, **options)
+    kept = _CapturingProducer(
+        producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
+    )
+    send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
+    destination = _destination(app, kept.declared)
+    database = database_for(outbox_alias())
+    if database.is_in_transaction:
+        _write(database, name, message, kept, destination, keyed)
+        return None
+    is_written = False
+    try:
+        with database.atomic():
+            _write(database, name, message, kept, destination, keyed)
+            is_written = True
+    except DatabaseError as error:
+        # If the database is down, send the call directly. Otherwise, a worker that calls the next
+        # task of a chain would lose the chain. Do not do this after a failed commit, which may have
+        # succeeded.
+        if is_written or not lost_connection(error):
+            raise
+        report_bypass(name, Bypass.DATABASE_DOWN)
+        return send(producer, name, message, **options)
+    return None
+
+
+def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str, str | None]:
+    """Return the fields of the outbox row's payload that say which queue the relay must declare.
+
+    A queue from the app's settings is stored by name. Any other queue or exchange is stored with
+    its full definition.
+    """
+    match declared:
+        case []:
+            return {"queue": None}
+        case [Queue() as queue] if app.amqp.queues.get(queue.name) is queue:
+            return {"queue": queue.name}
+    return {"queue": None, "declare": declarations.to_text(declared)}
+
+
+def encoded(headers: Mapping[str, Any], properties: Mapping[str, Any]) -> bytes:
+    """Return a task message's headers and properties in AMQP's binary format, as Celery sends them.
+
+    Properties that AMQP does not define are left out. If a value cannot be encoded, raise
+    ``UnsendableMessage``, which names the property but not the value.
+    """
+    given = {**properties, "application_headers": dict(headers)}
+    flags, pieces = 0, []
+    for name, flag, encode in compat.amqp_properties():
+        if given.get(name) is None:
+            continue
+        flags |= flag
+        try:
+            pieces.append(encode(given[name]))
+        except Exception as error:  # The encoder's errors vary, and some quote the value.
+            part = "one of its headers" if name == "application_headers" else f"its {name}"
+            problem = f"cannot be encoded for AMQP: {type(error).__name__}"
+            raise UnsendableMessage(part, problem) from None
+    return flags.to_bytes(2, "big") + b"".join(pieces)
+
+
+class _CapturingProducer(Producer):
+    """A kombu producer and channel that captures messages instead of sending them."""
+
+    def __init__(self, connection: Any, *, is_mandatory: bool) -> None:
+        nothing: Any = None
+        super().__init__(nothing, auto_declare=False)
+        itself: Any = self
+        # The connection is never opened. It only tells this class and Sentry the type of the
+        # broker.
+        compat.attach_connection(self, connection)
+        self.channel = itself
+        self.declared: list[declarations.Entity] = []
+        self.message: dict[str, Any] = {"is_mandatory": is_mandatory}
+        self.events = SimpleNamespace(publish=self._keep_event)
+
+    def maybe_declare(self, entity: Any, retry: bool = False, **policy: Any) -> bool:
+        """Record the queue or exchange instead of declaring it, so that the relay declares it."""
+        if isinstance(entity, Queue | Exchange):
+            self.declared.append(entity)
+        return False
+
+    def prepare_message(
+        self,
+        body: bytes | str,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: Mapping[str, Any] | None = None,
+        properties: Mapping[str, Any] | None = None,
+    ) -> dict[str, Any]:
+        """Build the message as a kombu channel does, with a base64 body so that it fits in JSON."""
+        raw = body.encode(content_encoding or "utf-8") if isinstance(body, str) else body
+        given = {
+            "priority": priority,
+            "content_type": content_type,
+            "content_encoding": content_encoding,
+        }
+        return {
+            "headers": headers or {},
+            "properties": {**(properties or {}), **given},
+            "body": base64.b64encode(raw).decode(),
+        }
+
+    def basic_publish(self, message: dict[str, Any], **options: Any) -> None:
+        """Keep the message for the outbox instead of sending it.
+
+        If the broker is RabbitMQ, raise ``UnsendableMessage`` for headers or properties that AMQP
+        cannot encode.
+        """
+        broker: Any = self.connection
+        if broker.transport.driver_type == "amqp":
+            encoded(message["headers"], message["properties"])
+        self.message |= {
+            **message,
+            "exchange": options["exchange"],
+            "routing_key": options["routing_key"],
+        }
+
+    def _keep_event(self, kind: str, fields: dict[str, Any], *args: Any, **options: Any) -> None:
+        """Keep Celery's ``task-sent`` monitoring event, so that the relay can send it later."""
+        self.message["sent_event"] = fields
+
+
+def _write(
+    database: Database,
+    task: str,
+    message: Any,
+    kept: _CapturingProducer,
+    destination: Mapping[str, Any],
+    keyed: KeyedCall | None,
+) -> None:
+    __traceback_hide__ = True
+    # Celery's protocol 1 has the task's metadata in the body. Protocol 2 has it in the headers.
+    details = message.headers if "id" in message.headers else message.body
+    topic, message_id = topic_of_task(task), uuid7()
+    due = _moment(details.get("eta"))
+    if due is not None and keyed is not None and getattr(keyed.key, "max_wait", None):
+        if details is not message.headers:
+            reason = "max_wait cannot shorten a countdown in Celery's protocol 1. Use protocol 2."
+            raise InvalidKey(topic, "key", reason)
+        # The relay waits for the due time. A worker would wait for the ETA, even beyond max_wait.
+        kept.message["headers"] = {**kept.message["headers"], "eta": None}
+    text = json.dumps({**kept.message, "expires": details.get("expires")})
+    payload: dict[str, Any] = {**destination, "call": text}
+    if outbox_settings().celery.seal:
+        ring = keyring()
+        verify_for_writing(ring, database.alias)
+        payload["call"] = wrap(
+            seal_member(
+                json.dumps(text), keyring=ring, topic=topic, message_id=message_id, pointer="/call"
+            )
+        )
+    payload_text = json_text(topic, payload)
+    given = {name: message.headers[name] for name in TRACE_HEADERS if name in message.headers}
+    headers, headers_text = headers_of(topic, carried_headers(topic, message_id, given))
+    order_key = message.headers.get(ORDER_KEY)
+    row = NewMessage(
+        message_id,
+        topic,
+        schema_version=1,
+        aggregate_type="" if order_key is None else stored_aggregate_type(topic, CELERY_TASKS),
+        aggregate_id="" if order_key is None else identifier_of(topic, ORDER_KEY, order_key),
+        sequence=None,
+        payload=payload_text,
+        headers=headers_text,
+        correlation_id=_searchable(topic, details["id"]),
+        causation_id=current_context().causation_id,
+        size=byte_length(payload_text) + byte_length(headers_text),
+        kind=Kind.CELERY_TASK.value,
+        available_at=due,
+        is_fresh=True,
+    )
+    expires_first = partial(_expires_before, _moment(details.get("expires")))
+    stored = insert(database, row, payload, headers, keyed.key if keyed else None, expires_first)
+    if keyed is not None and stored.key_outcome is not None:
+        if stored.kind != Kind.CELERY_TASK:
+            reason = f"is in use by a {stored.topic!r} message. Choose another name."
+            raise InvalidKey(topic, "key", reason)
+        keyed.outcome, keyed.task_id = stored.key_outcome, stored.correlation_id
+
+
+def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
+    """Return whether a stored task call expires before it is due, or before ``limit``.
+
+    ``limit`` is None for never.
+    """
+    __traceback_hide__ = True
+    if waiting.kind != Kind.CELERY_TASK:
+        return False
+    message = Message(id=waiting.message_id, topic=waiting.topic, body=json.dumps(waiting.payload))
+    try:
+        expires = stored_call(message).expires
+    except EncryptionError:  # It may never be sent either.
+        return True
+    if expires is None:
+        return False
+    due = as_utc(waiting.available_at)
+    return limit is None or expires < limit or (expires <= due and not is_parked_time(due))
+
+
+@lru_cache(maxsize=1024)
+def topic_of_task(task: str) -> str:
+    """Return the outbox topic for calls of the named task.
+
+    The topic is the prefix ``CELERY_TASKS`` followed by the task's name, adjusted to be valid.
+    """
+    return fitting_topic(CELERY_TASKS, task)
+
+
+def _searchable(topic: str, task_id: Any) -> str:
+    """Return the task id for the ``correlation_id`` column, or "" if the id does not fit there."""
+    try:
+        return identifier_of(topic, "correlation_id", task_id)
+    except InvalidIdentifier:
+        return ""
+
+
+def _moment(written: Any) -> datetime | None:
+    """Parse a timestamp in a task message in the same way as a Celery worker."""
+    moment = maybe_iso8601(written)
+    return None if moment is None else maybe_make_aware(moment)
+
+
+# Reading a task call from the outbox.
+
+
+@dataclass(frozen=True, slots=True)
+class StoredCall:
+    """A Celery task message that was read from the outbox."""
+
+    exchange: str
+    routing_key: str
+    queue: str | None
+    """The name of the queue that Celery would have declared before sending, if the app's settings
+    define that queue. Otherwise None.
+    """
+    is_mandatory: bool
+    """Whether the message must reach a queue. It is false for a broadcast, which may reach none."""
+    expires: datetime | None
+    headers: dict[str, Any] = field(repr=False)
+    properties: dict[str, Any] = field(repr=False)
+    body: bytes = field(repr=False)
+    sent_event: dict[str, Any] | None = field(default=None, repr=False)
+    """The fields of Celery's ``task-sent`` event, if ``task_send_sent_event`` is on."""
+    declare: str = ""
+    """The definitions, as JSON text, of queues and exchanges that the caller passed to
+    ``apply_async`` and that are not in the app's settings. The relay declares them.
+    """
+
+    def arguments(self) -> dict[str, Any]:
+        """Return the ``args`` and ``kwargs``, to show them to an operator.
+
+        Only JSON is decoded, because unpickling could run code. For any other serializer, return
+        the texts that Celery has made for its logs.
+        """
+        __traceback_hide__ = True
+        if self.properties.get("content_type") != JSON_CONTENT_TYPE:
+            return {name: self.headers[f"{name}repr"] for name in ("args", "kwargs")}
+        method = self.headers.get("compression")
+        body = read_json((decompress(self.body, method) if method else self.body).decode())
+        args, kwargs = (body["args"], body["kwargs"]) if isinstance(body, dict) else body[:2]
+        return {"args": args, "kwargs": kwargs}
+
+
+def stored_call(message: Message) -> StoredCall:
+    """Read the Celery task message from an outbox message, decrypting it if necessary.
+
+    Raise ``EncryptionError`` if the call is encrypted and cannot be decrypted.
+    """
+    __traceback_hide__ = True
+    payload = read_json(message.body)
+    text = payload["call"]
+    if is_wrapper(text):
+        text = read_json(
+            open_member(
+                text[WRAPPER],
+                keyring=keyring(),
+                topic=message.topic,
+                message_id=message.id,
+                pointer="/call",
+            )
+        )
+    call = json.loads(text)
+    return StoredCall(
+        **{
+            **call,
+            "queue": payload["queue"],
+            "declare": payload.get("declare", ""),
+            "expires": _moment(call["expires"]),
+            "headers": {**message.headers, **call["headers"]},
+            "body": base64.b64decode(call["body"]),
+        }
+    )

@@ -1,0 +1,45 @@
+"""A Celery worker extension that moves dead letters from the broker into the database."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+from typing import Any, Final
+
+from celery import bootsteps
+from django.utils.module_loading import import_string
+
+from django_outbox.brokers.celery.redis_dead_letters import RedisDeadLetters, keeps_dead_letters
+
+#: Imported by name, because it belongs to a higher layer of this package.
+_MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
+_STOP: Final = "django_outbox.runtime.stop.Stop"
+
+
+class MovesDeadLetters(bootsteps.StartStopStep):
+    """A Celery bootstep that moves dead letters from the broker into the database.
+
+    The work is done by a thread of the worker's main process, and only if the setting
+    ``DEAD_LETTERS_IN`` is ``"table"``.
+    """
+
+    requires = ("celery.worker.components:Pool",)
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        self._running = ExitStack()
+
+    def start(self, worker: Any) -> None:
+        stop = import_string(_STOP)()
+        self._running.callback(stop.close)
+        on_redis = None
+        if keeps_dead_letters(worker.app):
+            store = self._running.enter_context(closing(RedisDeadLetters([worker.app])))
+            # An operator can add queues while the worker runs.
+            on_redis = store, lambda: list(worker.app.amqp.queues.consume_from)
+        self._running.enter_context(import_string(_MOVING)(stop, on_redis))
+
+    def stop(self, worker: Any) -> None:
+        self._running.close()
+
+    def terminate(self, parent: Any) -> None:
+        self._running.close()

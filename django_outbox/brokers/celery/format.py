@@ -1,0 +1,213 @@
+"""Conversion between events and Celery task messages (protocol 2), without importing Celery.
+
+The task's only argument is the CloudEvent in structured JSON form. The headers contain the fields
+that Celery needs, and the same CloudEvents attributes as an AMQP message. See
+https://docs.celeryq.dev/en/stable/internals/protocol.html
+"""
+
+from __future__ import annotations
+
+import base64
+import json
+from collections.abc import Mapping
+from dataclasses import dataclass, field
+from typing import Any, Final, TypeGuard
+
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages import JSON_CONTENT_TYPE, Message
+from django_outbox.messages.amqp import received_headers, to_amqp
+from django_outbox.messages.cloudevents import (
+    message_from,
+    message_from_structured,
+    payload_text,
+    split_headers,
+    structured_text,
+)
+from django_outbox.messages.routing import matches
+
+#: The placeholders that Celery logs, stores and displays instead of the real arguments.
+ARGS_REPR: Final = "(<CloudEvent>,)"
+KWARGS_REPR: Final = "{}"
+CONTENT_ENCODING: Final = "utf-8"
+#: The prefix that is added to a custom header whose name Celery reserves.
+MOVED_PREFIX: Final = "outbox-header-"
+
+_EMBED: Final = '{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
+#: The header names that Celery reserves. Celery copies every header to an attribute of
+#: ``task.request``, so these include the attributes and methods of that object.
+_CELERYS_NAMES: Final = frozenset(
+    {
+        "args",
+        "argsrepr",
+        "as_execution_options",
+        "called_directly",
+        "callbacks",
+        "chain",
+        "children",
+        "chord",
+        "clear",
+        "compression",
+        "correlation_id",
+        "delivery_info",
+        "errbacks",
+        "eta",
+        "expires",
+        "get",
+        "group",
+        "group_index",
+        "headers",
+        "hostname",
+        "id",
+        "ignore_result",
+        "is_eager",
+        "kwargs",
+        "kwargsrepr",
+        "lang",
+        "logfile",
+        "loglevel",
+        "meth",
+        "origin",
+        "parent_id",
+        "properties",
+        "redelivered",
+        "replaced_task_nesting",
+        "reply_to",
+        "retries",
+        "root_id",
+        "shadow",
+        "soft_time_limit",
+        "stamped_headers",
+        "stamps",
+        "task",
+        "taskset",
+        "time_limit",
+        "timelimit",
+        "update",
+        "utc",
+    }
+)
+
+
+@dataclass(frozen=True, slots=True)
+class TaskMessage:
+    """A Celery task message that is ready to send, with its body as JSON text."""
+
+    headers: Mapping[str, Any] = field(repr=False)
+    body: str = field(repr=False)
+    correlation_id: str
+    content_type: str = JSON_CONTENT_TYPE
+    content_encoding: str = CONTENT_ENCODING
+
+
+def task_for(tasks: Mapping[str, str], topic: str) -> str | None:
+    """Return the name of the task that handles the topic, or None if there is none.
+
+    ``tasks`` maps topic patterns to task names. The first matching pattern is used.
+    """
+    return next((task for pattern, task in tasks.items() if matches(pattern, topic)), None)
+
+
+def to_celery(message: Message, task: str) -> TaskMessage:
+    """Convert the message to a task message for the named task. The task id is the message id."""
+    task_id = str(message.id)
+    headers: dict[str, Any] = {
+        _moved(name): value for name, value in to_amqp(message).headers.items()
+    }
+    headers |= {
+        "lang": "py",
+        "task": task,
+        "id": task_id,
+        "root_id": task_id,
+        "parent_id": None,
+        "group": None,
+        "retries": 0,
+        "argsrepr": ARGS_REPR,
+        "kwargsrepr": KWARGS_REPR,
+        "origin": "django_outbox",
+    }
+    return TaskMessage(
+        headers=headers, body=f"[[{event_text(message)}],{{}},{_EMBED}]", correlation_id=task_id
+    )
+
+
+def event_text(message: Message) -> str:
+    """Return the event as JSON text, for use as the task's argument.
+
+    kombu treats a JSON object with exactly the keys ``__type__`` and ``__value__`` as an encoded
+    Python value, and a worker discards the message if it does not know the type. A payload that may
+    contain such an object is therefore sent as ``data_base64``.
+    """
+    if '"__type__"' not in message.body:
+        return structured_text(message)
+    event = json.loads(structured_text(message))
+    del event["data"]
+    event["data_base64"] = base64.b64encode(message.body.encode()).decode()
+    return json.dumps(event, ensure_ascii=False, separators=(",", ":"))
+
+
+def from_celery(
+    argument: object,
+    *,
+    headers: Mapping[str, Any] | None,
+    task_id: str,
+    task: str,
+    attempt: int = 1,
+) -> Message:
+    """Convert a task's argument and headers to a ``Message``, or raise ``MalformedMessage``.
+
+    The event id comes from the headers, or else from the event, or else from the task id. An
+    argument that is not a CloudEvent is used as the payload, and the topic then comes from the
+    headers or the task name. This lets the inbox work for tasks called with ``delay(payload)``.
+    """
+    attributes, others = split_headers(headers or {})
+    own = received_headers(
+        {
+            name.removeprefix(MOVED_PREFIX): value
+            for name, value in others.items()
+            if name not in _CELERYS_NAMES
+        }
+    )
+    if isinstance(argument, list) and argument and all(map(_is_event, argument)):
+        raise MalformedMessage("argument", "is a batch of CloudEvents; send each by itself")
+    if _is_event(argument):
+        named = {
+            "id": attributes.get("id") or argument.get("id") or task_id,
+            "source": attributes.get("source") or argument.get("source"),
+        }
+        return message_from_structured({**argument, **named}, own, attempt=attempt)
+    return message_from(
+        {"id": task_id, "type": task, **attributes},
+        payload_text("argument", argument),
+        own,
+        attempt=attempt,
+    )
+
+
+def is_task_message(headers: Mapping[str, Any]) -> bool:
+    """Return whether the headers belong to a Celery task message that contains an event."""
+    return {"task", "ce-id"} <= headers.keys()
+
+
+def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Message:
+    """Convert a raw Celery task message, such as a dead letter, to a ``Message``.
+
+    ``task`` is the task's name, which is the topic if the message names none. Raise
+    ``MalformedMessage`` if the task does not have exactly one positional argument, or if the event
+    is invalid.
+    """
+    try:
+        (argument,), _, _ = json.loads(body)
+    except (ValueError, TypeError):
+        raise MalformedMessage("task", "is not called with one argument, the event") from None
+    return from_celery(argument, headers=headers, task_id="", task=task)
+
+
+def _is_event(argument: object) -> TypeGuard[Mapping[str, Any]]:
+    return isinstance(argument, Mapping) and "specversion" in argument and "type" in argument
+
+
+def _moved(name: str) -> str:
+    # Celery turns headers into attributes, and Python reserves names that start with two
+    # underscores.
+    is_taken = name in _CELERYS_NAMES or name.startswith("__")
+    return f"{MOVED_PREFIX}{name}" if is_taken else name

@@ -1,0 +1,255 @@
+"""The Celery bootsteps that report a worker's state and task results to the dashboard.
+
+The worker's main process writes these heartbeats, because it holds the connection to the broker and
+outlives the pool's processes. A process that has run a task sends the outcome to the main process
+through a datagram socket, which never blocks.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from datetime import timedelta
+from time import monotonic
+from typing import Any, Final
+
+from celery import bootsteps, signals, states
+from celery.exceptions import Retry
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.task import ConsumerMixin
+from django_outbox.brokers.rabbitmq.topology import Binding, topology
+from django_outbox.causes import Cause
+from django_outbox.consumers.activity import Activity, Attempted, Report, attempted
+from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
+from django_outbox.databases import outbox_alias
+from django_outbox.history.recorder import Recorder
+from django_outbox.logs import class_name
+from django_outbox.signals import consumer_failed
+from django_outbox.transports.headers import still_to_wait
+
+_DATAGRAM_BYTES: Final = 8192
+#: The maximum length of a failure's reason. It is short enough to fit into a datagram even if every
+#: character is escaped.
+_REASON_LENGTH: Final = 200
+
+
+class _WorkerActivity(Activity):
+    """The task counts and running times that a Celery worker reports in its heartbeats."""
+
+    def __init__(self) -> None:
+        super().__init__("celery")
+        self.queues: dict[str, str] = {}
+        """Maps a routing key or queue name to the queue name under which tasks are reported."""
+        self.bindings: dict[str, dict[str, bool]] = {}
+        """For each queue, the topic patterns that the worker has tried to bind, and whether it could."""
+        self._running_since: dict[str, float] = {}
+        self._busy_from: float | None = None
+
+    def queue_of(self, routing_key: str | None) -> str:
+        """Return the name of the queue that a task with this routing key came from.
+
+        Celery does not report the queue. For an unknown routing key, return the worker's first
+        queue, or ``"celery"`` if no queue is known yet.
+        """
+        return self.queues.get(routing_key or "") or next(iter(self.queues.values()), "celery")
+
+    def reports(self) -> list[Report]:
+        """Return the heartbeat data for each queue and task: counts and current running times."""
+        now = monotonic()
+        running, waiting = compat.running_and_waiting()
+        self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
+        self._busy_from = (self._busy_from or now) if waiting else None
+        longest: dict[tuple[str, str], dict[str, Any]] = {}
+        for request in sorted(running, key=lambda each: -self._running_since[each.id]):
+            key = self.queue_of(request.delivery_info.get("routing_key")), _name_of(request.task)
+            task, retries = request.task, request.request_dict.get("retries")
+            limits = (*request.time_limits, task.time_limit, task.soft_time_limit)
+            longest[key] = {
+                "running": longest.get(key, {}).get("running", 0) + 1,
+                "running_for": round(now - self._running_since[request.id], 3),
+                "running_message": _message_of(task, request.id, request.args, retries),
+                "time_limit": next(filter(None, limits), None),
+            }
+            self.subscribe(*key)
+        return [
+            replace(
+                each,
+                **longest.get((each.queue, each.consumer), {}),
+                busy_for=round(now - (self._busy_from or now), 3),
+                wait=None,
+                bindings={} if each.consumer else self.bindings.get(each.queue, {}),
+            )
+            for each in super().reports()
+        ]
+
+
+def _note_start(task: Any, **kwargs: Any) -> None:
+    task.request.outbox_began = monotonic()
+
+
+def _name_of(task: Any) -> str:
+    return str(getattr(task, "consumer_name", "") or task.name)
+
+
+def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted | None:
+    """Return the event that a consumer task is called with, or None for any other task."""
+    if not isinstance(task, ConsumerMixin):
+        return None
+    event = args[0] if args and isinstance(args[0], dict) else {}
+    topic = event.get("type") if "specversion" in event else None
+    attempt = retries + 1 if isinstance(retries, int) else 1
+    return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
+
+
+def _datagram_pair() -> tuple[socket.socket, socket.socket]:
+    """Return two connected datagram sockets. Windows has them only for UDP."""
+    if hasattr(socket, "AF_UNIX"):
+        return socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
+    reading, writing = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
+    reading.bind(("127.0.0.1", 0))
+    writing.connect(reading.getsockname())
+    reading.connect(writing.getsockname())
+    return reading, writing
+
+
+class SendsHeartbeats(bootsteps.StartStopStep):
+    """A Celery bootstep that sends the worker's heartbeats, with counts of task outcomes."""
+
+    requires = ("celery.worker.components:Pool",)
+
+    def __init__(self, worker: Any, **kwargs: Any) -> None:
+        super().__init__(worker, **kwargs)
+        self._running = ExitStack()
+        self._failure = threading.local()
+
+    def create(self, worker: Any) -> None:
+        """Set up the socket through which pool processes report the outcome of each task.
+
+        This runs before the pool starts, so that its processes inherit the socket and the signal
+        receivers.
+        """
+        self._activity = worker.outbox_activity = _WorkerActivity()
+        self._reading, self._writing = _datagram_pair()
+        self._reading.settimeout(None)  # The project may have set a default timeout.
+        self._running.enter_context(self._writing).setblocking(False)
+        consumer_failed.connect(self._note_failure)
+        signals.task_prerun.connect(_note_start)
+        self._running.callback(signals.task_prerun.disconnect, _note_start)
+        signals.task_postrun.connect(self._send_result)
+        self._running.callback(consumer_failed.disconnect, self._note_failure)
+        self._running.callback(signals.task_postrun.disconnect, self._send_result)
+
+    def start(self, worker: Any) -> None:
+        self._running.enter_context(heartbeat(self._activity))
+        self._recorder = Recorder(outbox_alias())
+        self._running.enter_context(self._recorder.running())
+        counting = threading.Thread(target=self._count_results, name="outbox results", daemon=True)
+        counting.start()
+        self._running.callback(counting.join, 1)
+        self._running.callback(self._send, None)
+
+    def stop(self, worker: Any) -> None:
+        self._running.close()
+
+    def terminate(self, worker: Any) -> None:
+        self._running.close()
+
+    def _note_failure(self, failed: Failed, **kwargs: Any) -> None:
+        self._failure.found = failed.cause, failed.reason[:_REASON_LENGTH]
+
+    def _send_result(self, task: Any, state: str | None, retval: Any, **kwargs: Any) -> None:
+        failure = vars(self._failure).pop("found", None)
+        request = task.request
+        # A task that only waits for the next part of a long delay has made no attempt.
+        if request.is_eager or state == states.IGNORED or still_to_wait(request.headers or {}):
+            return
+        decided = getattr(request, "outbox_disposition", None)
+        delay: object = retval.when if isinstance(retval, Retry) else None
+        if state == states.SUCCESS:
+            failure = None, ""
+        elif decided and not isinstance(decided, Ack):
+            failure = decided.cause, decided.reason[:_REASON_LENGTH]
+            if isinstance(decided, RetryLater | Postpone):
+                delay = decided.delay.total_seconds()
+        cause, error = failure or (
+            Cause.RAISED,
+            class_name(retval) if isinstance(retval, BaseException) else "",
+        )
+        routing_key = (request.delivery_info or {}).get("routing_key")
+        message = _message_of(task, request.id, request.args, request.retries)
+        is_skipped = decided is not None and not has_run(decided)
+        seconds = None if is_skipped else monotonic() - request.outbox_began
+        self._send([routing_key, _name_of(task), cause, error, message, delay, seconds])
+
+    def _send(self, result: list[Any] | None) -> None:
+        with suppress(OSError):  # If the buffer is full, this result is not counted.
+            self._writing.send(json.dumps(result, default=str).encode())
+
+    def _count_results(self) -> None:
+        with self._reading:
+            while result := json.loads(self._reading.recv(_DATAGRAM_BYTES)):
+                routing_key, name, cause, error, message, delay, seconds = result
+                if seconds is not None:
+                    self._recorder.add_running_time(name, "", seconds)
+                queue = self._activity.queue_of(routing_key)
+                self._activity.count(queue, name, cause, error)
+                if message and isinstance(delay, int | float):
+                    again = RetryLater(timedelta(seconds=delay), error, cause)
+                    self._activity.expect_again((queue, name), Attempted(*message), again)
+                elif message:
+                    self._activity.finish((queue, name), message[0])
+                if cause != Cause.HANDLER_POSTPONED:
+                    self._recorder.add_attempt(queue, name, has_failed=cause is not None)
+
+
+class ReportsConnection(bootsteps.StartStopStep):
+    """A Celery bootstep that records for the heartbeat whether the broker is connected.
+
+    Celery starts it whenever the worker connects, and stops it whenever the connection is lost. The
+    first time, it also binds the topics that ``OUTBOX["TOPOLOGY"]`` lists for the worker's queues.
+    """
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def start(self, consumer: Any) -> None:
+        if activity := _activity_of(consumer):
+            queues = consumer.app.amqp.queues.consume_from.values()
+            # The partitions of a queue in OUTBOX["TOPOLOGY"] are reported as one queue.
+            names = {each.name: topology().work_queue(each.name).name for each in queues}
+            activity.queues = {each.routing_key: names[each.name] for each in queues} | names
+            for name in names.values():
+                activity.subscribe(name, "")
+                if (
+                    name not in activity.bindings
+                    and consumer.conninfo.transport.driver_type == "amqp"
+                ):
+                    wanted = topology().topic_bindings(topology().work_queue(name))
+                    activity.bindings[name] = {
+                        each.key: _bind(consumer.connection, each) for each in wanted
+                    }
+            activity.set_connected(True)
+
+    def stop(self, consumer: Any) -> None:
+        if activity := _activity_of(consumer):
+            activity.set_connected(False)
+
+
+def _bind(connection: Any, binding: Binding) -> bool:
+    """Declare the binding, and return whether RabbitMQ has accepted it."""
+    # A refusal closes the channel, so the worker's own channel must not be used.
+    with connection.channel() as channel:
+        bind = channel.exchange_bind if binding.to_exchange else channel.queue_bind
+        try:
+            bind(binding.destination, binding.source, binding.key)
+        except connection.channel_errors:
+            return False
+    return True
+
+
+def _activity_of(consumer: Any) -> _WorkerActivity | None:
+    return getattr(consumer.controller, "outbox_activity", None)

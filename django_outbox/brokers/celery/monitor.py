@@ -1,0 +1,120 @@
+"""Read the length of Celery's queues through kombu, over a connection that stays open."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any, Final
+
+from celery import current_app
+from celery.app.utils import find_app
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.queues import added
+from django_outbox.brokers.celery.redis_dead_letters import dead_letter_queue_of, keeps_dead_letters
+from django_outbox.conf import outbox_settings
+from django_outbox.logs import class_name
+from django_outbox.messages.routing import CELERY_TASKS
+from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
+
+#: The timeout in seconds for connecting and for each answer.
+_TIMEOUT: Final = 5.0
+
+
+def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> CeleryMonitor | None:
+    """Return an object that reads the lengths of Celery's queues, or None if none can be read.
+
+    ``of_workers`` names the queues that workers have reported. If there are none and task calls go
+    through the outbox, the app's configured queues are used. The queues in ``known`` are left out,
+    because another monitor reads them. The result is None if no queue is left, or if the app has no
+    broker or runs tasks eagerly.
+    """
+    publishers = outbox_settings().publishers
+    names, app = set(of_workers), current_app
+    if CELERY_TASKS in publishers:
+        app = publishers[CELERY_TASKS].options["APP"]
+        if not names:
+            names.update(app.amqp.queues)
+    elif names:
+        paths = (each.options.get("APP") for each in publishers.values())
+        app = next((find_app(path) for path in paths if isinstance(path, str)), app)
+    # Without a URL, Celery would try a RabbitMQ on this host.
+    if not names or not (app.conf.broker_read_url and not app.conf.task_always_eager):
+        return None
+    # No worker reports a queue of consumer tasks if the option -Q of every worker omits it.
+    needed = {name for each, changes in added.items() if each == app for name in changes.needed}
+    names = (names | needed).difference(known)
+    return CeleryMonitor(app, sorted(names), needed.difference(of_workers)) if names else None
+
+
+class CeleryMonitor:
+    """Reads how many tasks are waiting in each queue of a Celery app, for monitoring.
+
+    Tasks that a worker has prefetched, including retries with a countdown, are not counted.
+    """
+
+    transport = "celery"
+
+    def __init__(self, app: Any, names: list[str], unread: Collection[str] = ()) -> None:
+        self._app = app
+        self._connection: Any = None
+        has_lists = keeps_dead_letters(app)
+        self.queues = [
+            QueueDepth(
+                name,
+                dead_letter_queue_of(name) if has_lists else "",
+                attached=0 if name in unread else None,
+            )
+            for name in names
+        ]
+
+    def read(self) -> list[QueueDepth]:
+        """Return each queue's number of waiting tasks and, on RabbitMQ, of consumers.
+
+        Raise ``BrokerUnavailable`` if the broker cannot be queried.
+        """
+        if self._connection is not None:
+            # The broker may have closed an idle connection, which says nothing about its state now.
+            with suppress(Exception):
+                return [self._depth(each) for each in self.queues]
+            self.close()
+        try:
+            timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
+            self._connection = self._app.connection_for_read(
+                connect_timeout=_TIMEOUT,
+                heartbeat=0,
+                transport_options=dict.fromkeys(timeouts, _TIMEOUT),
+            )
+            self._connection.connect()
+            return [self._depth(each) for each in self.queues]
+        except (
+            Exception
+        ) as error:  # Each kombu transport raises its own errors, which may quote the URL.
+            self.close()
+            raise BrokerUnavailable(f"Celery's broker raised {class_name(error)}") from None
+
+    def close(self) -> None:
+        """Close the connection."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            with suppress(Exception):
+                connection.release()
+
+    def _depth(self, queue: QueueDepth) -> QueueDepth:
+        channel = self._connection.default_channel
+        if queue.dead_letter_queue:
+            client, prefix = compat.redis_client(channel)
+            queue = replace(queue, dead=client.llen(prefix + queue.dead_letter_queue))
+        is_amqp = self._connection.transport.driver_type == "amqp"
+        try:
+            # RabbitMQ reopens the channel if the queue is missing. On Redis, a channel is a connection.
+            found = channel.queue_declare(queue.name, passive=True)
+        except self._connection.channel_errors as error:
+            if str(getattr(error, "reply_code", "")) != "404":
+                raise
+            # Redis deletes a list when it becomes empty, and Celery creates a queue when it first uses it.
+            return replace(queue, backlog=0, attached=0 if is_amqp else queue.attached)
+        # Only RabbitMQ knows its consumers. Other transports always report 0.
+        attached = found.consumer_count if is_amqp else queue.attached
+        return replace(queue, backlog=found.message_count, attached=attached)

@@ -1,0 +1,572 @@
+"""``CeleryPublisher``, which sends each event as a Celery task message.
+
+Tasks are addressed by name and never imported, so the producer and the workers do not have to share
+code. On RabbitMQ, task messages are sent like events, with publisher confirms and the mandatory
+flag. On other brokers, they are sent through kombu.
+"""
+
+from __future__ import annotations
+
+import os
+import ssl
+import threading
+from abc import ABC, abstractmethod
+from collections import defaultdict
+from collections.abc import Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from datetime import timedelta
+from functools import cached_property
+from time import monotonic
+from typing import Any, ClassVar, Final
+from urllib.parse import quote
+
+from celery import Celery
+from celery.app.utils import find_app
+from kombu import Connection
+from kombu.common import maybe_declare
+from kombu.utils.url import parse_url
+
+from django_outbox.brokers.celery.calls import encoded
+from django_outbox.brokers.celery.declarations import Entity
+from django_outbox.brokers.celery.format import task_for, to_celery
+from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
+from django_outbox.brokers.rabbitmq.options import (
+    CONNECTION_KEYS,
+    host_and_port,
+    read_connection_options,
+)
+from django_outbox.brokers.rabbitmq.publisher import (
+    DEFAULT_CONFIRM_TIMEOUT,
+    ConfirmingPublisher,
+    RabbitMQOptions,
+)
+from django_outbox.causes import Cause
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    flag,
+    seconds,
+    settings_error,
+    text,
+)
+from django_outbox.exceptions import UnsendableMessage
+from django_outbox.messages import Message
+from django_outbox.messages.amqp import PERSISTENT
+from django_outbox.messages.routing import pattern_regex
+from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
+
+# Parsing and validating the options of the Celery publisher.
+
+_KEYS: Final = CONNECTION_KEYS | {
+    "APP",
+    "TASKS",
+    "QUEUE",
+    "EXCHANGE",
+    "ROUTING_KEY",
+    "MANDATORY",
+    "CONFIRM_TIMEOUT",
+}
+_TASKS_HINT: Final = (
+    'For example: {"invoice.*": "ledger.tasks.book_invoice"}. The first matching pattern is used.'
+)
+
+
+@dataclass(frozen=True, slots=True)
+class CeleryOptions:
+    """The parsed options of one Celery publisher."""
+
+    tasks: Mapping[str, str]
+    """Maps topic patterns to task names. The first matching pattern is used."""
+    app: str | Celery = ""
+    """The Celery app, or its import path, whose broker and routing are used. If it is empty,
+    ``connection`` is used instead.
+    """
+    connection: Mapping[str, Any] = field(default_factory=dict, repr=False)
+    """The connection options from the settings, not yet parsed."""
+    queue: str = ""
+    exchange: str = ""
+    routing_key: str = ""
+    """The routing key to use with ``exchange``. If it is empty, the message's topic is used."""
+    mandatory: bool = True
+    confirm_timeout: float = DEFAULT_CONFIRM_TIMEOUT.total_seconds()
+    """How many seconds to wait for the broker to confirm the messages."""
+
+
+def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions, list[Problem]]:
+    """Return the parsed options, and a (problem, hint) pair for each error in them."""
+    where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
+    reader = SettingsReader(options, where)
+    nothing: Mapping[str, str] = {}
+    read = CeleryOptions(
+        tasks=reader.read("TASKS", _tasks, nothing, required=_TASKS_HINT),
+        app=reader.read("APP", text, ""),
+        connection={key: value for key, value in options.items() if key in CONNECTION_KEYS},
+        queue=reader.read("QUEUE", text, ""),
+        exchange=reader.read("EXCHANGE", text, ""),
+        routing_key=reader.read("ROUTING_KEY", text, ""),
+        mandatory=reader.read("MANDATORY", flag, True),
+        confirm_timeout=reader.read(
+            "CONFIRM_TIMEOUT", seconds, DEFAULT_CONFIRM_TIMEOUT.total_seconds()
+        ),
+    )
+    reader.find_unknown(_KEYS)
+    _find_contradictions(reader, read)
+    if not read.app:
+        reader.problems += read_connection_options(read.connection, where)[1]
+    return read, reader.problems
+
+
+def _find_contradictions(reader: SettingsReader, read: CeleryOptions) -> None:
+    if read.app and read.connection:
+        reader.add(
+            f"{reader.where} has both 'APP' and {sorted(read.connection)[0]!r}.",
+            "Remove one of them. With APP, the connection settings of the Celery app are used.",
+        )
+    if read.queue and read.exchange:
+        reader.add(
+            f"{reader.where} has both 'QUEUE' and 'EXCHANGE'.",
+            "Keep QUEUE to send directly to a queue, or EXCHANGE to route by the routing key.",
+        )
+    if not read.app and not read.queue and not read.exchange:
+        reader.add(
+            f"{reader.where} does not say where tasks go.",
+            "Set QUEUE to the queue that the workers read, or set EXCHANGE.",
+        )
+
+
+def _tasks(value: Any) -> Mapping[str, str]:
+    if not isinstance(value, Mapping) or not value:
+        raise WrongValue("must be a dict that maps topic patterns to task names.", _TASKS_HINT)
+    for pattern, task in value.items():
+        if not isinstance(task, str) or not task:
+            raise WrongValue("contains a task name that is empty or is not a string.", _TASKS_HINT)
+        try:
+            pattern_regex(pattern if isinstance(pattern, str) else "")
+        except ValueError as error:
+            raise WrongValue(f"is wrong: {error}") from None
+    return dict(value)
+
+
+# Routing task messages, by the publisher's options or else by the Celery app's routes.
+
+
+@dataclass(frozen=True, slots=True)
+class TaskRoute:
+    """The exchange and routing key to which a task message is sent."""
+
+    exchange: str
+    routing_key: str
+    declare: tuple[Entity, ...] = ()
+    """The queues and exchanges to declare before a message is sent through kombu, as Celery does."""
+
+
+@dataclass(frozen=True, slots=True)
+class TaskCall:
+    """A task message with its exchange and routing key, ready to be sent."""
+
+    message: Message
+    """The outbox message from which the task message was built."""
+    address: TaskRoute
+    headers: Mapping[str, Any] = field(repr=False)
+    properties: Mapping[str, Any] = field(repr=False)
+    """The message properties, under their AMQP names."""
+    body: bytes = field(repr=False)
+    is_mandatory: bool = True
+    """Whether publishing fails if no queue receives the message."""
+
+
+def speaks_amqp(app: Celery) -> bool:
+    """Return whether the app's broker is RabbitMQ."""
+    return bool(app.connection_for_write().transport.driver_type == "amqp")
+
+
+def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str) -> TaskRoute:
+    """Return the exchange and routing key with which an event is sent to the named task.
+
+    The publisher's ``EXCHANGE`` or ``QUEUE`` option decides, or else the routes of the Celery app.
+    The event's ``topic`` is the default routing key for ``EXCHANGE``. Celery raises
+    ``QueueNotFound`` if the app does not know the queue and may not create missing queues.
+    """
+    if options.exchange:
+        return TaskRoute(options.exchange, options.routing_key or topic)
+    if app is None:
+        return TaskRoute("", options.queue)
+    route = app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
+    queue: Any = route.get("queue")
+    exchange, key = route.get("exchange"), route.get("routing_key")
+    kind = getattr(getattr(queue, "exchange", None), "type", None) or "direct"
+    if queue is not None and kind == "direct" and not (exchange and key):
+        return TaskRoute("", queue.name, (queue,))
+    if exchange is None:
+        exchange, key = queue.exchange.name, key or queue.routing_key
+    return TaskRoute(exchange or "", key or "", () if queue is None else (queue,))
+
+
+def connection_options(app: Celery) -> dict[str, Any]:
+    """Convert the app's RabbitMQ connection settings to the format of ``OUTBOX["PUBLISHERS"]``."""
+    connection = app.connection_for_write()
+    tls = connection.ssl or connection.transport_cls == "amqps"
+    # Connection.as_uri() is of no use here, because it percent-encodes an IPv6 address.
+    brokers = [parse_url(url) for url in connection.alt] or [connection.info()]
+    options: dict[str, Any] = {"URL": [_url(parts, tls=bool(tls)) for parts in brokers]}
+    if isinstance(connection.ssl, dict):
+        named = {"ca": "ca_certs", "cert": "certfile", "key": "keyfile"}
+        files = {ours: connection.ssl.get(theirs) for ours, theirs in named.items()}
+        options["TLS"] = {name: path for name, path in files.items() if path}
+        options["TLS"]["verify"] = connection.ssl.get("cert_reqs") != ssl.CERT_NONE
+    return options
+
+
+def _url(parts: Mapping[str, Any], *, tls: bool) -> str:
+    """Build an AMQP URL from kombu's connection parameters."""
+    secret = parts["password"]() if callable(parts["password"]) else parts["password"]
+    user = quote(parts["userid"] or "guest", safe="")
+    password = quote(secret or "guest", safe="")
+    vhost = quote(parts["virtual_host"] or "/", safe="")
+    port = parts["port"] or (5671 if tls else 5672)
+    host = quote((parts["hostname"] or "localhost").strip("[]"), safe=":")
+    return f"amqp{'s' * tls}://{user}:{password}@{host_and_port(host, port)}/{vhost}"
+
+
+# Sending task messages through kombu, for brokers other than RabbitMQ.
+
+#: The timeout for opening a connection, in seconds.
+_CONNECT_TIMEOUT: Final = 4
+#: The Redis errors that affect only one queue. All other errors (full, read-only, missing replicas,
+#: failing over) mean that the whole server is unavailable.
+_QUEUE_ERRORS: Final = frozenset({"WRONGTYPE", "NoPermissionError"})
+#: The message properties that a kombu channel takes as separate arguments.
+_KOMBU_PARAMETERS: Final = ("priority", "content_type", "content_encoding")
+
+
+class KombuTaskSender:
+    """Sends task messages through kombu one at a time, and treats each completed send as confirmed.
+
+    Brokers such as Redis offer no stronger confirmation. If they crash, they lose the messages that
+    they have not written to disk. See docs/howto/celery.md.
+    """
+
+    def __init__(self, app: Celery, timeout: float) -> None:
+        """Create a sender whose ``publish`` sends for at most ``timeout`` seconds.
+
+        New sends start only in the first half of that time, so that the last one can finish.
+        """
+        self._app = app
+        self._timeout = timeout / 2
+        self._lock = threading.Lock()
+        self._connection: Connection | None = None
+        self._pid = 0
+
+    @property
+    def longest_publish(self) -> float:
+        """Return the maximum duration of ``publish`` in seconds, including a reconnect."""
+        return 2 * self._timeout + 2 * _CONNECT_TIMEOUT
+
+    def publish(self, calls: Sequence[TaskCall]) -> list[Receipt]:
+        """Send the task messages in order, and return a receipt for each.
+
+        Sending stops early if the broker goes down or time runs out. The remaining messages then
+        have the outcome ``BROKER_DOWN`` or ``NOT_SENT``, respectively.
+        """
+        receipts: list[Receipt] = []
+        ends = monotonic() + self._timeout
+        outcome, reason = (
+            Outcome.NOT_SENT,
+            "the broker was too slow to send the whole batch in time",
+        )
+        with self._lock:
+            for call in calls:
+                if monotonic() > ends:
+                    break
+                receipts.append(self._send(call))
+                if receipts[-1].outcome is Outcome.BROKER_DOWN:
+                    outcome, reason = Outcome.BROKER_DOWN, receipts[-1].reason
+                    break
+        left = calls[len(receipts) :]
+        return receipts + [Receipt(call.message.id, outcome, reason) for call in left]
+
+    def probe(self) -> str:
+        """Test the connection to the broker. Return an empty string on success, or else the reason."""
+        with self._lock:
+            self._drop()
+            try:
+                self._open()
+            except Exception as error:  # Each kombu transport raises its own errors.
+                return _outage_reason(error)
+            finally:
+                self._drop()
+        return ""
+
+    def close(self) -> None:
+        """Close the connection to the broker."""
+        with self._lock:
+            self._drop()
+
+    def _send(self, call: TaskCall) -> Receipt:
+        message, address = call.message, call.address
+        try:
+            connection = self._open()
+        except Exception as error:
+            return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
+        try:
+            channel: Any = connection.default_channel  # The type stubs lack its methods.
+            for entity in address.declare:
+                maybe_declare(entity, channel)
+            others = dict(call.properties)
+            properties = {name: others.pop(name, None) for name in _KOMBU_PARAMETERS}
+            channel.basic_publish(
+                channel.prepare_message(
+                    call.body, headers=dict(call.headers), properties=others, **properties
+                ),
+                exchange=address.exchange,
+                routing_key=address.routing_key,
+            )
+        except Exception as error:  # Each kombu transport raises its own errors.
+            self._drop()
+            down: Any = (*connection.connection_errors, OSError)
+            if isinstance(error, down):
+                return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
+            if isinstance(error, connection.channel_errors) and not _QUEUE_ERRORS & _error_codes(
+                error
+            ):
+                reason = f"the broker refuses all messages: {' '.join(sorted(_error_codes(error)))}"
+                return Receipt(message.id, Outcome.BROKER_DOWN, reason)
+            return Receipt(message.id, Outcome.FAILED, f"kombu raised {type(error).__name__}")
+        return Receipt(message.id, Outcome.CONFIRMED)
+
+    def _open(self) -> Connection:
+        if self._pid != os.getpid():
+            self._connection = None  # After a fork, the connection belongs to the parent process.
+        if self._connection is None:
+            timeouts = {
+                "socket_timeout": self._timeout,
+                "socket_connect_timeout": _CONNECT_TIMEOUT,
+                "max_retries": 1,
+            }
+            connection = self._app.connection_for_write(
+                connect_timeout=_CONNECT_TIMEOUT, transport_options=timeouts
+            )
+            connection.ensure_connection(max_retries=1, timeout=_CONNECT_TIMEOUT)
+            self._connection, self._pid = connection, os.getpid()
+        return self._connection
+
+    def _drop(self) -> None:
+        connection, self._connection = self._connection, None
+        if connection is not None and self._pid == os.getpid():
+            with suppress(Exception):
+                connection.release()
+
+
+def _outage_reason(error: Exception) -> str:
+    # Omit the error's text, because some transports include the URL with its password.
+    return f"the broker cannot be reached: {type(error.__cause__ or error).__name__}"
+
+
+def _error_codes(error: Exception) -> set[str]:
+    """Return the error's class name and, if its text contains one, the Redis error code."""
+    # Drop the text before these words, because it contains the command and its values.
+    answer = str(error).rpartition("caused error: ")[2]
+    code = answer.partition(" ")[0]
+    return {type(error).__name__} | ({code} if code.isupper() and code.isalpha() else set())
+
+
+# The publishers. They use the RabbitMQ publisher's confirms on RabbitMQ, and kombu on other
+# brokers.
+
+
+class TaskPublisher(ABC):
+    """The base class for publishers of Celery task messages. Subclasses implement ``call_of``."""
+
+    supports_concurrent_publish: ClassVar[bool] = True
+
+    def __init__(self, alias: str, options: CeleryOptions) -> None:
+        self._alias = alias
+        self._options = options
+        self._lock = threading.RLock()
+        self._senders: dict[tuple[str, bool], ConfirmingPublisher] = {}
+
+    @property
+    def longest_publish(self) -> timedelta:
+        """The maximum duration of ``publish``.
+
+        On RabbitMQ, it is the connection timeout + ``CONFIRM_TIMEOUT`` + 1 s. On other brokers, it
+        is ``CONFIRM_TIMEOUT`` + 8 s.
+        """
+        if self._kombu is not None:
+            return timedelta(seconds=self._kombu.longest_publish)
+        return timedelta(seconds=self._rabbitmq_options.longest_publish)
+
+    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        """Send the messages, and return a receipt for each. Errors are reported in the receipts."""
+        try:
+            return self._publish(messages)
+        except Exception as error:
+            return unexpected_error(self._alias, error, messages)
+
+    def probe(self) -> str:
+        """Check the broker. Return an empty string if it is available, or else the error."""
+        if self._kombu is not None:
+            return self._kombu.probe()
+        return self._sender_for(self._options.exchange, self._options.mandatory).probe()
+
+    def close(self) -> None:
+        """Close the connections. The publisher can still be used afterwards."""
+        with self._lock:
+            senders, self._senders = list(self._senders.values()), {}
+            kombu = self.__dict__.get("_kombu")
+        for sender in senders:
+            sender.close()
+        if kombu is not None:
+            kombu.close()
+
+    @abstractmethod
+    def call_of(self, message: Message) -> TaskCall | Receipt:
+        """Return the task message to send, or a receipt if the message must not be sent."""
+
+    def _publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        receipts: list[Receipt] = []
+        calls: list[TaskCall] = []
+        for message in messages:
+            try:
+                found = self.call_of(message)
+            except UnsendableMessage as error:
+                found = Receipt(message.id, Outcome.REJECTED, str(error))
+            except Exception as error:  # The error affects only this message.
+                reason = f"the message cannot be encoded ({type(error).__name__})"
+                found = Receipt(message.id, Outcome.REJECTED, reason)
+            if isinstance(found, TaskCall):
+                calls.append(found)
+            else:
+                receipts.append(found)
+        if self._kombu is not None:
+            return receipts + self._kombu.publish(calls)
+        groups: defaultdict[tuple[str, bool], list[TaskCall]] = defaultdict(list)
+        for call in calls:
+            groups[call.address.exchange, call.is_mandatory].append(call)
+        if len(groups) < 2:  # This is the usual case.
+            return receipts + [each for group in groups.items() for each in self._send(*group)]
+        # Send the groups in parallel, so that the timeouts of a slow broker do not add up.
+        with ThreadPoolExecutor(len(groups)) as pool:
+            for sent in pool.map(self._send, *zip(*groups.items(), strict=True)):
+                receipts += sent
+        return receipts
+
+    def _send(self, group: tuple[str, bool], calls: Sequence[TaskCall]) -> list[Receipt]:
+        """Send task messages to RabbitMQ, and return their receipts.
+
+        ``group`` is the exchange and the mandatory flag that all of the messages have in common.
+        """
+        outgoing: list[Outgoing] = []
+        receipts: list[Receipt] = []
+        for call in calls:
+            try:
+                outgoing.append(_outgoing(call))
+            except UnsendableMessage as error:
+                receipts.append(Receipt(call.message.id, Outcome.REJECTED, str(error)))
+        try:
+            return receipts + (self._sender_for(*group).send(outgoing) if outgoing else [])
+        except Exception as error:
+            return unexpected_error(self._alias, error, [call.message for call in calls])
+
+    def _sender_for(self, exchange: str, is_mandatory: bool) -> ConfirmingPublisher:
+        """Return the RabbitMQ publisher for this exchange and mandatory flag, creating it if needed.
+
+        Each exchange has its own publisher, because RabbitMQ closes the channel if an exchange is
+        missing.
+        """
+        with self._lock:
+            if (exchange, is_mandatory) not in self._senders:
+                options = replace(self._rabbitmq_options, mandatory=is_mandatory)
+                self._senders[exchange, is_mandatory] = ConfirmingPublisher(self._alias, options)
+            return self._senders[exchange, is_mandatory]
+
+    @cached_property
+    def _app(self) -> Celery | None:
+        app: Any = self._options.app  # The type stubs only allow a path.
+        return find_app(app) if app else None
+
+    @cached_property
+    def _kombu(self) -> KombuTaskSender | None:
+        if self._app is None or speaks_amqp(self._app):
+            return None
+        return KombuTaskSender(self._app, self._options.confirm_timeout)
+
+    @cached_property
+    def _rabbitmq_options(self) -> RabbitMQOptions:
+        raw = self._options.connection if self._app is None else connection_options(self._app)
+        connection, problems = read_connection_options(
+            raw, f"OUTBOX['PUBLISHERS'][{self._alias!r}]"
+        )
+        if connection is None:
+            raise settings_error(problems)
+        return RabbitMQOptions(
+            connection,
+            mandatory=self._options.mandatory,
+            confirm_timeout=self._options.confirm_timeout,
+        )
+
+
+def _outgoing(call: TaskCall) -> Outgoing:
+    """Encode the task message for AMQP, or raise ``UnsendableMessage``."""
+    return Outgoing(
+        call.message.id,
+        call.address.exchange,
+        call.address.routing_key,
+        encoded(call.headers, call.properties),
+        call.body,
+    )
+
+
+class CeleryPublisher(TaskPublisher):
+    """Publishes each event as a Celery task message. See docs/howto/celery.md for the options."""
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        """Parse the options, and raise ``ImproperlyConfiguredOutbox`` listing any invalid ones."""
+        read, problems = read_options(alias, options)
+        if problems:
+            raise settings_error(problems)
+        super().__init__(alias, read)
+
+    @classmethod
+    def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
+        """Return a (problem, hint) pair for each error in the options."""
+        read, problems = read_options(alias, options)
+        if read.app:
+            try:
+                find_app(options["APP"])
+            except Exception as error:  # Importing the project's module can raise anything.
+                where = f"OUTBOX['PUBLISHERS'][{alias!r}]['APP']"
+                problems.append(
+                    (
+                        f"{where} cannot be loaded: {type(error).__name__}.",
+                        "Write the path that `celery -A` takes: 'project.celery:app'.",
+                    )
+                )
+        return problems
+
+    def call_of(self, message: Message) -> TaskCall | Receipt:
+        """Return the task message for the event, or a ``REJECTED`` receipt if it cannot be routed."""
+        task = task_for(self._options.tasks, message.topic)
+        if task is None:
+            reason = "no pattern in TASKS matches its topic"
+            return Receipt(
+                message.id, Outcome.REJECTED, reason, Cause.NO_DESTINATION, is_unroutable=True
+            )
+        try:
+            address = address_of(self._options, self._app, task, message.topic)
+        except Exception as error:  # The project's task routers can raise anything.
+            reason = f"the app's routing of {task!r} raised {type(error).__name__}"
+            return Receipt(message.id, Outcome.REJECTED, reason, is_unroutable=True)
+        call = to_celery(message, task)
+        properties = {
+            "content_type": call.content_type,
+            "content_encoding": call.content_encoding,
+            "correlation_id": call.correlation_id,
+            "delivery_mode": PERSISTENT,
+            "message_id": call.correlation_id,
+        }
+        body = utf8(call.body, "its body")
+        return TaskCall(message, address, call.headers, properties, body, self._options.mandatory)

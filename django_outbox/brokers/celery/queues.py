@@ -1,0 +1,291 @@
+"""Add the queues of consumer tasks to a Celery app.
+
+See docs/decisions/celery-queues.md for what a queue can change for the app's other tasks. This module
+can be imported before Django has its settings.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Callable, Collection, Iterable, Mapping
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
+from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakKeyDictionary
+
+from amqp.exceptions import NotFound
+from celery import Celery, signals
+from celery.app.amqp import AMQP
+from kombu import Exchange, Queue
+
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.pika import quiet_own_connections
+
+if TYPE_CHECKING:
+    from django_outbox.brokers.rabbitmq.topology import Topology
+
+logger = logging.getLogger("django_outbox.contrib.celery")
+
+_TYPE: Final = "x-queue-type"
+
+
+@dataclass(slots=True)
+class AddedQueues:
+    """What this module has changed in the configuration of one app."""
+
+    needed: set[str] = field(default_factory=set)
+    """The queues that the app's workers are meant to know."""
+    on_request: set[str] = field(default_factory=set)
+    """The quorum queues that a worker reads only if its option ``-Q`` names them."""
+    requested: Collection[str] = ()
+    """The queues that ``-Q`` names for the worker in this process."""
+    reads_default: bool = False
+    """Whether the workers read the app's default queue before any queue was added."""
+    imposed_quorum: list[str] = field(default_factory=list)
+    """The quorum queues that ``use_topology_queues`` has added to an app that had none."""
+    former_default: str = ""
+    """The default queue that ``use_topology_queues`` has replaced."""
+
+
+#: The changes to each app. They are made when the app loads its configuration.
+added: WeakKeyDictionary[Celery, AddedQueues] = WeakKeyDictionary()
+
+
+def add_consumer_queue(app: Celery, name: str) -> None:
+    """Make the app's workers read the queue of your consumer tasks beside their usual queues.
+
+    The app's other queues, its default queue and its routes do not change. Call this function at the
+    end of the module that creates the app.
+
+    On RabbitMQ, define the queue in ``OUTBOX["TOPOLOGY"]``. If it is a quorum queue and the app has no
+    other, only a worker that is started with ``-Q name`` reads it, because a quorum queue changes
+    how Celery handles all tasks of a worker.
+
+    :param app: The project's Celery app.
+    :param name: The name of the queue, as in the ``QUEUE`` option of the publisher.
+    :raises ImproperlyConfiguredOutbox: ``name`` is empty or is not a string.
+    """
+    if not (isinstance(name, str) and name):
+        raise ImproperlyConfiguredOutbox(
+            'add_consumer_queue() takes the name of one queue: add_consumer_queue(app, "ledger").'
+        )
+
+    def add() -> None:
+        changes, known = _changes_of(app), configured_queues(app)
+        planned = _topology().queue_of(name) if is_on_rabbitmq(app) else None
+        if planned is None:
+            queues = [] if name in known else [Queue(name, Exchange(name), routing_key=name)]
+            changes.needed.add(name)
+        else:
+            names = planned.names if name == planned.name else (name,)
+            is_hidden = planned.kind == "quorum" and not quorum_queues(known.values())
+            queues = [
+                Queue(
+                    each,
+                    # Celery sends a task straight to a queue that has a direct exchange. It would
+                    # replace a nameless exchange with the app's default, which can have another type.
+                    Exchange(each, no_declare=True),
+                    routing_key=each,
+                    no_declare=True,
+                    queue_arguments=None if is_hidden else {_TYPE: planned.kind},
+                )
+                for each in names
+            ]
+            changes.needed.update(names)
+            changes.on_request.update(names if is_hidden else ())
+        _set_queues(app, list((known | {each.name: each for each in queues}).values()))
+
+    _when_configured(app, add)
+    signals.celeryd_init.connect(_note_requested_queues)
+    signals.worker_init.connect(_prepare_worker)
+
+
+def use_topology_queues(app: Celery, *, default: str = "") -> None:
+    """Add all queues in ``OUTBOX["TOPOLOGY"]`` to the app's ``task_queues`` setting.
+
+    Prefer ``add_consumer_queue``, because this function affects the app's other tasks. Workers stop
+    reading the default queue unless ``task_queues`` lists it, and a quorum queue lets tasks with a
+    ``countdown`` block a worker. System checks report these effects.
+
+    Celery does not create these queues. Create them with the ``outbox_topology`` command.
+
+    :param app: The project's Celery app.
+    :param default: The name of the queue for tasks that have no route. If it is empty, the app's
+        default queue is not changed.
+    :raises ImproperlyConfiguredOutbox: ``default`` is not a queue in ``OUTBOX["TOPOLOGY"]``. If the
+        app is not configured yet, the error is raised when it loads its configuration.
+    """
+
+    def add() -> None:
+        queues = {
+            # Celery must know the queue type, because quorum queues do not support a global
+            # prefetch count.
+            name: Queue(
+                name,
+                Exchange(""),
+                routing_key=name,
+                no_declare=True,
+                queue_arguments={_TYPE: queue.kind},
+            )
+            for queue in _topology().queues
+            for name in queue.names
+        }
+        if default and default not in queues:
+            raise ImproperlyConfiguredOutbox(
+                f"use_topology_queues(default={default!r}): OUTBOX['TOPOLOGY'] has no such queue."
+                " Add the queue there, or correct the name."
+            )
+        changes, conf = _changes_of(app), app.conf
+        changes.needed.update(queues)
+        if not quorum_queues(configured_queues(app).values()):
+            changes.imposed_quorum += quorum_queues(queues.values())
+        known = conf.task_queues or ()
+        if isinstance(known, Mapping):
+            conf.task_queues = {**known, **queues}
+        else:
+            conf.task_queues = [*known, *queues.values()]
+        if default:
+            changes.former_default = conf.task_default_queue
+            conf.task_default_queue = default
+
+    _when_configured(app, add)
+
+
+def configured_queues(app: Celery) -> dict[str, Any]:
+    """Return the queues that a worker without the option ``-Q`` finds in the app's configuration."""
+    # app.amqp.queues is cached, so using it would make Celery ignore later changes of the settings.
+    amqp: Any = AMQP(app)
+    return dict(amqp.Queues(app.conf.task_queues))
+
+
+def quorum_queues(queues: Iterable[Any]) -> list[str]:
+    """Return the names of those kombu queues that Celery treats as quorum queues."""
+    return [each.name for each in queues if (each.queue_arguments or {}).get(_TYPE) == "quorum"]
+
+
+def is_on_rabbitmq(app: Any) -> bool:
+    """Return whether the app's broker is RabbitMQ."""
+    return bool(app.connection_for_read().transport.driver_type == "amqp")
+
+
+def _when_configured(app: Any, change: Callable[[], None]) -> None:
+    added.setdefault(app, AddedQueues())
+    if app.configured:
+        change()
+    else:
+        app.on_after_configure.connect(lambda **kwargs: change(), weak=False)
+
+
+def _changes_of(app: Celery) -> AddedQueues:
+    changes = added[app]
+    changes.reads_default |= app.conf.task_default_queue in configured_queues(app)
+    return changes
+
+
+def _set_queues(app: Any, queues: list[Any]) -> None:
+    app.conf.task_queues = queues
+    if app.conf.task_queues is not queues:
+        # A setting with the app's prefix, such as CELERY_TASK_QUEUES, takes precedence.
+        key = f"{app.namespace.rstrip('_')}_task_queues"
+        app.conf[key.upper() if app.namespace.isupper() else key] = queues
+
+
+def _topology() -> Topology:
+    from django_outbox.brokers.rabbitmq.topology import topology
+
+    return topology()
+
+
+# The start of a worker.
+
+
+def _note_requested_queues(instance: Any, options: Mapping[str, Any], **kwargs: Any) -> None:
+    if changes := added.get(instance.app):
+        names = options.get("queues") or ()
+        changes.requested = names.split(",") if isinstance(names, str) else names
+
+
+def _prepare_worker(sender: Any, **kwargs: Any) -> None:
+    """Leave out the queues that would harm the worker's other tasks."""
+    app = sender.app
+    if (changes := added.get(app)) is None:
+        return
+    quiet_own_connections()
+    queues = app.amqp.queues
+    others = sorted(set(queues.consume_from) - changes.needed)
+    for name in sorted(changes.on_request & set(queues.consume_from)):
+        if others and name not in changes.requested:
+            queues.deselect([name])
+            logger.warning(
+                "This worker does not read the quorum queue %r. Run another worker with -Q %s and a"
+                " node name of its own (-n).",
+                name,
+                name,
+                extra={"event": "queue_left_out", "queue": name},
+            )
+            continue
+        # Celery must know the type, because a quorum queue refuses a global prefetch count.
+        queues[name].queue_arguments = {_TYPE: "quorum"}
+        if others:
+            logger.warning(
+                "This worker reads the quorum queue %r, so tasks with a countdown or an ETA can block"
+                " %s. Read the quorum queue with a worker of its own.",
+                name,
+                ", ".join(others),
+                extra={"event": "quorum_queue_shared", "queue": name},
+            )
+    for name in sorted(changes.needed & set(queues.consume_from)):
+        # A worker exits if one of its queues is missing, and Celery does not create this one.
+        if queues[name].no_declare and not _create_if_missing(app, name) and others:
+            queues.deselect([name])
+            logger.error(
+                "This worker does not read the queue %r, because it is missing and could not be"
+                " created. Run manage.py outbox_topology, and restart the worker.",
+                name,
+                extra={"event": "queue_left_out", "queue": name},
+            )
+
+
+def _create_if_missing(app: Celery, name: str) -> bool:
+    """Create a missing queue as ``outbox_topology`` would. Return False if it is still missing."""
+    from django_outbox.brokers.rabbitmq.topology import configured_connection, declare
+    from django_outbox.publishers.broker import BrokerUnavailable
+
+    if not _is_missing(app, name):
+        return True
+    planned = _topology()
+    with suppress(BrokerUnavailable, ImproperlyConfiguredOutbox):
+        list(declare(replace(planned, queues=(planned.work_queue(name),)), configured_connection()))
+    return not _is_missing(app, name)
+
+
+def _is_missing(app: Any, name: str) -> bool:
+    try:
+        with app.connection_for_read() as connection:
+            connection.connect()
+            connection.channel().queue_declare(name, passive=True)
+    except Exception as error:  # If the broker is down, the worker reports that and waits for it.
+        return isinstance(error, NotFound)
+    return False
+
+
+# The tasks that beat sends.
+
+
+@signals.before_task_publish.connect(sender="django_outbox.tasks.prune")
+@signals.before_task_publish.connect(sender="django_outbox.tasks.relay")
+def _expire_in_the_worker(
+    routing_key: str, declare: Iterable[Any] | None, properties: dict[str, Any], **kwargs: Any
+) -> None:
+    """Keep RabbitMQ from turning an expired call of the relay or prune task into a dead letter.
+
+    The worker still discards the call, because its header ``expires`` remains.
+    """
+    from django_outbox.brokers.rabbitmq.checks import DEAD_LETTER_ARGUMENT, valid_topology
+
+    planned = valid_topology()
+    if (planned and (planned.queue_of(routing_key) or planned.other_dead_letter_queues)) or any(
+        DEAD_LETTER_ARGUMENT in (getattr(each, "queue_arguments", None) or {})
+        for each in declare or ()
+    ):
+        properties.pop("expiration", None)

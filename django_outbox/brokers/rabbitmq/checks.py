@@ -1,0 +1,75 @@
+"""System checks for ``OUTBOX["TOPOLOGY"]``.
+
+The checks of Celery import this module, so it must not import pika at module level.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any, Final
+
+from django.core import checks
+from django.core.checks import CheckMessage
+
+from django_outbox.conf import outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+
+if TYPE_CHECKING:
+    from django_outbox.brokers.rabbitmq.topology import Topology
+
+DEAD_LETTER_ARGUMENT: Final = "x-dead-letter-exchange"
+
+
+def valid_topology() -> Topology | None:
+    """Return the configured topology, or None if it is invalid.
+
+    ``check_topology`` reports the errors.
+    """
+    from django_outbox.brokers.rabbitmq.topology import topology
+
+    try:
+        return topology()
+    except ImproperlyConfiguredOutbox:
+        return None
+
+
+def check_partitions(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about queues with more than 64 partitions.
+
+    With that many, a restart of RabbitMQ can move an aggregate to another partition, so that its
+    events are handled out of order.
+    """
+    if outbox_settings().topology and (planned := valid_topology()):
+        for queue in planned.queues:
+            if queue.is_ordered and not queue.has_buckets:
+                yield too_many_partitions(queue.name, queue.partitions)
+
+
+def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about configured queues without a dead-letter exchange.
+
+    Only the settings are inspected, not the broker.
+    """
+    if planned := valid_topology():
+        for queue in planned.queues:
+            if not planned.arguments_of(queue)[DEAD_LETTER_ARGUMENT]:
+                for name in queue.names:
+                    yield no_dead_letters(f"OUTBOX['TOPOLOGY'] gives the queue {name!r}")
+
+
+def too_many_partitions(queue: str, number: int) -> checks.Warning:
+    return checks.Warning(
+        f"The queue {queue!r} has {number} partitions. With more than 64, a restart of RabbitMQ"
+        " can move an aggregate to another partition, so its events may be handled out of order.",
+        hint="Use at most 64 partitions, or empty the partitions before restarting RabbitMQ.",
+        id="django_outbox.W031",
+    )
+
+
+def no_dead_letters(whose: str) -> checks.Warning:
+    return checks.Warning(
+        f"{whose} no dead-letter exchange, so RabbitMQ discards rejected messages.",
+        hint="Define the queue in OUTBOX['TOPOLOGY'] and create it with outbox_topology, or give"
+        f" it the argument {DEAD_LETTER_ARGUMENT!r}.",
+        id="django_outbox.W025",
+    )

@@ -1,0 +1,718 @@
+"""Publish messages to RabbitMQ, and wait for the broker to confirm them.
+
+The publisher sends a whole batch and then waits for its confirms. All threads of a process share
+one connection. It is opened on first use, and again after it closes or the process forks.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import threading
+import weakref
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from datetime import timedelta
+from functools import partial
+from itertools import takewhile
+from time import monotonic
+from typing import Any, ClassVar, Final
+from uuid import UUID, uuid4
+
+from pika import exceptions, spec
+from pika.spec import ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED
+
+from django_outbox.brokers.rabbitmq.compat import bytes_received
+from django_outbox.brokers.rabbitmq.connection import CloseReason, Connection, refusal
+from django_outbox.brokers.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
+from django_outbox.brokers.rabbitmq.options import (
+    CONNECTION_KEYS,
+    ConnectionOptions,
+    read_connection_options,
+)
+from django_outbox.brokers.rabbitmq.topology import WorkQueue
+from django_outbox.causes import Cause
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    flag,
+    seconds,
+    settings_error,
+    text,
+)
+from django_outbox.exceptions import UnsendableMessage
+from django_outbox.messages import Message
+from django_outbox.messages.amqp import SHORT_STRING_BYTES
+from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
+
+DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
+#: The names of all options that this publisher accepts.
+OPTIONS: Final = CONNECTION_KEYS | {"EXCHANGE", "MANDATORY", "CONFIRM_TIMEOUT"}
+#: Seconds that the caller waits beyond a batch's deadline, so that the I/O thread can report the
+#: timeout itself.
+_GRACE: Final = 1.0
+#: Seconds to wait for the answer when testing whether the broker accepts messages, not counting the
+#: time to connect.
+_PROBE_TIMEOUT: Final = 5.0
+
+
+@dataclass(frozen=True, slots=True)
+class RabbitMQOptions:
+    """The parsed options of one RabbitMQ publisher."""
+
+    connection: ConnectionOptions
+    exchange: str = ""
+    mandatory: bool = True
+    confirm_timeout: float = DEFAULT_CONFIRM_TIMEOUT.total_seconds()
+    """Seconds to wait for the broker to confirm a batch."""
+
+    @property
+    def longest_publish(self) -> float:
+        """The maximum number of seconds that ``publish`` can take, whatever the broker does."""
+        return self.connection.connect_timeout + self.confirm_timeout + _GRACE
+
+
+class ConfirmingPublisher:
+    """Base class for publishers that wait for RabbitMQ to confirm each message.
+
+    Subclasses define how a message is encoded and where it is sent.
+    """
+
+    supports_concurrent_publish: ClassVar[bool] = True
+
+    def __init__(self, alias: str, options: RabbitMQOptions) -> None:
+        self._alias = alias
+        self._options = options
+        self._reset()
+        _publishers.add(self)
+
+    def _reset(self) -> None:
+        """Forget the connection without closing it, and create a new lock.
+
+        This also runs in a child process after a fork. The parent's I/O thread and any thread that
+        held the lock do not exist there, and the child must not shut down the parent's socket.
+        """
+        self._lock = threading.Lock()
+        self._connection: ConfirmingConnection | None = None
+
+    @property
+    def longest_publish(self) -> timedelta:
+        """The maximum duration of ``publish``.
+
+        It is ``STACK_TIMEOUT`` + ``CONFIRM_TIMEOUT`` + 1 s, which is 29 s by default.
+        """
+        return timedelta(seconds=self._options.longest_publish)
+
+    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
+        """Send a batch of messages, wait for the confirms, and return a receipt for each.
+
+        Failures are reported in the receipts and never raised.
+        """
+        try:
+            outgoing, receipts = self._encode(messages)
+            return receipts + (self.send(outgoing) if outgoing else [])
+        except Exception as error:
+            return unexpected_error(self._alias, error, messages)
+
+    def send(self, outgoing: Sequence[Outgoing]) -> list[Receipt]:
+        """Publish already encoded messages, wait for the confirms, and return a receipt for each.
+
+        The messages must all go to the same exchange.
+        """
+        deadline = monotonic() + self._options.longest_publish - _GRACE
+        batch = PendingConfirms(outgoing, self._options.confirm_timeout)
+        self._send(batch, deadline)
+        receipts, rejected = batch.result()
+        if rejected:
+            receipts += self._bisect(rejected, deadline)
+        return receipts
+
+    def probe(self) -> str:
+        """Return an empty string if the broker accepts messages, and otherwise the reason.
+
+        A missing exchange does not count as an outage. Messages for it are rejected individually.
+        """
+        probe = PendingConfirms((), _PROBE_TIMEOUT)
+        self._send(probe, monotonic() + self._options.connection.connect_timeout + _PROBE_TIMEOUT)
+        return probe.close_reason.text if probe.close_reason else ""
+
+    def close(self) -> None:
+        """Close the connection. The publisher reconnects if it is used again."""
+        with self._lock:
+            connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.close()
+
+    def outgoing(self, message: Message) -> Outgoing:
+        """Encode a message. Raise ``UnsendableMessage`` if AMQP cannot represent it."""
+        raise NotImplementedError
+
+    def _encode(self, messages: Sequence[Message]) -> tuple[list[Outgoing], list[Receipt]]:
+        """Return the encoded messages, and rejection receipts for those that cannot be encoded."""
+        encoded: list[Outgoing] = []
+        refused: list[Receipt] = []
+        for message in messages:
+            try:
+                encoded.append(self.outgoing(message))
+            except UnsendableMessage as error:
+                refused.append(Receipt(message.id, Outcome.REJECTED, str(error)))
+            except Exception as error:  # any error here affects only this message
+                reason = f"the message cannot be encoded ({type(error).__name__})"
+                refused.append(Receipt(message.id, Outcome.REJECTED, reason))
+        return encoded, refused
+
+    def _send(self, batch: PendingConfirms, deadline: float) -> None:
+        """Send a batch over the shared connection, and wait until the batch has finished."""
+        try:
+            with self._lock:
+                if self._connection is None or self._connection.is_closed:
+                    self._connection = self._connect(self._alias)
+                connection = self._connection
+        except (RuntimeError, OSError) as error:  # no thread or no file descriptor is left
+            batch.finish(CloseReason(f"no I/O thread could be started: {type(error).__name__}"))
+        else:
+            self._send_over(connection, batch, deadline)
+
+    def _send_over(
+        self, connection: ConfirmingConnection, batch: PendingConfirms, deadline: float
+    ) -> None:
+        connection.send(batch)
+        if not batch.wait(deadline - monotonic() + _GRACE):
+            batch.finish(CloseReason("the I/O thread did not answer in time"))
+            with self._lock:
+                if self._connection is connection:
+                    self._connection = None
+            connection.close(wait=False)
+
+    def _bisect(self, rejected: Sequence[Outgoing], deadline: float) -> list[Receipt]:
+        connection: ConfirmingConnection | None = None
+
+        def attempt(part: Sequence[Outgoing]) -> PendingConfirms:
+            nonlocal connection
+            if connection is None or connection.is_closed:
+                connection = self._connect(f"{self._alias} (rejected)")
+            left = max(deadline - monotonic(), 0.1)
+            batch = PendingConfirms(part, min(self._options.confirm_timeout, left))
+            self._send_over(connection, batch, deadline)
+            return batch
+
+        try:
+            return bisect_rejected(rejected, attempt, lambda: monotonic() < deadline)
+        finally:
+            if connection is not None:
+                connection.close(wait=False)
+
+    def _connect(self, name: str) -> ConfirmingConnection:
+        return ConfirmingConnection(
+            self._options.connection, f"django_outbox {name}", mandatory=self._options.mandatory
+        )
+
+
+_publishers: weakref.WeakSet[ConfirmingPublisher] = weakref.WeakSet()
+
+
+def _reset_after_fork() -> None:
+    for publisher in list(_publishers):
+        publisher._reset()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_reset_after_fork)
+
+
+class RabbitMQPublisher(ConfirmingPublisher):
+    """Publishes outbox messages to a RabbitMQ topic exchange.
+
+    Its options are described in docs/howto/rabbitmq.md.
+    """
+
+    outbox_broker: ClassVar[str] = "django_outbox.brokers.rabbitmq.broker.RabbitMQBroker"
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        """Create the publisher without connecting to the broker.
+
+        :param alias: The publisher's key in ``OUTBOX["PUBLISHERS"]``.
+        :param options: The publisher's options.
+        :raises ImproperlyConfiguredOutbox: If options are invalid. The error names all of them.
+        """
+        read, problems = read_options(alias, options)
+        if problems:
+            raise settings_error(problems)
+        super().__init__(alias, read)
+
+    @classmethod
+    def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
+        """Validate the options, and return a (problem, hint) pair for each error."""
+        return read_options(alias, options)[1]
+
+    def outgoing(self, message: Message) -> Outgoing:
+        """Encode the message as an event, with its topic as the routing key."""
+        return encoded_event(message, self._options.exchange, message.topic)
+
+
+class QueuePublisher(ConfirmingPublisher):
+    """Publishes events directly to one queue, bypassing the shared topic exchange."""
+
+    def __init__(
+        self, queue: WorkQueue, connection: ConnectionOptions, confirm_timeout: float
+    ) -> None:
+        self._entrance = queue.entrance
+        options = RabbitMQOptions(connection, confirm_timeout=confirm_timeout)
+        super().__init__(f"to {queue.name}", options)
+
+    def outgoing(self, message: Message) -> Outgoing:
+        """Encode the message as a normal event that is addressed to this queue."""
+        return encoded_event(message, *self._entrance)
+
+
+def encoded_event(message: Message, exchange: str, routing_key: str) -> Outgoing:
+    """Encode a message as a CloudEvent. Raise ``UnsendableMessage`` if that is impossible."""
+    properties = encoded_properties(message)
+    return Outgoing(message.id, exchange, routing_key, properties, utf8(message.body, "its body"))
+
+
+class PendingConfirms:
+    """Tracks the confirms of one batch. The I/O thread updates it while the caller waits.
+
+    AMQP gives the messages on a channel consecutive delivery tags, starting at 1. RabbitMQ answers
+    each with an ack or a nack, in any order. An answer with ``multiple`` covers all tags up to the
+    given one. A mandatory message that reaches no queue is first returned (``basic.return``) and
+    then acknowledged like any other.
+    """
+
+    def __init__(self, messages: Sequence[Outgoing], confirm_timeout: float) -> None:
+        """Start tracking the confirms for these messages.
+
+        A batch without messages only tests the connection, and finishes as soon as the broker
+        responds.
+        """
+        self.messages = messages
+        self.confirm_timeout = confirm_timeout
+        """Seconds to wait for the confirms, counted from the start of sending."""
+        self.written = 0
+        """The number of messages that have been written to the socket."""
+        self.receipts: list[Receipt] = []
+        self.close_reason: CloseReason | None = None
+        """The reason why the batch ended before every message had a receipt."""
+        self._unconfirmed: dict[int, UUID] = {}
+        """The ids of the unconfirmed messages, keyed and ordered by delivery tag."""
+        self._returned: dict[UUID, str] = {}
+        self._is_over = threading.Event()
+
+    @property
+    def is_written(self) -> bool:
+        """Whether every message has been written to the socket."""
+        return self.written >= len(self.messages)
+
+    @property
+    def is_over(self) -> bool:
+        """Whether the batch has finished, successfully or not."""
+        return self._is_over.is_set()
+
+    @property
+    def waiting(self) -> int:
+        """The number of messages that have no receipt yet."""
+        return len(self.messages) - len(self.receipts)
+
+    def sent(self, tag: int) -> None:
+        """Record that the next message was written to the socket with this delivery tag."""
+        self._unconfirmed[tag] = self.messages[self.written].message_id
+        self.written += 1
+
+    def refused(self, reason: str) -> None:
+        """Reject the next message without sending it, because it is too large for AMQP's frames."""
+        message_id = self.messages[self.written].message_id
+        self.receipts.append(Receipt(message_id, Outcome.REJECTED, reason, Cause.TOO_LARGE))
+        self.written += 1
+
+    def returned(self, message_id: UUID | None, reason: str) -> None:
+        """Record that the broker returned a message as unroutable. The broker's ack is still to come.
+
+        If ``message_id`` is None, all unconfirmed messages are marked as returned.
+        """
+        for each in self._unconfirmed.values():
+            if message_id in (None, each):
+                self._returned[each] = reason
+
+    def confirmed(self, tag: int, *, multiple: bool, acked: bool) -> None:
+        """Create receipts for the messages in this batch that an answer from RabbitMQ covers.
+
+        The answer covers the delivery tag ``tag`` and, with ``multiple``, all earlier tags.
+        ``acked`` is false if RabbitMQ refused the messages.
+        """
+        if multiple:
+            tags = list(takewhile(tag.__ge__, self._unconfirmed))
+        else:
+            tags = [tag] if tag in self._unconfirmed else []
+        for each in tags:
+            self.receipts.append(self._receipt(self._unconfirmed.pop(each), acked))
+
+    def finish(self, reason: CloseReason | None = None) -> None:
+        """End the batch and wake the caller. Omit ``reason`` if every message has a receipt."""
+        if not self.is_over:
+            self.close_reason = reason
+            self._is_over.set()
+
+    def wait(self, seconds: float) -> bool:
+        """Wait for the batch to finish, and return whether it did so within ``seconds``."""
+        return self._is_over.wait(max(seconds, 0))
+
+    def result(self) -> tuple[list[Receipt], list[Outgoing]]:
+        """Return the batch's receipts, and the messages whose outcome is still unknown.
+
+        The second list is empty unless the broker closed the channel because of one message without
+        saying which. The caller sends those messages again in smaller batches to find that message.
+        """
+        receipts, reason = list(self.receipts), self.close_reason
+        if reason is None:
+            return receipts, []
+        known = {receipt.message_id for receipt in receipts}
+        left = [each for each in self.messages if each.message_id not in known]
+        is_refused = reason.outcome is Outcome.REJECTED
+        if is_refused and not _OF_THE_EXCHANGE.search(reason.text):
+            return receipts, left
+        unsent = {each.message_id for each in self.messages[self.written :]}
+        for message_id in (each.message_id for each in left):
+            has_no_part = reason.outcome is Outcome.FAILED and message_id in unsent
+            outcome = Outcome.NOT_SENT if has_no_part else reason.outcome
+            receipts.append(
+                Receipt(message_id, outcome, reason.text, _cause(reason), is_unroutable=is_refused)
+            )
+        return receipts, []
+
+    def _receipt(self, message_id: UUID, acked: bool) -> Receipt:
+        # RabbitMQ sends basic.return before the ack of the same message.
+        if self._returned and message_id in self._returned:
+            reason = self._returned.pop(message_id)
+            return Receipt(
+                message_id, Outcome.REJECTED, reason, cause=Cause.RETURNED, is_unroutable=True
+            )
+        if acked:
+            return Receipt(message_id, Outcome.CONFIRMED)
+        return Receipt(message_id, Outcome.FAILED, _NACKED, cause=Cause.NACKED)
+
+
+_NACKED: Final = "the broker refused the message (nack), because a queue is full or has failed"
+#: Matches errors about the exchange. They apply to the whole batch, because a batch goes to one
+#: exchange. Any other error may be caused by a single message, so the batch is bisected.
+_OF_THE_EXCHANGE: Final = re.compile(r"no exchange|access to exchange|to internal exchange")
+
+#: The number of bytes written per event loop iteration, so that confirms are read in between.
+_SLICE_BYTES: Final = 128 * 1024
+#: Writing pauses while more than this many bytes are waiting for the socket.
+_BACKLOG_BYTES: Final = 1024 * 1024
+_BACKLOG_PAUSE: Final = 0.005
+#: Seconds to wait for the confirms of messages that the broker accepted before it blocked the
+#: connection.
+_BLOCKED_GRACE: Final = 1.0
+#: When this fraction of a batch's confirm timeout has passed, the connection tests whether the
+#: broker still responds.
+_PROBE_AFTER: Final = 0.75
+_NO_ANSWER: Final = CloseReason("the broker does not answer")
+
+
+class ConfirmingConnection(Connection):
+    """A connection with one channel in confirm mode.
+
+    Any thread may send batches, and several batches can be in progress at once. They are written
+    one after another, and delivery tags show which batch a confirm belongs to. If the broker closes
+    the channel, it is reopened.
+    """
+
+    def __init__(self, options: ConnectionOptions, name: str, *, mandatory: bool) -> None:
+        self._mandatory = mandatory
+        self._batches: dict[PendingConfirms, Any] = {}
+        """Unfinished batches, with their timers."""
+        self._channel: Any = None
+        self._is_ready = False
+        self._last_tag = 0
+        self._blocked: CloseReason | None = None
+        self._is_write_scheduled = False
+        super().__init__(options, name)
+
+    def send(self, batch: PendingConfirms) -> None:
+        """Start sending a batch. Call ``batch.wait()`` to wait for the result."""
+        self.call(partial(self._begin, batch))
+
+    # The methods below run only in the I/O thread.
+
+    def on_open(self) -> None:
+        """Open the channel."""
+        self.pika.add_on_connection_blocked_callback(self._on_blocked)
+        self.pika.add_on_connection_unblocked_callback(self._on_unblocked)
+        self._open_channel()
+
+    def on_closed(self, reason: CloseReason) -> None:
+        """Finish all pending batches with the reason why the connection closed."""
+        self._end_batches(reason)
+
+    def _open_channel(self) -> None:
+        if self.pika.is_open:
+            self._channel = self.pika.channel(on_open_callback=self._on_channel_open)
+            self._channel.add_on_close_callback(self._on_channel_close)
+
+    def _on_channel_open(self, channel: Any) -> None:
+        channel.add_on_return_callback(self._on_return)
+        channel.confirm_delivery(self._on_confirm, callback=self._on_confirm_mode)
+
+    def _on_confirm_mode(self, frame: Any) -> None:
+        self._last_tag, self._is_ready = 0, True
+        self._write()
+
+    def _begin(self, batch: PendingConfirms) -> None:
+        reason = self.close_reason or self._blocked
+        if reason:
+            batch.finish(reason)
+            return
+        wait = batch.confirm_timeout * _PROBE_AFTER
+        self._batches[batch] = self.loop.call_later(
+            wait, partial(self._probe_before_timeout, batch)
+        )
+        if batch.messages:
+            self._write()
+        else:
+            self._probe(batch)
+
+    def _write(self) -> None:
+        """Write the next part of the oldest batch that is not completely written, and schedule more.
+
+        Nothing is written while the channel is not ready, the broker is blocking publishers, or too
+        much data is waiting for the socket.
+        """
+        batch = next((each for each in self._batches if not each.is_written), None)
+        if batch is None or not self._is_ready or self._blocked or self._is_write_scheduled:
+            return
+        is_congested = self.backlog > _BACKLOG_BYTES
+        if not is_congested:
+            self._write_slice(batch)
+        self._is_write_scheduled = True
+        self.loop.call_later(_BACKLOG_PAUSE if is_congested else 0, self._write_on)
+
+    def _write_on(self) -> None:
+        self._is_write_scheduled = False
+        self._write()
+
+    def _write_slice(self, batch: PendingConfirms) -> None:
+        channel, frame_max, size = self._channel.channel_number, self.pika.params.frame_max, 0
+        while size < _SLICE_BYTES and not batch.is_written:
+            message = batch.messages[batch.written]
+            try:
+                frames = publish_frames(
+                    channel, message, mandatory=self._mandatory, frame_max=frame_max
+                )
+            except UnsendableMessage as error:
+                batch.refused(str(error))
+                continue
+            self.write(frames)
+            self._last_tag += 1
+            batch.sent(self._last_tag)
+            size += len(frames)
+        self._end_if_settled(batch)  # every message may have been refused
+
+    def _on_confirm(self, frame: Any) -> None:
+        method = frame.method
+        acked = isinstance(method, spec.Basic.Ack)
+        for batch in list(self._batches):
+            batch.confirmed(method.delivery_tag, multiple=method.multiple, acked=acked)
+            self._end_if_settled(batch)
+
+    def _on_return(self, channel: Any, method: Any, properties: Any, body: bytes) -> None:
+        try:
+            message_id = UUID(properties.message_id)
+        except (TypeError, ValueError, AttributeError):
+            message_id = None  # a copy of another producer's message, which is sent alone
+        reason = f"no queue is bound for its topic: {method.reply_code} {method.reply_text}"
+        for batch in self._batches:
+            batch.returned(message_id, reason)
+
+    def _on_channel_close(self, channel: Any, error: BaseException) -> None:
+        was_ready, self._is_ready = self._is_ready, False
+        if not isinstance(error, exceptions.ChannelClosedByBroker):
+            return  # the connection has ended, and on_closed reports why
+        reason = refusal(error)
+        if reason.code == NOT_FOUND:
+            reason = replace(
+                reason, text=f"{reason.text} (run manage.py outbox_topology to create it)"
+            )
+        if not was_ready:
+            self.cut(CloseReason(f"the broker refused to open a channel: {reason.text}"))
+            return
+        for batch in list(self._batches):
+            if batch.written:
+                self._end_batch(batch, reason)
+        self.loop.call_later(0, self._open_channel)
+
+    def _on_blocked(self, connection: Any, frame: Any) -> None:
+        self._blocked = CloseReason(f"the broker is blocking publishers: {frame.method.reason}")
+        self.loop.call_later(_BLOCKED_GRACE, self._end_blocked)
+
+    def _end_blocked(self) -> None:
+        if self._blocked:
+            self._end_batches(self._blocked)
+
+    def _on_unblocked(self, connection: Any, frame: Any) -> None:
+        self._blocked = None
+        self._write()
+
+    def _end_if_settled(self, batch: PendingConfirms) -> None:
+        if batch.messages and not batch.waiting:
+            self._end_batch(batch)
+
+    def _end_batch(self, batch: PendingConfirms, reason: CloseReason | None = None) -> None:
+        timer = self._batches.pop(batch, None)
+        if timer is not None:
+            self.loop.remove_timeout(timer)
+        batch.finish(reason)
+
+    def _end_batches(self, reason: CloseReason) -> None:
+        for batch in list(self._batches):
+            self._end_batch(batch, reason)
+
+    def _probe_before_timeout(self, batch: PendingConfirms) -> None:
+        """Test whether the broker still responds, shortly before the batch's confirm timeout.
+
+        If the batch then times out, the test decides whether that counts as an outage, a slow
+        broker or a failed attempt.
+        """
+        probe = PendingConfirms((), 0)
+        self._batches[probe] = None
+        self._probe(probe)
+        received, waiting = bytes_received(self.pika), batch.waiting
+
+        def time_out() -> None:
+            if bytes_received(self.pika) == received:
+                self.cut(_NO_ANSWER)
+                return
+            # The messages are not at fault if confirms are still arriving or the broker is busy.
+            is_slow = not probe.is_over or batch.waiting < waiting
+            outcome = Outcome.NOT_SENT if is_slow else Outcome.FAILED
+            reason = f"no confirm within {batch.confirm_timeout:g} s"
+            self._end_batch(batch, CloseReason(reason, outcome))
+            self._end_batch(probe)
+
+        self._batches[batch] = self.loop.call_later(
+            batch.confirm_timeout * (1 - _PROBE_AFTER), time_out
+        )
+
+    def _probe(self, probe: PendingConfirms) -> None:
+        """Check on a separate channel whether the broker accepts messages.
+
+        ``probe`` is an empty batch, which is finished when the broker answers.
+
+        RabbitMQ reports a memory or disk alarm only to connections that publish. So the probe
+        publishes to a queue that does not exist, and then sends a request. During an alarm, the
+        broker sends ``connection.blocked`` instead of answering the request.
+        """
+
+        def ask(channel: Any) -> None:
+            message = Outgoing(uuid4(), "", f"django_outbox.probe.{uuid4()}")
+            frame_max = self.pika.params.frame_max
+            self.write(
+                publish_frames(
+                    channel.channel_number, message, mandatory=False, frame_max=frame_max
+                )
+            )
+            channel.basic_qos(prefetch_count=1, callback=lambda _: answered(channel))
+
+        def answered(channel: Any) -> None:
+            self._end_batch(probe)
+            channel.close()
+
+        def closed(channel: Any, error: BaseException) -> None:
+            if isinstance(error, exceptions.ChannelClosedByBroker):
+                is_answer = error.reply_code == ACCESS_REFUSED
+                self._end_batch(probe, None if is_answer else refusal(error))
+
+        if self.pika.is_open:
+            self.pika.channel(on_open_callback=ask).add_on_close_callback(closed)
+
+
+# Finding the message that makes the broker close the channel. The broker does not say which message
+# it was, and it discards everything that was sent afterwards.
+
+_NEIGHBOUR: Final = CloseReason(
+    "another message in the batch made the broker close the channel", Outcome.NOT_SENT
+)
+#: Reply codes for a missing permission or resource, which are not the message's fault.
+_SETUP_CODES: Final = frozenset({ACCESS_REFUSED, NOT_FOUND})
+#: Reply codes for internal broker errors, after which another attempt may succeed.
+_BROKERS_FAULT: Final = frozenset({506, 541})
+
+
+def bisect_rejected(
+    rejected: Sequence[Outgoing],
+    attempt: Callable[[Sequence[Outgoing]], PendingConfirms],
+    has_time: Callable[[], bool],
+) -> list[Receipt]:
+    """Find the messages that make RabbitMQ close the channel, and return a receipt for every message.
+
+    The messages in ``rejected`` are sent again, and each group that closes the channel is split in
+    half. So a message is blamed for closing it only if no other unconfirmed message could be the
+    cause. ``attempt`` must send messages on a private channel and wait for the result. Once
+    ``has_time`` returns false, the remaining messages are reported as not sent.
+    """
+    receipts: list[Receipt] = []
+    parts = deque([rejected])
+    rest = _NEIGHBOUR
+    while parts and has_time():
+        batch = attempt(parts.popleft())
+        found, left = batch.result()
+        receipts += found
+        reason = batch.close_reason
+        if reason is None:
+            continue
+        if len(left) == 1:
+            receipts.append(_receipt(left[0], reason))
+        elif left:
+            middle = len(left) // 2
+            parts.extendleft([left[middle:], left[:middle]])
+        elif reason.outcome is Outcome.BROKER_DOWN:
+            rest = reason
+            break
+    return receipts + [
+        Receipt(each.message_id, rest.outcome, rest.text) for part in parts for each in part
+    ]
+
+
+def _receipt(message: Outgoing, reason: CloseReason) -> Receipt:
+    outcome = Outcome.FAILED if reason.code in _BROKERS_FAULT else Outcome.REJECTED
+    is_unroutable = reason.code in _SETUP_CODES
+    return Receipt(message.message_id, outcome, reason.text, _cause(reason), is_unroutable)
+
+
+def _cause(reason: CloseReason) -> str:
+    if reason.outcome is Outcome.FAILED and not reason.code:
+        return Cause.UNCONFIRMED
+    if reason.code == PRECONDITION_FAILED and "message size" in reason.text:
+        return Cause.TOO_LARGE  # RabbitMQ has no reply code of its own for this.
+    causes = {NOT_FOUND: Cause.NO_DESTINATION, ACCESS_REFUSED: Cause.ACCESS_REFUSED}
+    return causes.get(reason.code, "")
+
+
+_EXCHANGE_HINT: Final = "The name of a topic exchange, for example 'domain.events'."
+
+
+def read_options(alias: str, options: Mapping[str, Any]) -> tuple[RabbitMQOptions, list[Problem]]:
+    """Return the publisher's parsed options, and a (problem, hint) pair for each error."""
+    where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
+    connection, problems = read_connection_options(options, where)
+    reader = SettingsReader(options, where)
+    reader.find_unknown(OPTIONS)
+    read = RabbitMQOptions(
+        connection or ConnectionOptions(()),
+        exchange=reader.read("EXCHANGE", _exchange, "", required=_EXCHANGE_HINT),
+        mandatory=reader.read("MANDATORY", flag, True),
+        confirm_timeout=reader.read(
+            "CONFIRM_TIMEOUT", seconds, DEFAULT_CONFIRM_TIMEOUT.total_seconds()
+        ),
+    )
+    return read, [*problems, *reader.problems]
+
+
+def _exchange(value: Any) -> str:
+    name = text(value)
+    if len(name.encode(errors="replace")) > SHORT_STRING_BYTES:
+        raise WrongValue(f"is longer than {SHORT_STRING_BYTES} bytes.")
+    return name

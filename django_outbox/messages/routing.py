@@ -1,0 +1,377 @@
+"""Routes, which assign each topic to its publishers and define how strictly its order is kept."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Collection, Iterable, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cached_property, lru_cache
+from itertools import pairwise
+from typing import Any
+
+# Topic patterns work as in AMQP topic exchanges (AMQP 0-9-1, section 3.1.3.3).
+#
+# Words are separated by dots. ``*`` matches exactly one word, and ``#`` matches zero or more words.
+# Routes, consumers, queue bindings and the relay's ``--topics`` all use these rules. This code
+# depends neither on Django nor on a broker.
+
+_WORD = r"[^.]+"
+# CloudEvents 1.0 allows no control characters in strings; whitespace and wildcards would make a
+# topic that no binding can name.
+_TOPIC = re.compile(r"[^\s.*#\x00-\x1f\x7f-\x9f]+(\.[^\s.*#\x00-\x1f\x7f-\x9f]+)*")
+_NO_WORD = re.compile(r"[\s.*#\x00-\x1f\x7f-\x9f]+")
+
+#: The first word of the topics of Django task messages.
+DJANGO_TASKS = "django-task"
+#: The first word of the topics of Celery task messages. It is also the alias of their publisher.
+CELERY_TASKS = "celery-task"
+#: The first word of the topics of e-mail.
+MAIL = "django-mail"
+#: The first word of the topics of incoming webhooks.
+INCOMING_WEBHOOKS = "incoming-webhook"
+#: The topic prefixes of e-mail and incoming webhooks. Any part of their payload may be personal
+#: data.
+DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")
+#: The header of a stored e-mail that holds the blind index tags of several recipients.
+RECIPIENTS_HEADER = "outbox-recipients"
+
+
+def form_problem(topic: str) -> str | None:
+    """Return why the text is not a valid topic, or None if it is. Its length is not checked."""
+    if _TOPIC.fullmatch(topic):
+        return None
+    return (
+        "must be words separated by dots, without spaces and without the wildcards '*' and '#':"
+        " for example 'invoice.issued'."
+    )
+
+
+def server_of(publisher: str) -> str:
+    """Return what log lines call the server behind the publisher with this alias."""
+    return "mail server" if publisher.startswith(f"{MAIL}.") else "broker"
+
+
+def fitting_topic(*names: str) -> str:
+    """Join the names with dots into a valid topic of at most 255 bytes.
+
+    Whitespace, wildcards and control characters become dots, and a longer result is truncated.
+    """
+    words = _NO_WORD.split(".".join(names).encode("utf-8", "replace").decode())
+    topic = ".".join(filter(None, words))
+    return topic.encode()[:255].decode(errors="ignore").rstrip(".")
+
+
+@lru_cache(maxsize=1024)
+def pattern_regex(pattern: str) -> str:
+    """Convert a topic pattern to an anchored regular expression for Python, PostgreSQL and MySQL.
+
+    Raise ``ValueError`` if the pattern is empty, has an empty word, or has a wildcard inside a
+    word.
+    """
+    words = [
+        word
+        for previous, word in pairwise(["", *pattern.split(".")])
+        if not word == previous == "#"  # '#.#' is equivalent to '#'.
+    ]
+    for word in words:
+        if not word or (len(word) > 1 and ("*" in word or "#" in word)):
+            raise ValueError(
+                f"{pattern!r} is not a topic pattern: words separated by dots, where a whole word"
+                " may be '*' (one word) or '#' (any number of words)."
+            )
+    regex = ""
+    for position, word in enumerate(words):
+        if word == "#":
+            regex += rf"({_WORD}(\.{_WORD})*)?" if position == 0 else rf"(\.{_WORD})*"
+            continue
+        separator = "" if position == 0 else r"\."
+        if position == 1 and words[0] == "#":
+            # If a leading '#' matches zero words, the dot after it must not be required.
+            regex, separator = rf"({_WORD}\.)*", ""
+        regex += separator + (_WORD if word == "*" else re.escape(word))
+    return f"^{regex}$"
+
+
+@lru_cache(maxsize=4096)
+def matches(pattern: str, topic: str) -> bool:
+    """Return whether the topic matches the pattern."""
+    return _compiled(pattern).match(topic) is not None
+
+
+@lru_cache(maxsize=16_384)  # The re module keeps only 512, and a project may have more consumers.
+def _compiled(pattern: str) -> re.Pattern[str]:
+    return re.compile(pattern_regex(pattern))
+
+
+def subscribes(pattern: str, topic: str) -> bool:
+    """Return whether a consumer or an endpoint with this pattern receives the topic.
+
+    This differs from ``matches`` for e-mail and incoming webhooks. They are not the project's own events,
+    so a pattern has to spell out the first word of their topics, and ``#`` alone does not receive them.
+    """
+    return matches(pattern, topic) and may_subscribe(pattern, topic)
+
+
+def may_subscribe(pattern: str, topics: str) -> bool:
+    """Return whether a subscription with this pattern is allowed to receive ``topics``.
+
+    ``topics`` is a topic or a pattern. If it is for e-mail or incoming webhooks, ``pattern`` must
+    start with the same first word, so ``#`` alone is not allowed. For all other topics, the result
+    is True. This function does not check whether the pattern matches.
+    """
+    return not topics.startswith(DOCUMENT_PREFIXES) or pattern.startswith(
+        topics[: topics.index(".") + 1]
+    )
+
+
+def overlap(pattern: str, other: str) -> bool:
+    """Return whether any topic matches both patterns."""
+    return _overlap(pattern.split("."), other.split("."))
+
+
+def _overlap(words: Sequence[str], others: Sequence[str]) -> bool:
+    if "#" in words[:1]:
+        return _overlap(words[1:], others) or (bool(others) and _overlap(words, others[1:]))
+    if "#" in others[:1]:
+        return _overlap(others, words)
+    if not words or not others:
+        return not words and not others
+    is_same = words[0] == others[0] or "*" in (words[0], others[0])
+    return is_same and _overlap(words[1:], others[1:])
+
+
+def covers(patterns: Collection[str], other: str) -> bool:
+    """Return whether every topic that matches ``other`` also matches one of the ``patterns``."""
+    # Topics that have been read equally far differ only in what is left of the patterns.
+    states = {_Rests(frozenset(tuple(each.split(".")) for each in patterns), is_at_start=True)}
+    for word in other.split("."):
+        if word != "#":
+            states = {each.after(word) for each in states}
+        while word == "#" and (new := {each.after(word) for each in states} - states):
+            states |= new
+    return all(each.is_at_start or each.is_match for each in states)
+
+
+@dataclass(frozen=True, slots=True)
+class _Rests:
+    """The words that are left of some patterns after the first words of a topic have matched."""
+
+    rests: frozenset[tuple[str, ...]]
+    is_at_start: bool = False
+
+    @property
+    def is_match(self) -> bool:
+        """Return whether a topic that ends here matches one of the patterns."""
+        return any(set(rest) <= {"#"} for rest in self.rests)
+
+    def after(self, word: str) -> _Rests:
+        """Read one more word. A wildcard stands for a word that no pattern contains."""
+        found = set()
+        for rest in self.rests:
+            for position, expected in enumerate(rest):
+                if expected == "#":
+                    found.add(rest[position:])
+                    continue
+                if expected in (word, "*"):
+                    found.add(rest[position + 1 :])
+                break
+        return _Rests(frozenset(found))
+
+
+@dataclass(frozen=True, slots=True)
+class TopicSelection:
+    """A set of topics, defined by a list of ``(pattern, is_selected)`` rules.
+
+    The first rule that matches a topic decides whether it is selected. If none matches, ``default``
+    decides. The rules are plain data, so that they can also be translated to SQL.
+    """
+
+    rules: tuple[tuple[str, bool], ...] = ()
+    default: bool = True
+
+    def __contains__(self, topic: str) -> bool:
+        for pattern, selected in self.rules:
+            if matches(pattern, topic):
+                return selected
+        return self.default
+
+    @property
+    def is_everything(self) -> bool:
+        """Return whether ``default`` is true and no rule excludes a topic.
+
+        The patterns are not analysed, so the result is False for ``only(["#"])``.
+        """
+        return self.default and all(selected for _, selected in self.rules)
+
+    @property
+    def is_nothing(self) -> bool:
+        """Return whether ``default`` is false and no rule selects a topic."""
+        return not self.default and not any(selected for _, selected in self.rules)
+
+    @classmethod
+    def only(cls, patterns: Iterable[str]) -> TopicSelection:
+        """Return a selection of the topics that match at least one of the patterns."""
+        return cls(tuple((pattern, True) for pattern in patterns), default=False)
+
+
+EVERY_TOPIC = TopicSelection()
+NO_TOPIC = TopicSelection(default=False)
+
+
+class Ordering(StrEnum):
+    """How strictly the relay keeps the messages of one aggregate in order."""
+
+    STRICT = "strict"
+    """A message is sent only after the broker has confirmed the previous one of its aggregate."""
+    RELAXED = "relaxed"
+    """Messages are sent in order without waiting for confirmations. A failure can reorder them."""
+    NONE = "none"
+    """Messages never wait for each other."""
+
+
+class OnDead(StrEnum):
+    """Whether a dead message blocks the later messages of its aggregate."""
+
+    PASS = "pass"  # noqa: S105 - a word of ours, no password
+    BLOCK = "block"
+
+
+class Kind(StrEnum):
+    """The kind of an outbox row, which decides who publishes it. It is stored with the row."""
+
+    EVENT = "event"
+    """An event that a relay publishes through the publisher of its route."""
+    CELERY_TASK = "celery_task"
+    """A Celery task message, which a relay sends through the project's Celery app."""
+    DEBEZIUM = "debezium"
+    """An event that Debezium reads from the database's change log. Relays ignore it."""
+    MAIL = "mail"
+    """An e-mail, which a relay sends through the project's real mail backend."""
+    INCOMING_WEBHOOK = "incoming_webhook"
+    """A webhook from another system, for which a relay creates deliveries to this project's consumers."""
+
+
+#: The kinds of rows that ``enqueue()`` writes.
+EVENT_KINDS = (Kind.EVENT, Kind.DEBEZIUM)
+
+
+@dataclass(frozen=True)
+class Route:
+    """One entry of ``OUTBOX["ROUTES"]``. A topic uses the first route whose pattern matches it."""
+
+    pattern: str
+    publisher: str = "default"
+    ordering: Ordering = Ordering.STRICT
+    on_dead: OnDead = OnDead.PASS
+    kind: Kind = Kind.EVENT
+    """The kind of outbox row, such as an event or a Celery task, that this route's topics have."""
+    other_publishers: tuple[str, ...] = ()
+    """The aliases of the route's further publishers, if it sends messages to more than one."""
+
+    @property
+    def publishers(self) -> tuple[str, ...]:
+        """Return the aliases of all publishers of this route."""
+        return (self.publisher, *self.other_publishers)
+
+    @cached_property
+    def target(self) -> str:
+        """Return the name under which the relay publishes the route's messages.
+
+        This is the publisher's alias, or for several publishers a name such as ``broker + database``.
+        """
+        return " + ".join(self.publishers)
+
+
+@dataclass(frozen=True)
+class Routes:
+    """All configured routes, in the order in which they are matched."""
+
+    routes: tuple[Route, ...]
+
+    def route_for(self, topic: str) -> Route | None:
+        """Return the first route that matches the topic, or None."""
+        return self._found(topic)
+
+    @cached_property
+    def _found(self) -> Callable[[str], Route | None]:
+        # Each instance has its own cache, because a shared cache would hash all routes on every
+        # lookup.
+        return lru_cache(maxsize=4096)(self._first_match)
+
+    def _first_match(self, topic: str) -> Route | None:
+        return next((route for route in self.routes if matches(route.pattern, topic)), None)
+
+    @cached_property
+    def kinds(self) -> tuple[str, ...]:
+        """Return the kinds of rows that a relay with these routes claims."""
+        kinds = {Kind.EVENT, *(route.kind for route in self.routes)} - {Kind.DEBEZIUM}
+        return tuple(sorted(kind.value for kind in kinds))
+
+    @property
+    def are_relayed(self) -> bool:
+        """Return whether a relay is needed, which is the case unless Debezium publishes every route."""
+        return any(route.kind is not Kind.DEBEZIUM for route in self.routes)
+
+    @property
+    def publishers(self) -> tuple[str, ...]:
+        """Return the alias of every publisher that a route names."""
+        return tuple(dict.fromkeys(alias for route in self.routes for alias in route.publishers))
+
+    def of_kind(self, *kinds: Kind) -> Routes:
+        """Return only the routes that have one of these kinds."""
+        return Routes(tuple(route for route in self.routes if route.kind in kinds))
+
+    def topics_by_ordering(self, ordering: Ordering) -> TopicSelection:
+        """Return the topics whose route has this ordering."""
+        return self._select([route.ordering is ordering for route in self.routes])
+
+    def topics_blocked_by_dead(self) -> TopicSelection:
+        """Return the topics whose dead messages block the later messages of their aggregate."""
+        return self._select([route.on_dead is OnDead.BLOCK for route in self.routes])
+
+    def topics_of(self, publishers: Sequence[str]) -> TopicSelection:
+        """Return the topics that are routed to one of these publishers."""
+        wanted = set(publishers)
+        return self._select([not wanted.isdisjoint(route.publishers) for route in self.routes])
+
+    def topics_of_targets(self, targets: Collection[str]) -> TopicSelection:
+        """Return the topics that are routed to one of these targets.
+
+        A target is a publisher's alias, or a combined name such as ``broker + database``.
+        """
+        return self._select([route.target in targets for route in self.routes])
+
+    def publishers_of(self, topics: TopicSelection) -> set[str]:
+        """Return the aliases of the publishers of the routes that ``matching(topics)`` returns."""
+        return set(self.matching(topics).publishers)
+
+    def matching(self, topics: TopicSelection) -> Routes:
+        """Return the routes whose pattern can match one of the selected topics.
+
+        The result may include routes that no selected topic uses, because the selection's
+        exclusions and the precedence of earlier routes are ignored.
+        """
+        patterns = ["#"] if topics.default else [each for each, chosen in topics.rules if chosen]
+        return Routes(
+            tuple(
+                route
+                for route in self.routes
+                if any(overlap(route.pattern, each) for each in patterns)
+            )
+        )
+
+    def _select(self, chosen: Sequence[bool]) -> TopicSelection:
+        if not any(chosen):
+            return TopicSelection(default=False)
+        rules = tuple((r.pattern, c) for r, c in zip(self.routes, chosen, strict=True))
+        return TopicSelection(rules, default=False)
+
+
+def niceness_of(call: Any) -> int:
+    """Return the negated priority from the payload of a Django task, or 0 if it has no valid one.
+
+    Among due tasks, the lowest value runs first.
+    """
+    priority = call.get("priority") if isinstance(call, dict) else None
+    return -priority if isinstance(priority, int) and abs(priority) <= 100 else 0

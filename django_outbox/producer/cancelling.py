@@ -1,0 +1,436 @@
+"""Cancel waiting messages, and apply the ``Replace`` and ``Unique`` keys of ``enqueue``.
+
+A message is *waiting* if it was never attempted. It is either pending in the outbox, or the
+database transport has created deliveries for it and none of them has started.
+
+All decisions are made under row locks that last until the caller's transaction ends. Relays,
+workers and webhook senders cannot start a locked message. Locks are always taken in the same order: first the
+``MessageKey`` row, then the message, and then its deliveries. docs/decisions/message-keys.md gives the
+reasons for this design.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Callable
+from contextlib import nullcontext, suppress
+from datetime import timedelta
+from enum import Enum, auto
+from typing import Any, Final
+from uuid import UUID
+
+from django.conf import settings
+from django.db import NotSupportedError
+from django.db.models import F, Q, QuerySet
+from django.utils.crypto import salted_hmac
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases.base import NewMessage
+from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.parking import is_parked, is_parked_time
+from django_outbox.deliveries.destinations import misses_a_subscriber
+from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import InvalidKey
+from django_outbox.keys import (
+    Cancellation,
+    Key,
+    KeyOutcome,
+    Replace,
+    Unique,
+    check_key_name,
+)
+from django_outbox.messages.routing import Kind, Ordering
+from django_outbox.models import MessageKey, OutboxMessage, Status
+from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
+
+__all__ = ["cancel"]
+
+_SALT: Final = "django_outbox.message_key"
+
+_NOT_ON_MONGODB = (
+    "An outbox on MongoDB supports neither cancel() nor keys, because MongoDB has no row locks. Let"
+    " the consumer check whether the message still applies."
+)
+
+
+class _State(Enum):
+    WAITING = auto()
+    ATTEMPTED = auto()
+    DISCARDED = auto()
+    """The message was discarded before any attempt."""
+    MISSING = auto()
+
+
+def cancel(
+    message: OutboxMessage | UUID | str | None = None, *, key: Key | str | None = None
+) -> Cancellation:
+    """Cancel a message or a Django task that has never been attempted.
+
+    The cancellation commits or rolls back with the current transaction. If no transaction is open,
+    it is committed at once. Cancelling a message twice returns ``CANCELLED`` both times.
+
+    :param message: The row that ``enqueue`` returned, its ``message_id``, or the ``id`` of a Django
+        task's result.
+    :param key: Instead of ``message``, the ``Replace`` or ``Unique`` object that was passed to
+        ``enqueue`` as ``key``, or that object's name. The latest message that was enqueued under
+        this name is cancelled.
+    :returns: ``Cancellation.CANCELLED``, which is true, or ``TOO_LATE`` or ``NOT_FOUND``, which are
+        false.
+    :raises TypeError: Both arguments or neither were given, or one has the wrong type.
+    :raises ValueError: The id is not a UUID, or the key is empty.
+    :raises django.db.NotSupportedError: The outbox is on MongoDB.
+    """
+    __traceback_hide__ = True
+    if (message is None) == (key is None):
+        raise TypeError("Pass either a message or key=… to cancel(), but not both.")
+    if key is None:
+        message_id = _message_id_of(message)
+        return in_transaction(lambda database: _cancel_own(database, message_id))
+    name = key.name if isinstance(key, Replace | Unique) else key
+    check_key_name(name)
+    return in_transaction(lambda database: _cancel_by_key(database, name))
+
+
+def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
+    """Call ``work`` with the outbox's database, and return its result.
+
+    It runs in the caller's transaction, or in a new one if none is open. Raise
+    ``NotSupportedError`` on MongoDB, where messages cannot be cancelled.
+    """
+    database = database_for(outbox_alias())
+    if database.vendor == "mongodb":
+        raise NotSupportedError(_NOT_ON_MONGODB)
+    with nullcontext() if database.is_in_transaction else database.atomic():
+        if not database.connection.features.has_select_for_update:
+            # SQLite locks the database at a transaction's first write, even if no row changes.
+            _keys(database).filter(pk="").update(used_at=F("used_at"))
+        return work(database)
+
+
+def _message_id_of(message: object) -> UUID:
+    if isinstance(message, OutboxMessage):
+        return message.message_id
+    if not isinstance(message, UUID | str):
+        raise TypeError(
+            f"cancel() takes an OutboxMessage or a message id, not {type(message).__name__}. For a"
+            " Django task, pass result.id. For a Celery task, use cancel_task()."
+        )
+    with suppress(ValueError):
+        return UUID(str(message))
+    raise ValueError("The message id is not a UUID. To cancel by key, call cancel(key=…).")
+
+
+def _cancel_own(database: Database, message_id: UUID) -> Cancellation:
+    """Cancel by id. In a shared outbox, a tenant can only cancel its own messages."""
+    tenant = sharing_tenant(OutboxMessage)
+    if tenant is None:
+        return cancel_message(database, message_id)
+    # The caller may know the stored id, or only the id that it passed to enqueue().
+    candidates = _messages(database).filter(message_id__in=[message_id, own_id(message_id, tenant)])
+    for stored_id, headers in candidates.values_list("message_id", "headers"):
+        if headers.get(TENANT_HEADER) == tenant:
+            return cancel_message(database, stored_id)
+    return Cancellation.NOT_FOUND
+
+
+def _cancel_by_key(database: Database, name: str) -> Cancellation:
+    __traceback_hide__ = True
+    digests = _digests(name)
+    stored = _find_key(database, digests)
+    if stored is None or stored.message_id is None:
+        return Cancellation.NOT_FOUND
+    result = cancel_message(database, stored.message_id)
+    # The key outlives a message that is deleted as soon as it is published.
+    return Cancellation.TOO_LATE if result is Cancellation.NOT_FOUND else result
+
+
+def cancel_message(database: Database, message_id: UUID) -> Cancellation:
+    """Cancel the message with this ``message_id`` unless it has been attempted, and return the result.
+
+    A transaction must be open. The message's tenant is not checked.
+    """
+    state, message = _lock_if_waiting(database, message_id)
+    if message is not None:
+        _discard(database, message, CANCELLED)
+    if state is _State.MISSING:
+        return Cancellation.NOT_FOUND
+    return Cancellation.TOO_LATE if state is _State.ATTEMPTED else Cancellation.CANCELLED
+
+
+def was_cancelled(message: OutboxMessage) -> bool:
+    """Return whether the application cancelled or replaced this message."""
+    is_discarded = message.status == Status.DISCARDED
+    return is_discarded and message.last_error.startswith((CANCELLED, REPLACED))
+
+
+# Keys.
+
+
+def write_with_key(
+    database: Database,
+    row: NewMessage,
+    key: Key,
+    write: Callable[[NewMessage], OutboxMessage | None],
+    expires_first: Callable[[OutboxMessage], bool] | None = None,
+) -> OutboxMessage | None:
+    """Write a validated message according to its ``Replace`` or ``Unique`` key.
+
+    A transaction must be open. ``write`` inserts the row. If ``write`` returns None or raises, the
+    message that is waiting under the same key is left unchanged.
+
+    ``expires_first`` returns whether a waiting message would expire before the new one. If so,
+    ``Unique`` replaces it, because otherwise neither might be sent.
+
+    Return the new message, or the waiting message if ``Unique`` dropped the new one. The result has
+    its ``key_outcome`` attribute set. Return None if ``write`` did.
+    """
+    __traceback_hide__ = True
+    _check_key(database, row, key)
+    stored = _lock_key(database, key.name)
+    outcome, waiting = _decide(database, stored, key)
+    if waiting is not None and outcome is KeyOutcome.DROPPED:
+        waiting = _messages(database).select_for_update().get(pk=waiting.pk)
+        if _is_of_other_tenant(waiting):
+            outcome, waiting = KeyOutcome.NEW, None
+        elif expires_first and expires_first(waiting):
+            outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
+        elif misses_a_subscriber(waiting, database.alias):
+            # That subscriber would otherwise get neither message.
+            outcome, waiting = KeyOutcome.TOO_LATE, None
+    message = waiting
+    if message is None or outcome is not KeyOutcome.DROPPED:
+        if waiting is None:
+            stored.waiting_since = stored.used_at
+        message = write(_due_within_max_wait(database, row, stored, key))
+        if message is None:
+            return None
+        if waiting is not None:
+            _discard(database, waiting, f"{REPLACED}{message.message_id}")
+        stored.message_id = message.message_id
+        stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+    message.key_outcome = outcome
+    return message
+
+
+def _is_of_other_tenant(message: OutboxMessage) -> bool:
+    """Return whether this is a copy that came with a cloned tenant, and so will never be sent."""
+    tenant = current_tenant()
+    return tenant is not None and message.headers.get(TENANT_HEADER, tenant) != tenant
+
+
+def _check_key(database: Database, row: NewMessage, key: object) -> None:
+    if not isinstance(key, Replace | Unique):
+        reason = (
+            f"must be Replace(name) or Unique(name), not {type(key).__name__}. To keep messages in"
+            " order or in one partition, pass aggregate=… instead."
+        )
+    elif database.vendor == "mongodb":
+        reason = _NOT_ON_MONGODB
+    elif row.kind == Kind.DEBEZIUM:
+        reason = (
+            "Debezium publishes this topic immediately, so its messages never wait. Remove the key,"
+            " or set 'published_by': 'relay' in the topic's route."
+        )
+    else:
+        return
+    raise InvalidKey(row.topic, "key", reason)
+
+
+def _decide(
+    database: Database, stored: MessageKey, key: Key
+) -> tuple[KeyOutcome, OutboxMessage | None]:
+    """Decide what a ``Replace`` or ``Unique`` key does to a new message.
+
+    Return the outcome and the waiting message, which is now locked. The second value is None unless
+    the outcome is ``REPLACED`` or ``DROPPED``.
+    """
+    if stored.message_id is None:
+        return KeyOutcome.NEW, None
+    if _is_overdue(database, stored, key):
+        # The overdue message is not locked, because a series of transactions that lock it could
+        # keep relays from ever claiming it.
+        return KeyOutcome.TOO_LATE, None
+    state, waiting = _lock_if_waiting(database, stored.message_id)
+    if state is _State.WAITING:
+        return KeyOutcome.REPLACED if isinstance(key, Replace) else KeyOutcome.DROPPED, waiting
+    return KeyOutcome.NEW if state is _State.DISCARDED else KeyOutcome.TOO_LATE, None
+
+
+def _remaining_wait(database: Database, stored: MessageKey, key: Key) -> timedelta | None:
+    """Return how much of the ``max_wait`` of a ``Replace`` or ``Unique`` is left, or None if unset."""
+    if key.max_wait is None:
+        return None
+    most = key.max_wait if isinstance(key.max_wait, timedelta) else timedelta(seconds=key.max_wait)
+    since = as_moment(stored.waiting_since, database.connection)
+    return since + most - as_moment(stored.used_at, database.connection)
+
+
+def _is_overdue(database: Database, stored: MessageKey, key: Key) -> bool:
+    """Return whether the message last enqueued with ``key`` has waited longer than ``max_wait``.
+
+    ``stored`` is the key's database row. The message must also be due and not discarded. A new
+    message then neither replaces it nor is dropped because of it.
+    """
+    remaining = _remaining_wait(database, stored, key)
+    if stored.message_id is None or remaining is None or remaining > timedelta(0):
+        return False
+    is_due = Q(available_at__lte=DatabaseNow()) | is_parked()  # Only due messages are parked.
+    due = _messages(database).filter(is_due, message_id=stored.message_id)
+    return due.exclude(status=Status.DISCARDED).exists()
+
+
+def _due_within_max_wait(
+    database: Database, row: NewMessage, stored: MessageKey, key: Key
+) -> NewMessage:
+    remaining = _remaining_wait(database, stored, key)
+    if remaining is None:
+        return row
+    now = as_moment(stored.used_at, database.connection)
+    wanted = row.available_at or now + row.delay
+    return row._replace(available_at=min(wanted, now + remaining), delay=timedelta(0))
+
+
+def _due_no_later(
+    database: Database, row: NewMessage, stored: MessageKey, waiting: OutboxMessage
+) -> NewMessage:
+    """Make the row due no later than ``waiting``, so that repeated calls cannot delay it forever."""
+    now = as_moment(stored.used_at, database.connection)
+    due = as_moment(waiting.available_at, database.connection)
+    wanted = row.available_at or now + row.delay
+    latest = now if is_parked_time(due) else due
+    return row._replace(available_at=min(wanted, latest), delay=timedelta(0))
+
+
+def _digests(name: str) -> list[str]:
+    """Return the hashes under which the name of a ``Replace`` or ``Unique`` key may be stored.
+
+    The first hash uses ``SECRET_KEY``, and the others use ``SECRET_KEY_FALLBACKS``.
+    """
+    __traceback_hide__ = True
+    value = json.dumps([scope_of(sharing_tenant(OutboxMessage)), name])
+    secrets = dict.fromkeys([settings.SECRET_KEY, *settings.SECRET_KEY_FALLBACKS])
+    return [
+        salted_hmac(_SALT, value, secret, algorithm="sha256").hexdigest()[:32] for secret in secrets
+    ]
+
+
+def _find_key(database: Database, digests: list[str]) -> MessageKey | None:
+    """Lock and return the first ``MessageKey`` row that exists for these hashes, or return None."""
+    locked = _keys(database).select_for_update()
+    return next((stored for digest in digests for stored in locked.filter(pk=digest)), None)
+
+
+def _lock_key(database: Database, name: str) -> MessageKey:
+    """Lock and return the ``MessageKey`` row for this name, creating it if necessary.
+
+    The row's ``used_at`` is the current time.
+    """
+    __traceback_hide__ = True
+    digest, *older = _digests(name)
+    names_target = database.connection.features.supports_update_conflicts_with_target
+    now: Any = DatabaseNow()
+    _keys(database).bulk_create(
+        [MessageKey(digest=digest, waiting_since=now, used_at=now)],
+        update_conflicts=True,
+        update_fields=["used_at"],
+        unique_fields=["digest"] if names_target else None,
+    )
+    stored = _keys(database).select_for_update().get(pk=digest)
+    if stored.message_id is None and (previous := _find_key(database, older)):
+        stored.message_id, stored.waiting_since = previous.message_id, previous.waiting_since
+        stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
+    return stored
+
+
+# The state of a message.
+
+
+class _NoLongerWaiting(Exception):
+    """Raised to roll back a savepoint, and so unlock a message that is no longer waiting."""
+
+
+def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, OutboxMessage | None]:
+    """Return the message's state, and the message if it is still waiting for its first attempt.
+
+    A waiting message and its deliveries are locked. In any other state, the second value is None.
+    """
+    rows = _messages(database).filter(message_id=message_id).defer("payload", "headers")
+    # Read without a lock first: a lock on a message in flight would delay its relay or worker.
+    state, seen = _read_state(database, rows, lock=False)
+    if state in (_State.ATTEMPTED, _State.DISCARDED):
+        return state, None
+    # A message that is missing from a snapshot on MySQL may still be found by a locking read.
+    if seen is not None:
+        rows = rows.filter(pk=seen.pk)
+    # If a claim came first after all, the rollback releases our locks on PostgreSQL.
+    with suppress(_NoLongerWaiting), database.savepoint():
+        if seen is not None and _is_ordered_by_relays(seen):
+            database.announce_held_rows()
+        state, message = _read_state(database, rows, lock=True)
+        if state is _State.WAITING:
+            return state, message
+        raise _NoLongerWaiting
+    return state, None
+
+
+def _is_ordered_by_relays(message: OutboxMessage) -> bool:
+    unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
+    is_ordered = message.aggregate_id != "" and message.topic not in unordered
+    return is_ordered and message.status == Status.PENDING
+
+
+def _read_state(
+    database: Database, rows: QuerySet[OutboxMessage], *, lock: bool
+) -> tuple[_State, OutboxMessage | None]:
+    message = next(iter(rows.select_for_update() if lock else rows), None)
+    if message is None:
+        return _State.MISSING, None
+    if was_cancelled(message):
+        return _State.DISCARDED, message
+    # ``attempts`` alone proves nothing: a release, an outage and a requeue can all reset it. But
+    # every claim leaves ``leased_by`` behind, and every failure or replay leaves ``last_error``.
+    is_unclaimed = message.attempts == 0 and not message.leased_by
+    if message.status == Status.PENDING:
+        is_waiting = is_unclaimed and not message.last_error
+    elif message.status == Status.PUBLISHED:
+        is_waiting = _has_only_waiting_deliveries(database, message, lock=lock)
+    elif message.status == Status.DISCARDED and is_unclaimed and _is_only_a_reason(message):
+        return _State.DISCARDED, message
+    else:
+        is_waiting = False
+    return _State.WAITING if is_waiting else _State.ATTEMPTED, message
+
+
+def _is_only_a_reason(message: OutboxMessage) -> bool:
+    """Return whether ``last_error`` holds nothing but an operator's reason for discarding."""
+    return not message.last_error or message.last_error.startswith("discarded: ")
+
+
+def _has_only_waiting_deliveries(database: Database, message: OutboxMessage, *, lock: bool) -> bool:
+    """Return whether a published message was only turned into deliveries, none of which has
+    started.
+    """
+    if message.attempts != 1 or message.last_error or message.published_at is None:
+        return False
+    store = store_for(database.alias)
+    return store.is_untouched(message.message_id, message.published_at, lock=lock)
+
+
+def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
+    """Mark a locked, waiting message and its deliveries as discarded. Their retention period starts now."""
+    if message.status == Status.PUBLISHED:
+        is_ordered = bool(message.aggregate_id)
+        store_for(database.alias).cancel(message.message_id, reason, is_ordered=is_ordered)
+    _messages(database).filter(pk=message.pk).update(
+        status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
+    )
+
+
+def _messages(database: Database) -> QuerySet[OutboxMessage]:
+    return OutboxMessage.objects.using(database.alias)
+
+
+def _keys(database: Database) -> QuerySet[MessageKey]:
+    return MessageKey.objects.using(database.alias)

@@ -1,1 +1,0 @@
-"""RabbitMQ support: connections, publishing, consuming, retries, dead letters and topology."""

@@ -1,0 +1,1 @@
+"""What runs while Django starts, without importing the parts that a project does not use."""

@@ -1,0 +1,99 @@
+"""Find out which optional parts a project has configured, without importing those parts."""
+
+from __future__ import annotations
+
+import re
+import sys
+import warnings
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from django.conf import settings
+from django.core import mail
+from django.utils.module_loading import import_string
+
+from django_outbox.conf import outbox_settings
+
+DEFAULT_MAILER: Final = "default"
+#: The settings that ``outbox_mailers`` reads, beside ``OUTBOX``.
+MAIL_SETTINGS: Final = ("EMAIL_BACKEND", "MAILERS")
+MAIL_BACKENDS: Final = (
+    "django_outbox.mail.EmailBackend",
+    "django_outbox.mail.backend.EmailBackend",
+)
+#: Matches a line of source code that calls ``OutboxCelery(`` or ``send_through_outbox(``.
+_SET_UP: Final = re.compile(r"^[^#\n]*\b(?:OutboxCelery|send_through_outbox)\(", re.MULTILINE)
+
+
+def defined_mailers() -> Mapping[str, Any] | None:
+    """Return the ``MAILERS`` setting, or None if it is not set or Django is older than 6.1."""
+    found = getattr(settings, "MAILERS", None) if hasattr(mail, "mailers") else None
+    return found if isinstance(found, Mapping) else None
+
+
+def outbox_mailers() -> list[str]:
+    """Return the aliases of the entries in Django's ``MAILERS`` that use the outbox's e-mail backend.
+
+    Without that setting, ``EMAIL_BACKEND`` counts as the entry ``"default"``. If no entry uses the
+    backend, the result is ``["default"]`` if ``OUTBOX["MAIL"]`` is set, and otherwise empty.
+    """
+    defined = defined_mailers()
+    if defined is None:
+        # Django 6.1 warns whoever reads this setting, even in a project that sends no mail.
+        with warnings.catch_warnings(action="ignore"):
+            backend = getattr(settings, "EMAIL_BACKEND", None)
+        aliases = [DEFAULT_MAILER] if backend in MAIL_BACKENDS else []
+    else:
+        aliases = [
+            alias
+            for alias, config in defined.items()
+            if isinstance(config, Mapping) and config.get("BACKEND") in MAIL_BACKENDS
+        ]
+    outbox = getattr(settings, "OUTBOX", None)
+    is_wanted = isinstance(outbox, Mapping) and outbox.get("MAIL") is not None
+    return aliases or ([DEFAULT_MAILER] if is_wanted else [])
+
+
+def uses_celery() -> bool:
+    """Return whether the project has loaded Celery, or means to send its calls through the outbox."""
+    is_configured = bool(getattr(settings, "OUTBOX", {}).get("CELERY"))
+    return "celery" in sys.modules or is_configured or any(unloaded_celery_apps())
+
+
+def unloaded_celery_apps() -> Iterator[str]:
+    """Yield the modules that connect a Celery app to the outbox but have not been imported.
+
+    Only files named ``*celery*.py`` in the packages that contain the settings module are searched.
+    """
+    package = str(getattr(settings, "SETTINGS_MODULE", None) or "")
+    while package := package.rpartition(".")[0]:
+        for folder in getattr(sys.modules.get(package), "__path__", ()):
+            for path in sorted(Path(folder).glob("*celery*.py")):
+                name = f"{package}.{path.stem}"
+                with suppress(OSError):
+                    if name not in sys.modules and _SET_UP.search(
+                        path.read_text("utf-8", "replace")
+                    ):
+                        yield name
+
+
+def uses_kafka() -> bool:
+    """Return whether a publisher is Kafka's, or a subclass of it."""
+    for config in outbox_settings().publishers.values():
+        with suppress(ImportError):  # A system check reports it.
+            bases = getattr(import_string(config.backend), "__mro__", ())
+            if any(each.__module__ == "django_outbox.brokers.kafka.publisher" for each in bases):
+                return True
+    return False
+
+
+def uses_topology() -> bool:
+    """Return whether ``OUTBOX["TOPOLOGY"]`` describes RabbitMQ's exchanges and queues."""
+    return bool(outbox_settings().topology)
+
+
+def uses_schedules() -> bool:
+    """Return whether the project may have declared a schedule."""
+    return "django_outbox.schedules.registry" in sys.modules
