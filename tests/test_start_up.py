@@ -73,8 +73,8 @@ def ours(names: str) -> set[str]:
 
 #: What a project needs only if it has configured it.
 OPTIONAL = ours(
-    "brokers celery contrib django_tasks encryption event_types.sealing idempotency.http kafka mail"
-    " mongodb operations.personal_data rabbitmq tasks testing webhooks"
+    "brokers contrib django_tasks encryption event_types.sealing idempotency.http mail"
+    " mongodb operations.personal_data tasks testing webhooks"
 ) | {
     "aiohttp",
     "celery",

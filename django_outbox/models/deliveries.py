@@ -1,0 +1,228 @@
+"""The database as a transport: who receives messages, and the state of each message at each receiver."""
+
+from __future__ import annotations
+
+from django.db import models
+from django.db.models import Q
+from django.utils.translation import gettext_lazy as _
+
+from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.columns import ExactCharField, UnicodeTextField
+from django_outbox.databases.indexes import VendorIndex
+from django_outbox.models.features import DATABASE_FEATURES
+
+
+class DestinationKind(models.TextChoices):
+    """The kinds of destinations that the core app creates. Other apps add kinds, such as webhooks."""
+
+    CONSUMER = "consumer", _("consumer")
+    PUBLISHER = "publisher", _("publisher")
+
+
+class Destination(models.Model):
+    """A receiver of deliveries: a consumer, a publisher or a webhook endpoint.
+
+    A consumer's row stays when the consumer is removed from the code, until an operator removes it.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    kind = models.CharField(_("kind"), max_length=20, default=DestinationKind.CONSUMER.value)
+    name = ExactCharField(_("name"), max_length=100)
+    # Workers only add patterns, so that an older worker cannot undo what a newer one has stored.
+    patterns = models.JSONField(_("topic patterns"), default=list, blank=True)
+    # No delivery of this destination is claimed before this time.
+    not_before = models.DateTimeField(_("not before"), null=True, blank=True)
+    # For a webhook endpoint, which one process at a time serves: when to look at its deliveries next (NULL if
+    # none is pending), and that process's lease.
+    due_at = models.DateTimeField(_("due at"), null=True, editable=False, db_index=True)
+    lease_token = models.UUIDField(_("lease token"), null=True, editable=False)
+    lease_expires_at = models.DateTimeField(_("lease ends at"), null=True, editable=False)
+    created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("destination")
+        verbose_name_plural = _("destinations")
+        constraints = [
+            models.UniqueConstraint(name="django_outbox_destination_name", fields=["kind", "name"])
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+
+class DeliveryStatus(models.TextChoices):
+    """The state of a delivery.
+
+    Change it only through ``django_outbox.deliveries.lifecycle``, which keeps the deliveries of each
+    aggregate in order.
+    """
+
+    PENDING = "pending", _("pending")
+    """Due, backing off, or claimed by a worker."""
+    BLOCKED = "blocked", _("blocked")
+    """Waits for an earlier delivery of the same aggregate to the same destination."""
+    DONE = "done", _("done")
+    DEAD = "dead", _("dead")
+    DISCARDED = "discarded", _("discarded")
+
+
+class DeliveryQuerySet(models.QuerySet["Delivery"]):
+    """Deliveries by their state, according to the database's clock."""
+
+    def open(self) -> DeliveryQuerySet:
+        """Return the deliveries that have yet to be handled: pending or blocked."""
+        return self.filter(status__in=[DeliveryStatus.PENDING, DeliveryStatus.BLOCKED])
+
+    def not_leased(self) -> DeliveryQuerySet:
+        """Return the deliveries that no worker holds."""
+        return self.filter(Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow()))
+
+    def due(self) -> DeliveryQuerySet:
+        """Return the pending deliveries whose due time has come and that have no active lease.
+
+        Pauses and the destination's ``not_before`` time are not checked.
+        """
+        pending = self.filter(status=DeliveryStatus.PENDING)
+        return pending.not_leased().filter(available_at__lte=DatabaseNow())
+
+    def running(self) -> DeliveryQuerySet:
+        """Return the deliveries whose handler has started and whose lease is live."""
+        return self.open().filter(is_running=True, lease_expires_at__gt=DatabaseNow())
+
+    def blocked(self) -> DeliveryQuerySet:
+        """Return the deliveries that wait for an earlier one of their aggregate."""
+        return self.filter(status=DeliveryStatus.BLOCKED)
+
+    def done(self) -> DeliveryQuerySet:
+        """Return the deliveries that were handled."""
+        return self.filter(status=DeliveryStatus.DONE)
+
+    def dead(self) -> DeliveryQuerySet:
+        """Return the deliveries that were rejected or have used up their attempts."""
+        return self.filter(status=DeliveryStatus.DEAD)
+
+    def discarded(self) -> DeliveryQuerySet:
+        """Return the deliveries that were discarded or cancelled."""
+        return self.filter(status=DeliveryStatus.DISCARDED)
+
+
+class Delivery(models.Model):
+    """The state of one message at one destination. The payload stays in the outbox."""
+
+    id = models.BigAutoField(primary_key=True)
+    # The fan-out locks the destination's row, which does the work of a constraint once per batch.
+    destination = models.ForeignKey(
+        Destination,
+        on_delete=models.CASCADE,
+        db_constraint=False,
+        db_index=False,
+        related_name="deliveries",
+        verbose_name=_("destination"),
+    )
+    # Not a foreign key, because the outbox table may be partitioned.
+    message_id = models.UUIDField(_("message id"))
+    topic = models.CharField(_("topic"), max_length=255)
+    size = models.PositiveIntegerField(_("size in bytes"), default=0, db_default=0)
+    # For Django tasks: the queue, and the negated priority.
+    queue = ExactCharField(_("task queue"), max_length=100, blank=True, db_default="")
+    niceness = models.SmallIntegerField(_("niceness"), default=0, db_default=0)
+    status = models.CharField(
+        _("status"),
+        max_length=10,
+        choices=DeliveryStatus,
+        default=DeliveryStatus.PENDING,
+        db_default=DeliveryStatus.PENDING,
+    )
+    available_at = models.DateTimeField(_("due at"), db_default=DatabaseNow())
+    # An attempt is counted when its handler starts, not when the delivery is claimed.
+    attempts = models.PositiveSmallIntegerField(_("attempts"), default=0, db_default=0)
+    last_error = UnicodeTextField(_("last error"), blank=True, default="", db_default="")
+    # A value of causes.Cause.
+    last_cause = models.CharField(
+        _("cause"), max_length=CAUSE_LENGTH, blank=True, default="", db_default=""
+    )
+
+    # A hash of the aggregate, or NULL if the delivery is unordered.
+    ordering_key = models.BigIntegerField(_("ordering key"), null=True, blank=True)
+    blocks_when_dead = models.BooleanField(_("blocks when dead"), default=False, db_default=False)
+    # Set by a change of status that may let another delivery with this ordering key proceed.
+    may_unblock = models.BooleanField(_("may unblock"), default=False, db_default=False)
+
+    lease_token = models.UUIDField(_("lease token"), null=True, blank=True, editable=False)
+    lease_expires_at = models.DateTimeField(
+        _("lease ends at"), null=True, blank=True, editable=False
+    )
+    leased_by = models.CharField(_("worker"), max_length=100, blank=True, db_default="")
+    # Committed before the handler is called, and cleared with the result.
+    is_running = models.BooleanField(_("running"), default=False, db_default=False)
+    # The last attempt has no result, because its worker died or lost the lease.
+    was_interrupted = models.BooleanField(_("interrupted"), default=False, db_default=False)
+    # When an operator asked to stop the handler. No further attempt starts while this is set.
+    stop_requested_at = models.DateTimeField(
+        _("stop requested at"), null=True, blank=True, editable=False
+    )
+
+    created_at = models.DateTimeField(_("created at"), db_default=DatabaseNow())
+    # The start of the first attempt. NULL means that the delivery was never attempted.
+    started_at = models.DateTimeField(_("started at"), null=True, blank=True)
+    last_attempted_at = models.DateTimeField(_("last attempted at"), null=True, blank=True)
+    # When it became done, dead or discarded.
+    finished_at = models.DateTimeField(_("finished at"), null=True, blank=True)
+    # For a publisher: when it first reported the message as unroutable, since the last requeue.
+    unroutable_since = models.DateTimeField(
+        _("unroutable since"), null=True, blank=True, editable=False
+    )
+
+    objects = DeliveryQuerySet.as_manager()
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("delivery")
+        verbose_name_plural = _("deliveries")
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_delivery_once", fields=["message_id", "destination"]
+            )
+        ]
+        indexes = [
+            # Claims read one destination, queue and priority at a time.
+            VendorIndex(
+                name="django_outbox_delivery_due",
+                fields=["destination", "queue", "niceness", "available_at", "id"],
+                where=Q(status="pending"),
+                mysql_fields=["status", "destination", "queue", "niceness", "available_at", "id"],
+            ),
+            # The deliveries of one aggregate. SQLite would not use the index if the condition had IN.
+            VendorIndex(
+                name="django_outbox_delivery_order",
+                fields=["destination", "ordering_key", "status", "id"],
+                where=Q(ordering_key__isnull=False)
+                & (Q(status="pending") | Q(status="blocked") | Q(status="dead")),
+                mysql_fields=["destination", "ordering_key", "status", "id"],
+            ),
+            VendorIndex(
+                name="django_outbox_delivery_unblock",
+                fields=["destination", "id"],
+                where=Q(may_unblock=True),
+                mysql_fields=["may_unblock", "destination", "id"],
+            ),
+            # The dead letters of one destination.
+            VendorIndex(
+                name="django_outbox_delivery_dead",
+                fields=["destination", "id"],
+                where=Q(status="dead"),
+                mysql_fields=["destination", "status", "id"],
+            ),
+            # Pruning.
+            VendorIndex(
+                name="django_outbox_delivery_ended",
+                fields=["status", "finished_at"],
+                where=~Q(status="pending"),
+                mysql_fields=["status", "finished_at"],
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.topic} {self.message_id}"
