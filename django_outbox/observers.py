@@ -6,7 +6,6 @@ the outbox. If an observer raises an exception, the exception is logged and the 
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
 from dataclasses import dataclass
@@ -17,6 +16,7 @@ from uuid import UUID
 
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs.error_details import error_summary
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import HeaderValue, Message
 from django_outbox.messages.amqp import headers_problem
 
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from django_outbox.consumers.policy import Failed, Processed
     from django_outbox.publishers.base import Receipt
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 
 @dataclass(slots=True)

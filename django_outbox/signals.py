@@ -10,7 +10,6 @@ record for each topic and reason rather than one for each message.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator, Mapping, Sequence
 from datetime import timedelta
 
@@ -19,11 +18,12 @@ from django.dispatch import Signal
 from django_outbox.causes import Cause
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, messages_in_words
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.batches import Claimed, Dead, Retry
 from django_outbox.messages.routing import server_of
 
-logger = logging.getLogger("django_outbox.relay")
+logger = get_logger("django_outbox.relay")
 
 #: Sent in the caller's transaction, after the rows are written. Arguments: ``messages`` (list of
 #: OutboxMessage). ``sender`` is OutboxMessage.

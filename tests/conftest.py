@@ -234,8 +234,8 @@ def pages_take_their_time() -> Iterator[None]:
             "admin.lists.SECONDS",
             "admin.search.SECONDS",
             "operations.monitoring.backlog.BROKER_TIMEOUT",
-            "rabbitmq.dead_letters._COUNT_TIMEOUT",
-            "rabbitmq.dead_letters._RETURN_TIMEOUT",
+            "brokers.rabbitmq.dead_letters._COUNT_TIMEOUT",
+            "brokers.rabbitmq.dead_letters._RETURN_TIMEOUT",
         ):
             patched.setattr(f"django_outbox.{name}", 15.0)
         yield

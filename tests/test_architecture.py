@@ -179,3 +179,14 @@ def test_every_module_says_what_it_is_for(name: str) -> None:
     tree = ast.parse(path.read_text(encoding="utf-8"))
     is_generated = "migrations" in path.parts
     assert is_generated or not tree.body or ast.get_docstring(tree), f"{name} has no docstring"
+
+
+def test_every_logger_of_the_package_escapes_its_records() -> None:
+    """``logs/safety.py`` names the loggers of the modules that cannot import it."""
+    plain = re.compile(r'getLogger\((__name__|"django_outbox[^"]*")\)')
+    found = {
+        f"django_outbox.{name}" if argument == "__name__" else argument.strip('"')
+        for name, path in modules().items()
+        for argument in plain.findall(path.read_text(encoding="utf-8"))
+    }
+    assert found == {"django_outbox.encryption", "django_outbox.publishers.base"}

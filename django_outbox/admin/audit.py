@@ -5,7 +5,6 @@ Call these functions before the action runs, so that an action that cannot be lo
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Final, cast
 
@@ -13,13 +12,14 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import router
 
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.models import ExternalCall, OutboxMessage
 
 if TYPE_CHECKING:
     from django.http import HttpRequest
 
-logger = logging.getLogger("django_outbox.admin.actions")
+logger = get_logger("django_outbox.admin.actions")
 
 #: The maximum length of an object's name in Django's admin log.
 _OBJECT_NAME_LENGTH: Final = 200

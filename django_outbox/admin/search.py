@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 from uuid import UUID
 
@@ -18,12 +17,13 @@ from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
 from django_outbox.encryption.conf import INDEX, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.logs.safety import get_logger
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.startup.parts import outbox_mailers
 
-logger = logging.getLogger("django_outbox.admin.messages")
+logger = get_logger("django_outbox.admin.messages")
 
 #: The query string of an empty list.
 _NOTHING = "?unmatched=1"

@@ -66,6 +66,7 @@ from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
@@ -78,7 +79,7 @@ from django_outbox.tenants import (
     unscoped,
 )
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The messages that can wait for a worker with newer code without using attempts, by id, and for
 #: how long each has done so. The database transport sets this for the thread that handles them.

@@ -5,7 +5,6 @@ It distinguishes an error in an ``on_commit`` callback from a failed commit.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
@@ -17,9 +16,10 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import Database, compat
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: A function that is called just before a handler's transaction commits, with the messages and the
 #: database alias. If it raises, the transaction is rolled back.

@@ -7,7 +7,6 @@ dead-lettered. Nothing here runs when a handler succeeds. See docs/decisions/mes
 from __future__ import annotations
 
 import json
-import logging
 from collections import defaultdict
 from collections.abc import Iterable
 from contextlib import ExitStack, suppress
@@ -37,13 +36,14 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.error_details import full_traceback, shows_details
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, shortened
 from django_outbox.messages import Message
 from django_outbox.models import FailureOutcome, ProcessedMessage, StoredFailure
 from django_outbox.observers import attempt_failed
 from django_outbox.tenants import UnknownTenant, in_tenant_of, scoped_id, sharing_tenant, tenant_of
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The consumer name under which the failure of a message that no consumer handles is stored.
 NO_CONSUMER: Final = ""

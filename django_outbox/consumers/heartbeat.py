@@ -6,7 +6,6 @@ slow database does not delay the handlers. The row is only for monitoring, and a
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 import threading
@@ -27,11 +26,12 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.models import ConsumerProcess
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import current_tenant
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: Seconds between two heartbeats.
 INTERVAL: Final = 10.0

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from typing import Final
 
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The number of inbox rows that are searched for a repeated sequence. No index has the aggregate.
 LATEST: Final = 10_000

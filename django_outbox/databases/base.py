@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 import random
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -56,6 +55,7 @@ from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     MessageInProgress,
 )
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import (
     Batch,
     Limits,
@@ -63,7 +63,7 @@ from django_outbox.messages.batches import (
 )
 from django_outbox.messages.routing import Kind, Ordering, TopicSelection
 
-logger = logging.getLogger("django_outbox.databases.base")
+logger = get_logger("django_outbox.databases.base")
 
 
 # Finds when the next claimable row is due. The query stops at the first such row.

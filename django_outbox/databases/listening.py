@@ -12,7 +12,6 @@ notifying has ended, and it then checks for new rows once more. Every later tran
 
 from __future__ import annotations
 
-import logging
 import selectors
 import time
 from math import inf
@@ -28,8 +27,9 @@ from django_outbox.databases.connecting import (
 )
 from django_outbox.databases.errors import ReadOnlyServer, is_transient
 from django_outbox.databases.round_trip import run_together
+from django_outbox.logs.safety import get_logger
 
-logger = logging.getLogger("django_outbox.databases.listening")
+logger = get_logger("django_outbox.databases.listening")
 
 #: The upper two bytes ("ob" in ASCII) of the keys of the outbox's advisory locks.
 _LOCK_SPACE = 0x6F62 << 48

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterator, Mapping
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -22,8 +21,9 @@ from django_outbox.databases import compat
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.errors import is_lock_timeout
 from django_outbox.databases.migration_operations import WakeSleepingRelays
+from django_outbox.logs.safety import get_logger
 
-logger = logging.getLogger("django_outbox.databases.partitioning")
+logger = get_logger("django_outbox.databases.partitioning")
 
 # Monthly partitions are created in advance and dropped as a whole. The table is partitioned by the
 # month of ``created_at``, in UTC. The partitions are ``…_earlier`` for the rows that existed before

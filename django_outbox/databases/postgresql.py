@@ -6,7 +6,6 @@ inserts send their values as arrays.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, nullcontext
 from dataclasses import replace
@@ -57,6 +56,7 @@ from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.databases.sessions import TRANSACTION
 from django_outbox.databases.watchdog import note_transaction
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import Limits
 from django_outbox.messages.routing import EVERY_TOPIC, Kind
 
@@ -64,7 +64,7 @@ if TYPE_CHECKING:
     from django.db.backends.postgresql.base import DatabaseWrapper
 from django_outbox.exceptions import MessageInProgress
 
-logger = logging.getLogger("django_outbox.databases.postgresql")
+logger = get_logger("django_outbox.databases.postgresql")
 
 # These functions convert lists to PostgreSQL array literals, which are sent as text parameters with
 # a cast. The drivers' own conversion runs Python code for each element, which takes about half the

@@ -16,7 +16,6 @@ several steps that each connect, so a process that is stopping would otherwise n
 
 from __future__ import annotations
 
-import logging
 import os
 import selectors
 import socket
@@ -36,8 +35,9 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
 from django_outbox.databases.sessions import SESSIONS, Session
+from django_outbox.logs.safety import get_logger
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between two looks at the statements that are waiting.
 _TICK: Final = 0.25

@@ -5,7 +5,6 @@ Each received message is a delivery that a ``Dispatcher`` has claimed.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -31,6 +30,7 @@ from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import DeliveryStatus
 from django_outbox.runtime.board import Flag
@@ -44,7 +44,7 @@ from django_outbox.transports.turns import Turns
 
 __all__ = ["DatabaseSource", "running_delivery", "write_with_settle"]
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: If a claimed delivery has not started after this many seconds, because earlier handlers are slow,
 #: it is released to other workers.

@@ -6,7 +6,6 @@ handling of a message.
 
 from __future__ import annotations
 
-import logging
 import os
 import random
 import threading
@@ -31,13 +30,14 @@ from django_outbox.history.figures import TOTAL, UNKNOWN, Figures, Series
 from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import HOUR, MOST_SERIES, SETTLING, Batch, MinuteRows
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: A function that measures the backlogs of the outbox in the database with the given alias.
 Measure: TypeAlias = Callable[[str], Mapping[Series, Figures]]

@@ -8,9 +8,7 @@ escaped, so pass untrusted text as an argument or in ``extra``.
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable
-from functools import cache
-from typing import Any, Final
+from typing import Final
 
 from django_outbox.logs import Traceback, package_loggers
 from django_outbox.logs.error_details import error_traceback
@@ -20,26 +18,26 @@ from django_outbox.logs.text import printable
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({})))
 
 
-@cache
-def install() -> None:
-    """Make all loggers of this package escape control characters, even loggers created later.
+def get_logger(name: str) -> logging.Logger:
+    """Return the logger with this name, which escapes control characters in its records.
 
-    A logger's filter does not see the records of its children, and the handlers belong to the project. The
-    record factory is the only hook that runs for a new logger before its first record is handled.
+    Each logger needs its own filter, because a filter does not see the records of a logger's children,
+    and the handlers belong to the project.
     """
+    logger = logging.getLogger(name)
+    logger.addFilter(_escape_record)
+    return logger
+
+
+def install() -> None:
+    """Add the filter to the loggers of this package that were not created with ``get_logger``.
+
+    These belong to modules that must not import this one, and to a project's own transports.
+    """
+    for name in ("django_outbox.encryption", "django_outbox.publishers.base"):
+        get_logger(name)
     for logger in package_loggers():
         logger.addFilter(_escape_record)
-    logging.setLogRecordFactory(_adding_filter(logging.getLogRecordFactory()))
-
-
-def _adding_filter(factory: Callable[..., logging.LogRecord]) -> Callable[..., logging.LogRecord]:
-    def make_record(*args: Any, **kwargs: Any) -> logging.LogRecord:
-        record = factory(*args, **kwargs)
-        if str(record.name).partition(".")[0] == "django_outbox":
-            logging.getLogger(record.name).addFilter(_escape_record)
-        return record
-
-    return make_record
 
 
 def _escape_record(record: logging.LogRecord) -> bool:

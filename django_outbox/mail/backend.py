@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Sequence
 from datetime import timedelta
 from typing import Any, ClassVar
@@ -18,6 +17,7 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.mail.content import Content, content_size, to_content
 from django_outbox.mail.mailers import real_backend, real_backend_class, topic_of
 from django_outbox.mail.options import UnstorableOption
@@ -26,7 +26,7 @@ from django_outbox.messages.routing import Kind
 from django_outbox.producer.packed import write_document
 from django_outbox.startup.parts import DEFAULT_MAILER
 
-logger = logging.getLogger("django_outbox.mail")
+logger = get_logger("django_outbox.mail")
 
 
 class EmailBackend(BaseEmailBackend):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Mapping, Sequence
 from datetime import timedelta
@@ -25,6 +24,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import Traceback, class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.mail.backend import store_mail
 from django_outbox.mail.connection import Connection
 from django_outbox.mail.content import Content, StoredEmail, addressed_to, for_recipients
@@ -53,7 +53,7 @@ from django_outbox.signals import mail_sent, notify
 from django_outbox.startup.parts import DEFAULT_MAILER
 from django_outbox.tenants import TenantRefused, UnknownTenant, current_tenant, in_tenant_of
 
-logger = logging.getLogger("django_outbox.mail")
+logger = get_logger("django_outbox.mail")
 
 #: The connection stays open for this long after a mail, in case another one follows.
 _IDLE_SECONDS = 1.0

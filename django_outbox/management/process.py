@@ -18,6 +18,7 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
 from django_outbox.history.figures import Figures, Series
 from django_outbox.history.recorder import recording
+from django_outbox.logs.safety import get_logger
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner
 
@@ -44,7 +45,7 @@ def console_log(stream: Any, verbosity: int) -> Iterator[None]:
     ``verbosity`` is the command's option, and sets the log level. Nothing is changed if the
     project's logging already has a handler for these records.
     """
-    logger = logging.getLogger("django_outbox")
+    logger = get_logger("django_outbox")
     if logger.hasHandlers():
         yield
         return

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import getpass
-import logging
 import os
 import socket
 from collections.abc import Iterator, Mapping
@@ -24,6 +23,7 @@ from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured, confined_tenant
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, shortened
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
 from django_outbox.tenants import current_tenant, retirement_of, sharing_tenant
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from django_outbox.encryption.audit import Report
     from django_outbox.operations.messages.selection import Selection
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: The maximum number of characters that are stored of each text.
 _LONGEST: Final = 1_000

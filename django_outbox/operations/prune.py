@@ -8,7 +8,6 @@ before they are deleted.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
@@ -38,6 +37,7 @@ from django_outbox.encryption.scanning.locations import (
     table_identity,
 )
 from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.logs.safety import get_logger
 from django_outbox.models import (
     ConsumerProcess,
     Delivery,
@@ -57,7 +57,7 @@ from django_outbox.operations.archive import ArchiveInUse, configured_archive, p
 from django_outbox.signals import send_messages_pruned
 from django_outbox.tenants import current_tenant
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: The number of rows deleted per transaction.
 CHUNK = 1_000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import nullcontext, suppress
 from time import monotonic
 from typing import TYPE_CHECKING, Final
@@ -11,12 +10,13 @@ from django.db import connections
 
 from django_outbox.databases import serving
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.operations.prune import prune
 
 if TYPE_CHECKING:
     from django_outbox.runtime.stop import Stop
 
-logger = logging.getLogger("django_outbox.operations.prune")
+logger = get_logger("django_outbox.operations.prune")
 
 #: The seconds between two steps if nothing is left to delete, or if another process is pruning.
 INTERVAL: Final = 60.0

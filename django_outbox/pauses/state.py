@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -17,10 +16,11 @@ from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
 from django_outbox.databases.parking import is_parked
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import NO_TOPIC, TopicSelection
 from django_outbox.models import Pause, PauseKind
 
-logger = logging.getLogger("django_outbox.pauses")
+logger = get_logger("django_outbox.pauses")
 
 #: The number of seconds for which a process caches the pauses before it reads them again.
 INTERVAL: Final = 1.0

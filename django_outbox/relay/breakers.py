@@ -5,7 +5,6 @@ They decide which topics may be claimed, and when to check whether a broker is b
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass
@@ -14,11 +13,12 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
 from django_outbox.relay.policy import Breaker
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: The minimum number of seconds that the relay sleeps before it looks again for the answer of a
 #: broker connection test.

@@ -7,7 +7,6 @@ A failure to write a file, row or socket in this module never stops the relay.
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 from collections.abc import Callable, Mapping
@@ -26,6 +25,7 @@ from django_outbox.databases import Database
 from django_outbox.databases.claims import LEASED_BY_LENGTH
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import TopicSelection, server_of
 from django_outbox.models import BEAT_RELAY, RelayProcess
 from django_outbox.publishers.base import Publisher
@@ -34,7 +34,7 @@ from django_outbox.relay.settle import Totals
 from django_outbox.runtime.liveness import is_hanging
 from django_outbox.schedules.registry import all_schedules
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between two heartbeats.
 HEARTBEAT_INTERVAL: Final = 10.0

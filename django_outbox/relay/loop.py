@@ -8,7 +8,6 @@ a specific broker.
 
 from __future__ import annotations
 
-import logging
 import os
 import socket
 from collections.abc import Callable, Collection, Iterator, Set
@@ -31,6 +30,7 @@ from django_outbox.deliveries.fan_out import relaying
 from django_outbox.history.figures import RELAYS
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs.repeats import counting_repeats
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import Batch, Claimed, Limits
 from django_outbox.messages.policies import UnroutablePolicy, retry_delay
 from django_outbox.messages.routing import EVERY_TOPIC, Ordering, TopicSelection
@@ -60,7 +60,7 @@ from django_outbox.schedules.registry import all_schedules
 from django_outbox.schedules.scheduler import Scheduler
 from django_outbox.tenants import claiming
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds that the loop waits for receipts before it checks for a stop request and new rows.
 _RECEIPTS_WAIT = 0.2

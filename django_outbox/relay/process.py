@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import random
 from collections import deque
 from collections.abc import Callable
@@ -16,10 +15,11 @@ from django_outbox.conf import OutboxSettings
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.policies import listening_interval
 from django_outbox.runtime.stop import Stop
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 _random = random.SystemRandom()
 #: Before a sleep longer than this many seconds, ask the database when the next row is due.

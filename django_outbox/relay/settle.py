@@ -7,7 +7,6 @@ the rows and publish them again with the same message ids.
 
 from __future__ import annotations
 
-import logging
 from collections import Counter
 from collections.abc import Callable, Mapping, Set
 from contextlib import suppress
@@ -23,6 +22,7 @@ from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_transient
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import (
     Batch,
     Claimed,
@@ -36,7 +36,7 @@ from django_outbox.messages.batches import (
 from django_outbox.messages.policies import RetryPolicy, retry_delay
 from django_outbox.models import OutboxMessage
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: The backoff between attempts to reach a database that is down.
 DATABASE_BACKOFF = RetryPolicy(base=timedelta(seconds=0.2), cap=timedelta(seconds=5))

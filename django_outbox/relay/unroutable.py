@@ -7,7 +7,6 @@ messages of its topic become due.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
 from functools import partial
@@ -16,10 +15,11 @@ from time import monotonic
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.logs import messages_in_words
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import Claimed, Published, Retry, Settlement
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: Seconds between two searches for unroutable messages that other relays have tried.
 _SEARCH_INTERVAL = 10.0

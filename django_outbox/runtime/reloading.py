@@ -6,7 +6,6 @@ running handlers, and would give up after a syntax error.
 
 from __future__ import annotations
 
-import logging
 import os
 import subprocess
 import sys
@@ -21,9 +20,10 @@ from django.apps import apps
 from django.utils import autoreload
 
 from django_outbox.conf import outbox_settings
+from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.stop import kill_session, stop_on_signals
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The environment variable in which the child finds the id of the process that restarts it.
 _RELOADER: Final = "DJANGO_OUTBOX_RELOADER"

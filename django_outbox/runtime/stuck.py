@@ -7,7 +7,6 @@ can end it.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
@@ -19,13 +18,14 @@ from typing import Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import OutboxError, PostponeMessage
+from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.threads import give_up_on, join_workers, start_thread
 from django_outbox.runtime.ticker import Ticker
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The seconds between two looks at the workers.
 _INTERVAL: Final = 0.2

@@ -8,7 +8,6 @@ can end a child that no longer reports.
 from __future__ import annotations
 
 import json
-import logging
 import os
 import select
 import signal
@@ -25,12 +24,13 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.conf import outbox_settings
+from django_outbox.logs.safety import get_logger
 from django_outbox.runtime import limits
 from django_outbox.runtime.board import Board, Flag
 from django_outbox.runtime.child import Child
 from django_outbox.runtime.stop import FLUSH_TIMEOUT, STOP_SIGNALS, Stop, flush_output, kill_session
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The longest wait, in seconds, before the supervisor looks for children that have ended.
 _INTERVAL: Final = 0.1

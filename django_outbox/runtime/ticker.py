@@ -5,14 +5,14 @@ Each job has a thread of its own, so a slow job never delays another one.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable
 from typing import Final, Self
 
 from django_outbox.logs import class_name, raised_at
+from django_outbox.logs.safety import get_logger
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The seconds after which a job without an interval is repeated if its first call fails.
 _AFTER_ERROR: Final = 1.0

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import logging
 import os
 from time import monotonic
 from typing import Final
 
+from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.ticker import Ticker
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The seconds until the first report, and between later ones.
 _FIRST: Final = 0.5

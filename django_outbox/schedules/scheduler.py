@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterator
 from contextlib import suppress
 from math import inf
@@ -18,6 +17,7 @@ from django_outbox.databases.errors import is_transient
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageInProgress, RefusedMessage
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.error_details import error_summary
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, shortened
 from django_outbox.models import Schedule, ScheduleTiming
 from django_outbox.runtime.liveness import forget_queries
@@ -29,7 +29,7 @@ from django_outbox.tenants import claiming
 if TYPE_CHECKING:
     from django_outbox.runtime.stop import Stop
 
-logger = logging.getLogger(__name__)
+logger = get_logger(__name__)
 
 #: A running relay that is late by up to this many seconds enqueues every occurrence. A longer delay
 #: counts as downtime.

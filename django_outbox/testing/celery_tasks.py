@@ -5,7 +5,6 @@ Celery is imported only when a task is looked up, because most projects do not h
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
@@ -14,13 +13,14 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import publisher_class
 
-logger = logging.getLogger("django_outbox.testing")
+logger = get_logger("django_outbox.testing")
 
 
 def celery_publishers() -> dict[str, Mapping[str, Any]]:

@@ -15,6 +15,7 @@ from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.wire import decode
@@ -180,7 +181,7 @@ class Source(ABC):
 
     If False, the worker leaves such a message unacknowledged when it is fetched again in that run.
     """
-    logger: logging.Logger = logging.getLogger("django_outbox.consumers")
+    logger: logging.Logger = get_logger("django_outbox.consumers")
     """The logger to which the worker reports outages of this source."""
 
     @property

@@ -6,7 +6,6 @@ The worker carries it out.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass, field, replace
@@ -48,6 +47,7 @@ from django_outbox.consumers.policy import (
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import MalformedMessage, PostponeMessage
 from django_outbox.history.recorder import count_attempt, count_running_time
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import overlap
 from django_outbox.runtime.limits import Call, running_calls
@@ -63,7 +63,7 @@ from django_outbox.transports.base import (
 )
 from django_outbox.transports.turns import Turns
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The decision to acknowledge a message for which no handler ran.
 SKIP: Final = Ack(Processed.DUPLICATE)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Callable, Hashable, Iterable, Sequence
 from contextlib import ExitStack, closing, nullcontext, suppress
@@ -21,7 +20,9 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.history.recorder import recording
+from django_outbox.logs import safety as log_safety
 from django_outbox.logs.repeats import counting_repeats
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.policies import retry_delay
 from django_outbox.runtime.limits import Call
 from django_outbox.runtime.liveness import forget_queries
@@ -46,7 +47,7 @@ from django_outbox.transports.pausing import SourcePauses
 from django_outbox.transports.turns import Turns
 from django_outbox.transports.waiting import Blocked, Waiting
 
-logger = logging.getLogger("django_outbox.consumers")
+logger = get_logger("django_outbox.consumers")
 
 #: The longest wait in one call, in seconds. An idle worker notices a stop after this time.
 _IDLE: Final = 0.5
@@ -82,6 +83,7 @@ class Worker:
         :param consumers: The consumers to run. The default is all that are declared.
         :param on_turn: Called between messages and regularly while idle, for example for a liveness probe.
         """
+        log_safety.install()  # The source may have a logger of its own.
         self.source = source
         self.consumers = tuple(all_consumers() if consumers is None else consumers)
         self.on_turn = on_turn

@@ -17,10 +17,11 @@ from django_outbox.brokers.celery import state
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import InvalidKey
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
 from django_outbox.producer import require_transaction
 
-logger = logging.getLogger("django_outbox.contrib.celery")
+logger = get_logger("django_outbox.contrib.celery")
 
 #: These tasks always bypass the outbox. If beat runs the relay, a stored call of the relay task
 #: would never be sent.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import re
 import threading
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -38,11 +37,12 @@ from django_outbox.encryption.exceptions import (
     provider_outage,
 )
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import bucket_of
 from django_outbox.publishers.base import Outcome, Receipt
 
-logger = logging.getLogger("django_outbox.contrib.celery")
+logger = get_logger("django_outbox.contrib.celery")
 
 #: The prefix that Celery adds to a routing key to make RabbitMQ delay the message. It has one bit
 #: for each of 28 delay queues.

@@ -6,7 +6,6 @@ can be imported before Django has its settings.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
@@ -20,11 +19,12 @@ from kombu import Exchange, Queue
 
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_own_connections
+from django_outbox.logs.safety import get_logger
 
 if TYPE_CHECKING:
     from django_outbox.brokers.rabbitmq.topology import Topology
 
-logger = logging.getLogger("django_outbox.contrib.celery")
+logger = get_logger("django_outbox.contrib.celery")
 
 _TYPE: Final = "x-queue-type"
 

@@ -8,7 +8,6 @@ broker, so the database may be down when the message is rejected.
 from __future__ import annotations
 
 import json
-import logging
 from base64 import b64decode, b64encode
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing, contextmanager, suppress
@@ -26,6 +25,7 @@ from django_outbox.brokers.celery.publisher import CeleryPublisher, address_of, 
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.publishers.registry import publisher_class
 from django_outbox.transports.dead_letters import (
     DeadLetter,
@@ -40,7 +40,7 @@ from django_outbox.transports.dead_letters import (
 )
 from django_outbox.transports.headers import POISON, STILL_TO_WAIT, dead_letter_headers
 
-logger = logging.getLogger("django_outbox.consumers.celery")
+logger = get_logger("django_outbox.consumers.celery")
 
 _SUFFIX: Final = ".dead"
 #: The number of dead letters that are read from Redis and stored at once.

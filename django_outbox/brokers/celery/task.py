@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import atexit
 import contextlib
-import logging
 import time
 from collections.abc import Iterator
 from dataclasses import replace
@@ -64,6 +63,7 @@ from django_outbox.exceptions import (
 from django_outbox.logs import class_name
 from django_outbox.logs.error_details import error_message, error_summary
 from django_outbox.logs.repeats import counting_repeats
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import is_brokers
@@ -76,7 +76,7 @@ from django_outbox.transports.headers import (
     still_to_wait,
 )
 
-logger = logging.getLogger("django_outbox.consumers.celery")
+logger = get_logger("django_outbox.consumers.celery")
 
 # Republishing a consumer task's message, to retry it later or to dead-letter it.
 #

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from typing import Any, Final
@@ -22,9 +21,10 @@ from django_outbox.brokers.celery.task import ConsumerMixin, DeadLettered, rejec
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.transports.headers import POISON
 
-logger = logging.getLogger("django_outbox.consumers.celery")
+logger = get_logger("django_outbox.consumers.celery")
 
 # Validating messages before Celery turns them into tasks.
 #

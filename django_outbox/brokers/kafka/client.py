@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import math
 import time
 from collections.abc import Sequence
@@ -15,8 +14,9 @@ from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 from django_outbox.brokers.kafka.options import HANDSHAKE_ADVICE, KafkaOptions, properties
 from django_outbox.brokers.kafka.records import KafkaRecord
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs.safety import get_logger
 
-logger = logging.getLogger("django_outbox.publishers.kafka")
+logger = get_logger("django_outbox.publishers.kafka")
 
 #: Seconds that one poll for delivery reports waits.
 _POLL: Final = 0.1

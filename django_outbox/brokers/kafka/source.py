@@ -8,7 +8,6 @@ skipped. It may be redelivered, and the inbox detects that.
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections import Counter, deque
 from collections.abc import Hashable, Iterable, Sequence
@@ -35,6 +34,7 @@ from django_outbox.brokers.kafka.publisher import (
 from django_outbox.brokers.kafka.received import AssignedPartition, Delivery, Wait, copy_of
 from django_outbox.brokers.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
 from django_outbox.conf import outbox_settings
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import matches
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
@@ -50,7 +50,7 @@ from django_outbox.transports.headers import (
 )
 from django_outbox.transports.wire import refuse_too_large, require_json
 
-logger = logging.getLogger("django_outbox.consumers.kafka")
+logger = get_logger("django_outbox.consumers.kafka")
 
 #: Seconds to wait for more messages when a batch is not full.
 _LINGER: Final = 0.02

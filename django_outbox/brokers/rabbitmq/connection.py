@@ -7,7 +7,6 @@ end.
 
 from __future__ import annotations
 
-import logging
 import re
 import socket
 import ssl
@@ -26,9 +25,10 @@ from django_outbox.brokers.rabbitmq import compat
 from django_outbox.brokers.rabbitmq.frames import RawDelivery
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions, host_and_port
 from django_outbox.logs import Traceback, class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.publishers.base import Outcome
 
-logger = logging.getLogger("django_outbox.brokers.rabbitmq")
+logger = get_logger("django_outbox.brokers.rabbitmq")
 
 #: Seconds allowed for closing the connection cleanly before it is aborted.
 CLOSE_TIMEOUT: Final = 3.0

@@ -6,7 +6,6 @@ briefly exist twice, but is never lost. See docs/decisions/rabbitmq.md.
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from datetime import timedelta
 from typing import Final
@@ -17,6 +16,7 @@ from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
 from django_outbox.brokers.rabbitmq.subscription import Delivery
 from django_outbox.brokers.rabbitmq.topology import Topology
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.amqp import BUCKETS, OWN_PREFIX, is_brokers
 from django_outbox.publishers.base import Outcome
 from django_outbox.transports import SourceUnavailable
@@ -29,7 +29,7 @@ from django_outbox.transports.headers import (
     dead_letter_headers,
 )
 
-logger = logging.getLogger("django_outbox.brokers.rabbitmq")
+logger = get_logger("django_outbox.brokers.rabbitmq")
 
 #: Seconds to wait for the broker to confirm a copy.
 CONFIRM_TIMEOUT: Final = 10.0

@@ -6,7 +6,6 @@ failed message goes to a wait queue, and so does not block later messages unless
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -25,6 +24,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Prefetch
 from django_outbox.consumers.registry import Consumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import DEBEZIUM_HEARTBEAT_PREFIX, from_amqp
 from django_outbox.runtime.board import Flag
@@ -40,7 +40,7 @@ from django_outbox.transports.headers import failed_attempts, has_poison_mark, s
 from django_outbox.transports.queues import consumers_of
 from django_outbox.transports.wire import refuse_too_large, require_json
 
-logger = logging.getLogger("django_outbox.consumers.rabbitmq")
+logger = get_logger("django_outbox.consumers.rabbitmq")
 
 #: RabbitMQ does not tell a consumer that a queue is empty. The queues are assumed to be empty if no
 #: message arrives for this many seconds.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 import threading
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
@@ -34,6 +33,7 @@ from django_outbox.databases.connecting import temporary_connection
 from django_outbox.event_types.registry import latest_version
 from django_outbox.exceptions import PostponeMessage, UnknownTask
 from django_outbox.history.recorder import task_in
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import (
@@ -46,7 +46,7 @@ from django_outbox.observers import (
 from django_outbox.operations.monitoring import extensions
 from django_outbox.operations.monitoring.status import collect_status
 
-logger = logging.getLogger("django_outbox.contrib.prometheus.metrics")
+logger = get_logger("django_outbox.contrib.prometheus.metrics")
 
 # Topic labels. Every label value creates a permanent time series, so there must be few of them.
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import logging
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
@@ -14,6 +13,7 @@ from django_outbox.brokers.celery.format import from_task_message, is_task_messa
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import messages_in_words
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message, json_fault
 from django_outbox.operations.messages.selection import Selection
@@ -26,7 +26,7 @@ from django_outbox.transports.dead_letters import (
     Visit,
 )
 
-logger = logging.getLogger("django_outbox.operations.dead_letters")
+logger = get_logger("django_outbox.operations.dead_letters")
 
 #: The maximum number of dead letters that are listed for one queue.
 SHOWN: Final = 1_000

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager, suppress
@@ -26,6 +25,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.idempotency.sealing import verify_key
 from django_outbox.logs import class_name, messages_in_words
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, shortened
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
@@ -57,7 +57,7 @@ if TYPE_CHECKING:
 
 __all__ = ["store_dead_letter"]
 
-logger = logging.getLogger("django_outbox.operations.dead_letters")
+logger = get_logger("django_outbox.operations.dead_letters")
 
 #: Seconds between two looks at the dead-letter queues.
 INTERVAL: Final = 3.0

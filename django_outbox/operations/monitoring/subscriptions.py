@@ -7,7 +7,6 @@ heartbeats say which ones the workers have declared. Kafka needs no subscription
 
 from __future__ import annotations
 
-import logging
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import replace
@@ -23,13 +22,14 @@ from django_outbox.deliveries.destinations import (
 )
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import covers
 from django_outbox.models import Destination
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.pauses.targets import broker_queues
 
-logger = logging.getLogger("django_outbox.operations")
+logger = get_logger("django_outbox.operations")
 
 #: The length of ``Destination.name``. The bindings of a queue with a longer name are not recorded.
 _LONGEST_NAME: Final = 100

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from dataclasses import replace
 from datetime import datetime, timedelta
 from typing import Final
@@ -13,6 +12,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.claims import _storable
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc, read_clock
 from django_outbox.exceptions import PauseRefused
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.times import with_zone
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
 from django_outbox.operations.audit import Actor, audited
@@ -21,7 +21,7 @@ from django_outbox.pauses.state import delete_pauses
 
 __all__ = ["active_pauses", "pause", "resume"]
 
-logger = logging.getLogger("django_outbox.pauses")
+logger = get_logger("django_outbox.pauses")
 
 #: The maximum number of characters in a name, and in the texts that say who acted and why.
 NAME_LENGTH: Final = 255

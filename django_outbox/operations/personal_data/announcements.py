@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from typing import Any
 from uuid import UUID
@@ -14,9 +13,10 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption import erasure
 from django_outbox.encryption.subjects import Subject
 from django_outbox.event_types.registry import event_type, latest_version
+from django_outbox.logs.safety import get_logger
 from django_outbox.producer import enqueue
 
-logger = logging.getLogger("django_outbox.encryption")
+logger = get_logger("django_outbox.encryption")
 
 _SCHEMA = {
     "type": "object",

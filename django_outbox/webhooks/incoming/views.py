@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import sha256
@@ -19,13 +18,14 @@ from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.signals import webhook_received
 from django_outbox.webhooks.incoming.messages import store_webhook
 from django_outbox.webhooks.incoming.reading import Refused, read_request
 from django_outbox.webhooks.incoming.senders import SETTING, Sender, sender_named
 from django_outbox.webhooks.incoming.verifiers import WebhookRequest, parse_json
 
-logger = logging.getLogger("django_outbox.webhooks")
+logger = get_logger("django_outbox.webhooks")
 
 
 def webhook_view(sender: str) -> Callable[..., HttpResponse]:

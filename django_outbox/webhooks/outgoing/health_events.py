@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from contextlib import nullcontext
 from typing import Any, Final
 
@@ -12,6 +11,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.event_types.registry import event_type
 from django_outbox.exceptions import RefusedMessage
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.producer import enqueue
 from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.conf import webhook_settings
@@ -19,7 +19,7 @@ from django_outbox.webhooks.outgoing.declarations import OwnerKey
 from django_outbox.webhooks.outgoing.models import Endpoint
 from django_outbox.webhooks.outgoing.policy import Change, Health
 
-logger = logging.getLogger("django_outbox.webhooks")
+logger = get_logger("django_outbox.webhooks")
 
 TOPICS: Final = {change: f"webhook-endpoint.{change}" for change in Change}
 

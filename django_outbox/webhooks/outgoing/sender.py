@@ -6,7 +6,6 @@ Everything here runs in one thread and uses the database. The requests run in th
 
 from __future__ import annotations
 
-import logging
 import os
 import selectors
 import socket
@@ -31,6 +30,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.history.figures import TOTAL
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.runtime.liveness import Progress
 from django_outbox.signals import notify, webhooks_attempted
@@ -53,7 +53,7 @@ except ModuleNotFoundError as error:
         f"Sending webhooks needs aiohttp ({error}): pip install aiohttp."
     ) from error
 
-logger = logging.getLogger("django_outbox.webhooks")
+logger = get_logger("django_outbox.webhooks")
 
 #: The longest sleep, in seconds. A result is recorded, and a stop is noticed, within this time.
 _TICK: Final = 0.25

@@ -5,7 +5,6 @@ The period for which one sender holds that lease is called a *turn*.
 
 from __future__ import annotations
 
-import logging
 from datetime import timedelta
 from math import ceil
 from time import monotonic
@@ -18,6 +17,7 @@ from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError, KeyDestroyed
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
 from django_outbox.models import DeliveryStatus
 from django_outbox.tenants import TenantRefused, refuse_foreign
 from django_outbox.webhooks.outgoing.cursors import Cursors
@@ -25,7 +25,7 @@ from django_outbox.webhooks.outgoing.dispatch import Channel, Job
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from django_outbox.webhooks.outgoing.targets import Target
 
-logger = logging.getLogger("django_outbox.webhooks")
+logger = get_logger("django_outbox.webhooks")
 
 #: How long an endpoint or a delivery is postponed if an encryption key is missing or the key
 #: service is down.
