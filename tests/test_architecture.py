@@ -26,10 +26,10 @@ DOCS = ROOT / "docs"
 
 #: Who may import a broker's library; everybody else reaches it through these.
 OWNERS = {
-    "pika": {"rabbitmq"},
-    "celery": {"celery", "tasks"},
-    "kombu": {"celery"},
-    "confluent_kafka": {"kafka"},
+    "pika": {"brokers.rabbitmq"},
+    "celery": {"brokers.celery", "tasks"},
+    "kombu": {"brokers.celery"},
+    "confluent_kafka": {"brokers.kafka"},
     "psycopg": {"databases.postgresql", "databases.compat"},
     "prometheus_client": {"contrib.prometheus"},
     "opentelemetry": {"contrib.opentelemetry"},

@@ -9,6 +9,7 @@ from uuid import uuid4
 import pytest
 
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, disposition_of
+from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, shortened
 from django_outbox.messages.policies import RetryPolicy
 
@@ -48,7 +49,7 @@ def test_a_long_reason_of_a_dead_letter_keeps_its_remedy(failure):
     ids=["message", "argument", "object", "mapping"],
 )
 def test_a_logger_that_is_created_late_escapes_too(arguments, caplog):
-    logger = logging.getLogger(f"django_outbox.{uuid4().hex}")
+    logger = get_logger(f"django_outbox.{uuid4().hex}")
     logger.warning(*arguments, extra={"topic": CONTROLS, "count": 2})
     (record,) = caplog.records
     assert printable(CONTROLS) in record.getMessage()
