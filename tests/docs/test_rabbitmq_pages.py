@@ -16,9 +16,10 @@ from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 
 ROOT = Path(__file__).parents[2]
 HOWTO = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")
+REFERENCE = (ROOT / "docs/reference/rabbitmq.md").read_text("utf-8")
 OPERATE = (ROOT / "docs/howto/operate-rabbitmq.md").read_text("utf-8")
 WIRE = (ROOT / "docs/reference/wire-format.md").read_text("utf-8")
-OF_PUBLISHER = HOWTO.partition("### Options")[2].partition("\n#")[0]
+OF_PUBLISHER = REFERENCE.partition("## Publisher options")[2].partition("\n#")[0]
 ROWS = dict(re.findall(r"^\| `([A-Z_]+)` \| ([^|]+) \|", OF_PUBLISHER, re.MULTILINE))
 
 
@@ -36,12 +37,12 @@ def test_the_defaults_are_the_real_ones(key):
 def test_the_longest_publish_is_the_one_that_is_promised():
     publisher = RabbitMQPublisher("default", {"URL": "amqp://mq", "EXCHANGE": "events"})
     assert publisher._options.longest_publish == 29
-    assert "29 s" in HOWTO
+    assert "29 s" in REFERENCE
     assert f"{DEFAULT_CONFIRM_TIMEOUT.total_seconds():.0f} s" in ROWS["CONFIRM_TIMEOUT"]
 
 
 def test_the_urls_shown_can_be_read():
-    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO + OPERATE)
+    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO + REFERENCE + OPERATE)
     assert len(shown) >= 3
     for url in shown:
         assert read_connection_options({"URL": url.replace(":port", "")}, "X")[1] == [], url
