@@ -1,7 +1,7 @@
 """Celery tasks that publish due messages and prune old rows, for use with Celery beat.
 
 It is safe to start a task while the previous one is still running. Leases keep two relays from
-claiming the same message, and a second prune task exits immediately. See docs/howto/celery-project.md
+claiming the same message, and a second prune task exits immediately. See docs/howto/relay-from-beat.md
 for a schedule.
 
 Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every

@@ -246,7 +246,7 @@ class KombuTaskSender:
     """Sends task messages through kombu one at a time, and treats each completed send as confirmed.
 
     Brokers such as Redis offer no stronger confirmation. If they crash, they lose the messages that
-    they have not written to disk. See docs/howto/celery.md.
+    they have not written to disk. See docs/reference/celery.md.
     """
 
     def __init__(self, app: Celery, timeout: float) -> None:
@@ -521,7 +521,7 @@ def _outgoing(call: TaskCall) -> Outgoing:
 
 
 class CeleryPublisher(TaskPublisher):
-    """Publishes each event as a Celery task message. See docs/howto/celery.md for the options."""
+    """Publishes each event as a Celery task message. See docs/reference/celery.md for the options."""
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         """Parse the options, and raise ``ImproperlyConfiguredOutbox`` listing any invalid ones."""
