@@ -69,7 +69,7 @@ def _register_task_consumer() -> bool:
     """Register the consumer that runs Django tasks if a backend needs it, and return whether one does."""
     if not task_backends():
         return False
-    from django_outbox.django_tasks.calls import register_consumer
+    from django_outbox.django_tasks.running import register_consumer
 
     register_consumer()
     return True

@@ -135,7 +135,7 @@ class OutboxBackend(BaseTaskBackend):
         headers: dict[str, str] | None = None,
     ) -> KeyedResult[TaskResult[P, R]]:
         __traceback_hide__ = True
-        from django_outbox.django_tasks.calls import enqueue_task
+        from django_outbox.django_tasks.enqueuing import enqueue_task
 
         self.validate_task(task)
         if self._problems:
@@ -153,7 +153,7 @@ class OutboxBackend(BaseTaskBackend):
         :returns: A ``TaskResult`` with the task's current status.
         :raises TaskResultDoesNotExist: The id is unknown, or the task message has been pruned.
         """
-        from django_outbox.django_tasks.calls import find_result
+        from django_outbox.django_tasks.results import find_result
 
         return find_result(result_id, framework_of_backend(self))
 

@@ -189,7 +189,7 @@ def _outcome_of_handler(delivery: Delivery) -> StopOutcome:
             return StopOutcome.FINISHED
     is_rolled_back = declared.mode is not Mode.SEEN
     if declared.name == TASK_CONSUMER:
-        from django_outbox.django_tasks.calls import is_atomic
+        from django_outbox.django_tasks.running import is_atomic
 
         is_rolled_back = is_atomic(row)
     return StopOutcome.ROLLED_BACK if is_rolled_back else StopOutcome.PARTLY_DONE

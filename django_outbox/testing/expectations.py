@@ -130,8 +130,8 @@ def _of_task(
     task: Task[..., Any], args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
 ) -> Expectation:
     from django_outbox.django_tasks import OutboxBackend
-    from django_outbox.django_tasks.calls import arguments_of
     from django_outbox.django_tasks.compat import framework_of
+    from django_outbox.django_tasks.results import arguments_of
 
     backend, path = task.get_backend(), task.module_path
     if not isinstance(backend, OutboxBackend):

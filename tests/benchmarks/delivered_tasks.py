@@ -6,7 +6,7 @@ from django.db import connection
 from django.tasks import task
 from django.test import override_settings
 
-from django_outbox.django_tasks.calls import register_consumer
+from django_outbox.django_tasks.running import register_consumer
 
 override_settings(
     TASKS={"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}

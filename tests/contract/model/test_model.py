@@ -64,7 +64,7 @@ def project(database, settings, outbox_settings, monkeypatch):
             loops.ledger
         )
         if HAS_TASKS:
-            from django_outbox.django_tasks.calls import register_consumer
+            from django_outbox.django_tasks.running import register_consumer
 
             backend = "django_outbox.django_tasks.OutboxBackend"
             settings.TASKS = {"default": {"BACKEND": backend}}

@@ -18,7 +18,7 @@ from django_outbox.consumers.registry import register_declared
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.django_tasks.calls import register_consumer
+from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import AuditEntry, Delivery, Destination, OutboxMessage
 from django_outbox.operations.pauses import active_pauses
 from tests.conftest import EVERY_DATABASE

@@ -19,7 +19,7 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.django_tasks.calls import register_consumer
+from django_outbox.django_tasks.running import register_consumer
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import Delivery, OutboxMessage, StoredFailure
 from django_outbox.relay.loop import Relay

@@ -26,7 +26,7 @@ def project(
     configure()
     outbox_settings(PUBLISHERS=LOCAL)
     with isolated_registry():
-        from django_outbox.django_tasks.calls import register_consumer
+        from django_outbox.django_tasks.running import register_consumer
 
         register_consumer()
         yield configure

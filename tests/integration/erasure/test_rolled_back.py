@@ -11,7 +11,7 @@ from django_outbox.consumers.policy import Ack, Processed, RetryLater
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks import non_atomic
-from django_outbox.django_tasks.calls import register_consumer
+from django_outbox.django_tasks.running import register_consumer
 from django_outbox.encryption import erase, is_erased
 from django_outbox.exceptions import TransactionMisused
 from django_outbox.models import ProcessedMessage

@@ -211,7 +211,7 @@ def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(w
 
 @pytest.mark.slow
 def test_tasks_are_recorded_under_their_names(settings):
-    from django_outbox.django_tasks.calls import register_consumer
+    from django_outbox.django_tasks.running import register_consumer
     from tests.integration.django_tasks.tasks import book
 
     backend = {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "QUEUES": []}

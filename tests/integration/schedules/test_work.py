@@ -7,7 +7,7 @@ import pytest
 from django_outbox import Event, current_context
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.django_tasks.calls import register_consumer, run_task
+from django_outbox.django_tasks.running import register_consumer, run_task
 from django_outbox.models import Delivery, OutboxMessage, Schedule, ScheduleTiming
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay

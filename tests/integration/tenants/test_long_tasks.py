@@ -11,7 +11,7 @@ from django_outbox import enqueue
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks import non_atomic
-from django_outbox.django_tasks.calls import register_consumer
+from django_outbox.django_tasks.running import register_consumer
 from django_outbox.mail import EmailBackend
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.tasks import task

@@ -1,8 +1,7 @@
-"""Enqueuing Django tasks as messages, running them in a consumer, and reading their results.
+"""Running Django tasks in a worker, which is ``outbox_consume`` or a relay with the local publisher.
 
-The arguments are stored only in the message. The rest of the result is stored in a ``TaskRun`` row,
-which is created by the first attempt. By default, a task runs in the same transaction that writes
-its inbox row and its result.
+The result is stored in a ``TaskRun`` row, which is created by the first attempt. By default, a task
+runs in the same transaction that writes its inbox row and its result.
 """
 
 from __future__ import annotations
@@ -12,15 +11,14 @@ import os
 import socket
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from importlib import import_module
 from threading import get_ident
 from time import monotonic
-from typing import TYPE_CHECKING, Any, Final, ParamSpec, TypeVar
-from uuid import UUID
+from typing import TYPE_CHECKING, Any, Final
 
 from django.db import Error as DatabaseError
 from django.db import IntegrityError
@@ -48,7 +46,7 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
-from django_outbox.databases import alias_for, database_for, outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -59,7 +57,6 @@ from django_outbox.django_tasks.compat import (
     READY,
     RUNNING,
     SUCCESSFUL,
-    Framework,
     default_framework,
     framework_of,
     is_task,
@@ -70,7 +67,8 @@ from django_outbox.django_tasks.deliveries import (
     first_run,
     store_success,
 )
-from django_outbox.django_tasks.options import options_for, options_of_message
+from django_outbox.django_tasks.options import options_of_message
+from django_outbox.django_tasks.results import build_result, error_entry, runs_alias, sealed
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -78,245 +76,35 @@ from django_outbox.encryption.exceptions import (
     is_about_erased,
     provider_outage,
 )
-from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
-from django_outbox.encryption.keys.fingerprints import verify_for_writing
+from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.exceptions import (
-    InvalidKey,
     MessageInProgress,
-    OutboxError,
     TimeLimitExceeded,
     UnknownTask,
     UnstorableReturnValue,
     is_interrupt,
 )
-from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.logs import class_name
 from django_outbox.logs.error_details import error_traceback
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
-from django_outbox.models import OutboxMessage, ProcessedMessage, Status, TaskRun
-from django_outbox.producer import enqueue, uuid7
+from django_outbox.messages.routing import DJANGO_TASKS
+from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.producer.packed import refuse_unstorable
-from django_outbox.producer.validation import json_text, refuse_oversized
+from django_outbox.producer.validation import json_text
 from django_outbox.runtime.limits import running_in
 from django_outbox.signals import notify
 from django_outbox.tenants import (
-    TENANT_HEADER,
     UnknownTenant,
     bound_to_tenant,
-    current_tenant,
     in_tenant_of,
-    is_of_predecessor,
-    scoped_id,
-    sharing_tenant,
 )
 
 if TYPE_CHECKING:
     from django.tasks.backends.base import BaseTaskBackend
-    from django.tasks.base import Task, TaskResult
-
-P = ParamSpec("P")
-R = TypeVar("R")
+    from django.tasks.base import TaskResult
 
 #: The name of the consumer that runs tasks.
 CONSUMER: Final = TASK_CONSUMER
-
-
-def enqueue_task(
-    backend: BaseTaskBackend,
-    task: Task[P, R],
-    args: Any,
-    kwargs: Any,
-    *,
-    seal: bool,
-    key: Key | None = None,
-    headers: dict[str, str] | None = None,
-) -> KeyedResult[TaskResult[P, R]]:
-    """Write the task message in the current transaction, or in a new one if none is open.
-
-    With ``seal``, the arguments are encrypted. ``key`` is a ``Replace`` or ``Unique`` message key.
-    Return the ``TaskResult`` and a ``KeyOutcome``, which says for example that the task was dropped
-    as a duplicate. In that case, the ``TaskResult`` is that of the task which is already waiting.
-    """
-    __traceback_hide__ = True
-    given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
-    # The id that enqueue will store, to which encrypted arguments are bound.
-    message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))
-    refuse_oversized(topic, [args, kwargs])
-    framework = framework_of(task)
-    arguments = framework.normalize_json({"args": args, "kwargs": kwargs})
-    database = database_for(outbox_alias())
-    with nullcontext() if database.is_in_transaction else database.atomic():
-        if seal:
-            arguments = _sealed(arguments, topic, message_id, "arguments", database.alias)
-        payload = {
-            "task": task.module_path,
-            "backend": backend.alias,
-            "queue_name": task.queue_name,
-            "priority": int(task.priority),
-            "run_after": task.run_after and task.run_after.isoformat(),
-            "arguments": arguments,
-        }
-        if attempts := options_for(task, task.module_path, backend.alias).attempts:
-            payload["max_attempts"] = attempts
-        _task(payload)  # Fail now if a worker would be unable to import the task.
-        message = enqueue(
-            topic,
-            payload,
-            message_id=given_id,
-            available_at=task.run_after,
-            key=key,
-            headers=headers,
-        )
-        if message.key_outcome is KeyOutcome.DROPPED:
-            if not message.topic.startswith(f"{DJANGO_TASKS}."):
-                reason = f"is in use by a {message.topic!r} message. Choose another name."
-                raise InvalidKey(topic, "key", reason)
-            waiting = _result(
-                message.message_id, message.topic, message.payload, message.created_at
-            )
-            return KeyedResult(waiting, KeyOutcome.DROPPED)
-    result: TaskResult[P, R] = _result(message_id, topic, payload, message.created_at)
-    framework.signals.task_enqueued.send_robust(type(backend), task_result=result)
-    return KeyedResult(result, message.key_outcome or KeyOutcome.NEW)
-
-
-def find_result(result_id: str, framework: Framework) -> TaskResult[..., Any]:
-    """Return the current result of the task with this id, or raise ``TaskResultDoesNotExist``."""
-    try:
-        message_id = UUID(str(result_id))
-    except ValueError:
-        raise framework.no_result(result_id) from None
-    messages = OutboxMessage.objects.using(outbox_alias())
-    message = messages.filter(message_id=message_id, topic__startswith=f"{DJANGO_TASKS}.").first()
-    tenant = current_tenant()
-    # A tenant must not read another tenant's arguments and results from a shared outbox.
-    if message is None or (tenant and message.headers.get(TENANT_HEADER, tenant) != tenant):
-        raise framework.no_result(result_id)
-    if is_of_predecessor(sharing_tenant(OutboxMessage), message.created_at):
-        raise framework.no_result(result_id)
-    # The delivery is read first. If the task ends between the two queries, the TaskRun row then has
-    # the result.
-    delivery = delivery_of(message_id)
-    run = TaskRun.objects.using(_alias()).filter(message_id=message_id).first()
-    status = _status(message, run, getattr(delivery, "task_status", None))
-    run = run or first_run(delivery, message_id)
-    errors = run.errors if run else []
-    has_said_why = run is not None and run.status != RUNNING
-    reason = (delivery and delivery.last_error) or message.last_error
-    if status == FAILED and reason and not has_said_why:
-        errors = [*errors, _given_up(reason)]
-    return _result(
-        message_id, message.topic, message.payload, message.created_at, run, status, errors
-    )
-
-
-def arguments_of(message: OutboxMessage) -> Any:
-    """Return the ``args`` and ``kwargs`` of a task message in a dict, decrypted if necessary."""
-    return _opened(message.payload["arguments"], message.topic, message.message_id, "arguments")
-
-
-def _alias() -> str:
-    """Return the inbox's database alias, so that a result commits with the task's changes."""
-    return alias_for(ProcessedMessage)
-
-
-def _status(message: OutboxMessage, run: TaskRun | None, of_delivery: str | None) -> str:
-    """Return the task's status, based on its message, its ``TaskRun`` and its delivery.
-
-    ``of_delivery`` is the ``task_status`` from ``delivery_of()``, or None. If a relay runs the
-    task, a final failure is recorded on the message. If a consumer receives the task from a broker,
-    the failure is recorded on the ``TaskRun``.
-    """
-    # A return value is stored only in the commit of a task that succeeded, so it outranks the status column.
-    if run and (run.status == SUCCESSFUL or run.return_value is not None):
-        return SUCCESSFUL
-    if message.status in (Status.DEAD, Status.DISCARDED):
-        return FAILED
-    if of_delivery:
-        return of_delivery
-    is_requeued = message.status == Status.PENDING and run and run.status == FAILED
-    return READY if run is None or is_requeued else run.status
-
-
-def _result(
-    message_id: UUID,
-    topic: str,
-    payload: Any,
-    enqueued_at: datetime | None,
-    run: TaskRun | None = None,
-    status: str = READY,
-    errors: list[dict[str, str]] | None = None,
-) -> TaskResult[Any, Any]:
-    __traceback_hide__ = True
-    arguments = _opened(payload["arguments"], topic, message_id, "arguments")
-    task = _task(payload)
-    framework = framework_of(task)
-    result = framework.result(
-        task=task,
-        id=str(message_id),
-        status=status,
-        enqueued_at=enqueued_at,
-        started_at=run.started_at if run else None,
-        last_attempted_at=run.last_attempted_at if run else None,
-        finished_at=run.finished_at if run else None,
-        args=arguments["args"],
-        kwargs=arguments["kwargs"],
-        backend=payload["backend"],
-        errors=errors or (run.errors if run else []),
-        worker_ids=list(run.worker_ids) if run else [],
-    )
-    if run is not None and run.return_value is not None:
-        value = _opened(run.return_value, topic, message_id, "return_value")
-        framework.update(result, _return_value=value["return_value"])
-    return result
-
-
-def _task(payload: Any) -> Task[..., Any]:
-    """Import the task that the payload names, and apply the options it was enqueued with."""
-    task = import_string(payload["task"])
-    if not is_task(task):
-        raise default_framework().invalid_task(
-            f"{payload['task']} is not a task. Workers import a task by the path of its function,"
-            " so decorate that function with @task."
-        )
-    run_after = payload["run_after"] and datetime.fromisoformat(payload["run_after"])
-    options = (payload.get("priority"), payload["queue_name"], run_after, payload["backend"])
-    if options == (task.priority, task.queue_name, task.run_after, task.backend):
-        return task  # using() is slow, because it validates the task again.
-    return task.using(
-        priority=payload.get("priority"),
-        queue_name=payload["queue_name"],
-        run_after=run_after,
-        backend=payload["backend"],
-    )
-
-
-def _sealed(value: Any, topic: str, message_id: UUID, name: str, using: str) -> dict[str, str]:
-    """Encrypt the value so that it can only be decrypted as the field ``name`` of this message.
-
-    The keyring is first checked against the key fingerprints in the database ``using``.
-    """
-    __traceback_hide__ = True
-    ring = keyring()
-    verify_for_writing(ring, using)
-    text = json_text(topic, value)
-    return wrap(
-        seal_member(text, keyring=ring, topic=topic, message_id=message_id, pointer=f"/{name}")
-    )
-
-
-def _opened(value: Any, topic: str, message_id: UUID, name: str) -> Any:
-    __traceback_hide__ = True
-    if not is_wrapper(value):
-        return value
-    token, pointer = value[WRAPPER], f"/{name}"
-    return json.loads(
-        open_member(token, keyring=keyring(), topic=topic, message_id=message_id, pointer=pointer)
-    )
-
-
-# Running tasks in a worker, which is outbox_consume or a relay with the local publisher.
 
 
 def register_consumer() -> None:
@@ -359,7 +147,7 @@ def run_task(message: Message) -> Processed:
     with caused_by(CONSUMER, message):
         if _may_record_attempt(delivery, message) and (call or is_atomic(message)):
             return _run(message, None, call)
-        name, inbox = inbox_name(consumer_named(CONSUMER)), inbox_for(_alias(), Mode.SEEN)
+        name, inbox = inbox_name(consumer_named(CONSUMER)), inbox_for(runs_alias(), Mode.SEEN)
         if inbox.contains(name, message):
             return Processed.DUPLICATE
         run = _begin(message)
@@ -403,7 +191,7 @@ def _may_record_attempt(delivery: ClaimedDelivery | None, message: Message) -> b
     """
     if delivery is None or delivery.was_attempted:
         return False
-    if (alias := _alias()) != outbox_alias() or not can_write_with_settle(alias):
+    if (alias := runs_alias()) != outbox_alias() or not can_write_with_settle(alias):
         return False
     # An old message may be the replay of a task that has succeeded and whose inbox row has been pruned.
     kept, created = outbox_settings().retention.processed, message.created_at
@@ -460,7 +248,7 @@ def _stored_run(message: Message, worker: str = "") -> TaskRun | None:
     If there is no row yet, but the task's delivery shows an attempt, create the row from the
     delivery. ``worker`` is the worker id to record in it, by default the one in the delivery.
     """
-    runs = TaskRun.objects.using(_alias()).filter(message_id=message.id)
+    runs = TaskRun.objects.using(runs_alias()).filter(message_id=message.id)
     if (run := runs.first()) is not None:
         return run
     if (run := first_run(delivery_of(message.id), message.id, worker)) is None:
@@ -494,7 +282,7 @@ def _run(message: Message, run: TaskRun | None, call: _Call | None = None) -> Pr
     except BaseException as raised:
         if is_interrupt(raised):
             raise
-        error, failed = raised, failure_of(raised, _alias())
+        error, failed = raised, failure_of(raised, runs_alias())
         is_finished = is_about_erased(raised) or _is_given_up(message, failed)
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
             if run := run or _stored_run(message, _worker_id()):
@@ -535,17 +323,11 @@ def give_up(message: Message, reason: str) -> None:
         if run is None or run.status in (SUCCESSFUL, FAILED):
             return
         if run.status == RUNNING:  # The last attempt crashed without storing an error.
-            run.errors = [*run.errors, _given_up(reason)]
+            run.errors = [*run.errors, error_entry(reason)]
         now: Any = DatabaseNow()
         run.status, run.finished_at = FAILED, now
         run.save(update_fields=["status", "finished_at", "errors"])
         _send_task_finished(message, run)
-
-
-def _given_up(reason: str) -> dict[str, str]:
-    """Return an ``errors`` entry for a task that failed without raising an exception."""
-    path = f"{OutboxError.__module__}.{OutboxError.__qualname__}"
-    return {"exception_class_path": path, "traceback": f"{path}: {reason}\n"}
 
 
 def _begin(message: Message) -> TaskRun | None:
@@ -554,7 +336,7 @@ def _begin(message: Message) -> TaskRun | None:
 
     Return that row, or None if the task has already succeeded.
     """
-    runs = TaskRun.objects.using(_alias())
+    runs = TaskRun.objects.using(runs_alias())
     worker, delivery = _worker_id(), running_delivery(message)
     if delivery is not None and delivery.was_interrupted:
         run = _stored_run(message, UNKNOWN_WORKER)
@@ -617,7 +399,7 @@ def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
         try:
             returned = _succeed(message, run, value)
         except Exception as error:
-            refuse_lost_connections(CONSUMER, _alias(), [message], error, monotonic() - began)
+            refuse_lost_connections(CONSUMER, runs_alias(), [message], error, monotonic() - began)
             raise
 
     processed = apply_once(_IN_TRANSACTION, message, effect)
@@ -636,11 +418,11 @@ def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[
     with RefusingUndoneErasure(), bound_to_tenant():
         returned = call_for(_IN_TRANSACTION, [message], partial(_call, message), result)
     try:
-        record_success(_alias(), lambda: _succeed(message, run, returned))
+        record_success(runs_alias(), lambda: _succeed(message, run, returned))
     except DatabaseError:
         raise
     except Exception as error:  # A retry or a requeue would repeat work that is committed.
-        _note_error(run, error, failure_of(error, _alias()), is_final=True)
+        _note_error(run, error, failure_of(error, runs_alias()), is_final=True)
 
 
 def _call(message: Message, result: TaskResult[..., Any]) -> Any:
@@ -654,13 +436,13 @@ def _note_abandoned(message: Message, error: Exception) -> None:
     """Add the error to the result of a task that has ignored its interruption."""
     with in_tenant_of(message):
         if run := _stored_run(message, _worker_id()):
-            _note_error(run, error, failure_of(error, _alias()), is_final=False)
+            _note_error(run, error, failure_of(error, runs_alias()), is_final=False)
 
 
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
     """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
-    database, text = database_for(_alias()), _RETURNED_NOTHING
+    database, text = database_for(runs_alias()), _RETURNED_NOTHING
     with _refusing_return_value():
         if returned is not None:
             # This turns numbers that are keys into strings, as Django's other backends do.
@@ -668,7 +450,7 @@ def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
             text = json_text(message.topic, {"return_value": returned})
     value: Any = {"return_value": returned}
     if is_wrapper(message.payload["arguments"]):
-        value = _sealed(value, message.topic, message.id, "return_value", _alias())
+        value = sealed(value, message.topic, message.id, "return_value", runs_alias())
         text = json.dumps(value)
     with _refusing_return_value():
         refuse_unstorable(database, message.topic, text)
@@ -730,7 +512,7 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
     run.status = FAILED if is_final else READY
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
-    runs = TaskRun.objects.using(_alias()).filter(pk=run.pk)
+    runs = TaskRun.objects.using(runs_alias()).filter(pk=run.pk)
     if isinstance(error, TimeLimitExceeded):  # The worker that took it over may have given up.
         runs = runs.exclude(status=FAILED)
     runs.exclude(status=SUCCESSFUL).update(
@@ -767,4 +549,4 @@ def _result_of(message: Message, run: TaskRun | None) -> TaskResult[..., Any]:
     __traceback_hide__ = True
     enqueued_at = message.created_at and as_model_value(message.created_at)
     status = run.status if run else RUNNING
-    return _result(message.id, message.topic, message.payload, enqueued_at, run, status)
+    return build_result(message.id, message.topic, message.payload, enqueued_at, run, status)

@@ -1,0 +1,91 @@
+"""Enqueuing a Django task as a message. The arguments are stored only in the message."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
+
+from django_outbox.databases import database_for, outbox_alias
+from django_outbox.django_tasks.compat import (
+    framework_of,
+)
+from django_outbox.django_tasks.options import options_for
+from django_outbox.django_tasks.results import build_result, import_task, sealed
+from django_outbox.exceptions import (
+    InvalidKey,
+)
+from django_outbox.keys import Key, KeyedResult, KeyOutcome
+from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.models import OutboxMessage
+from django_outbox.producer import enqueue, uuid7
+from django_outbox.producer.validation import refuse_oversized
+from django_outbox.tenants import (
+    scoped_id,
+    sharing_tenant,
+)
+
+if TYPE_CHECKING:
+    from django.tasks.backends.base import BaseTaskBackend
+    from django.tasks.base import Task, TaskResult
+
+P = ParamSpec("P")
+R = TypeVar("R")
+
+
+def enqueue_task(
+    backend: BaseTaskBackend,
+    task: Task[P, R],
+    args: Any,
+    kwargs: Any,
+    *,
+    seal: bool,
+    key: Key | None = None,
+    headers: dict[str, str] | None = None,
+) -> KeyedResult[TaskResult[P, R]]:
+    """Write the task message in the current transaction, or in a new one if none is open.
+
+    With ``seal``, the arguments are encrypted. ``key`` is a ``Replace`` or ``Unique`` message key.
+    Return the ``TaskResult`` and a ``KeyOutcome``, which says for example that the task was dropped
+    as a duplicate. In that case, the ``TaskResult`` is that of the task which is already waiting.
+    """
+    __traceback_hide__ = True
+    given_id, topic = uuid7(), fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
+    # The id that enqueue will store, to which encrypted arguments are bound.
+    message_id = scoped_id(given_id, sharing_tenant(OutboxMessage))
+    refuse_oversized(topic, [args, kwargs])
+    framework = framework_of(task)
+    arguments = framework.normalize_json({"args": args, "kwargs": kwargs})
+    database = database_for(outbox_alias())
+    with nullcontext() if database.is_in_transaction else database.atomic():
+        if seal:
+            arguments = sealed(arguments, topic, message_id, "arguments", database.alias)
+        payload = {
+            "task": task.module_path,
+            "backend": backend.alias,
+            "queue_name": task.queue_name,
+            "priority": int(task.priority),
+            "run_after": task.run_after and task.run_after.isoformat(),
+            "arguments": arguments,
+        }
+        if attempts := options_for(task, task.module_path, backend.alias).attempts:
+            payload["max_attempts"] = attempts
+        import_task(payload)  # Fail now if a worker would be unable to import the task.
+        message = enqueue(
+            topic,
+            payload,
+            message_id=given_id,
+            available_at=task.run_after,
+            key=key,
+            headers=headers,
+        )
+        if message.key_outcome is KeyOutcome.DROPPED:
+            if not message.topic.startswith(f"{DJANGO_TASKS}."):
+                reason = f"is in use by a {message.topic!r} message. Choose another name."
+                raise InvalidKey(topic, "key", reason)
+            waiting = build_result(
+                message.message_id, message.topic, message.payload, message.created_at
+            )
+            return KeyedResult(waiting, KeyOutcome.DROPPED)
+    result: TaskResult[P, R] = build_result(message_id, topic, payload, message.created_at)
+    framework.signals.task_enqueued.send_robust(type(backend), task_result=result)
+    return KeyedResult(result, message.key_outcome or KeyOutcome.NEW)
