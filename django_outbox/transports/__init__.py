@@ -3,8 +3,11 @@
 A ``Source`` fetches and acknowledges messages, and a ``Worker`` runs the consumers on them. Code
 belongs here if it concerns a queue of messages and is the same for every transport.
 
-Import this package only after Django has loaded its apps.
+``Worker`` needs the models, so it is imported on first use.
 """
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
 
 from django_outbox.transports.base import (
     Extendable,
@@ -26,7 +29,9 @@ from django_outbox.transports.base import (
 )
 from django_outbox.transports.memory import InMemorySource
 from django_outbox.transports.wire import decode, encode
-from django_outbox.transports.worker import Worker
+
+if TYPE_CHECKING:
+    from django_outbox.transports.worker import Worker
 
 __all__ = [
     "Extendable",
@@ -50,3 +55,9 @@ __all__ = [
     "decode",
     "encode",
 ]
+
+
+def __getattr__(name: str) -> Any:
+    if name != "Worker":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    return import_module("django_outbox.transports.worker").Worker

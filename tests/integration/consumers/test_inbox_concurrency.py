@@ -11,7 +11,7 @@ from django.db import InternalError, OperationalError, connections, transaction
 from django.db.models import F
 
 from django_outbox import Message
-from django_outbox.consumers import Consumer, Processed, delivery, process_once
+from django_outbox.consumers import Consumer, Processed, attempt, process_once
 from django_outbox.consumers.attempt import deliver, deliver_batch
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.databases import Database
@@ -98,7 +98,7 @@ def test_when_the_first_rolls_back_the_second_runs(database):
 def impatient(monkeypatch):
     """Nobody waits for five seconds: what is tested is what comes after them."""
     monkeypatch.setattr(Database.insert_new, "__defaults__", (0.2,))
-    monkeypatch.setattr(delivery, "INBOX_LOCK_TIMEOUT", 0.2)
+    monkeypatch.setattr(attempt, "INBOX_LOCK_TIMEOUT", 0.2)
 
 
 def waits_as_before() -> object:

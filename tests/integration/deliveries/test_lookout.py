@@ -12,7 +12,8 @@ from django_outbox import cancel
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import dispatch, lifecycle, lookout, vendors
+from django_outbox.deliveries import dispatch, lifecycle, vendors
+from django_outbox.deliveries import lanes as lookout
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Dispatcher, Pace
 from django_outbox.deliveries.vendors import store_for
