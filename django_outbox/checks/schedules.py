@@ -19,6 +19,7 @@ from django_outbox.models import Schedule
 from django_outbox.producer.validation import topic_of
 from django_outbox.schedules.occurrences import as_event, is_built
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes
+from django_outbox.schedules.timing import Cron
 
 
 def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
@@ -34,6 +35,14 @@ def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
                 hint=f"Outside tests, set TASKS[{each.task.backend!r}]['BACKEND'] to"
                 " 'django_outbox.django_tasks.OutboxBackend'.",
                 id="django_outbox.W171",
+            )
+        if isinstance(each.timing, Cron) and each.timing.has_two_kinds_of_day:
+            yield checks.Warning(
+                f"The schedule {each.name!r} names days of the month and days of the week. As in"
+                " cron, it runs on a day that matches either. In Celery, a day must match both.",
+                hint="For the first Tuesday of each month, write '0 9 * * tue#1'. If you mean"
+                " either kind of day, silence this check.",
+                id="django_outbox.W174",
             )
         if each.is_late:
             yield checks.Warning(

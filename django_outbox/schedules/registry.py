@@ -82,7 +82,8 @@ def schedule(
     :param kwargs: The task's keyword arguments.
     :param event: An ``Event``, an instance of an event type, or a function that takes the time of
         the occurrence and returns one of these.
-    :param cron: A cron expression with five fields, such as ``"30 2 * * *"``.
+    :param cron: A cron expression with five fields, such as ``"30 2 * * *"``, or a nickname such as
+        ``"@daily"``.
     :param timezone: The time zone of the cron expression. The default is ``TIME_ZONE``.
     :param every: An interval of whole seconds, which is counted from the Unix epoch.
     :param skip_if_unfinished: Skip an occurrence while the previous one is waiting or running.

@@ -8,6 +8,15 @@ from typing import Final
 from zoneinfo import ZoneInfo, ZoneInfoNotFoundError
 
 _CRON_FIELDS: Final = 5
+_NICKNAMES: Final = {
+    "@hourly": "0 * * * *",
+    "@daily": "0 0 * * *",
+    "@midnight": "0 0 * * *",
+    "@weekly": "0 0 * * 0",
+    "@monthly": "0 0 1 * *",
+    "@yearly": "0 0 1 1 *",
+    "@annually": "0 0 1 1 *",
+}
 _LONGEST_INTERVAL: Final = timedelta(days=366)
 
 
@@ -68,10 +77,13 @@ class Cron(Timing):
         """Raise ``ValueError`` if the expression or the time zone is invalid."""
         from cronsim import CronSimError  # Projects without a cron expression do not load it.
 
+        if isinstance(expression, str):
+            expression = _NICKNAMES.get(expression.strip().lower(), expression)
         if not isinstance(expression, str) or len(expression.split()) != _CRON_FIELDS:
             raise ValueError(
                 "'cron' must be a text with five fields (minute, hour, day of month, month and"
-                " day of week), such as '30 2 * * *'. For seconds, use 'every'."
+                f" day of week), such as '30 2 * * *', or one of {', '.join(_NICKNAMES)}. For"
+                " seconds, use 'every'."
             )
         try:
             self._zone = ZoneInfo(str(zone))
@@ -85,6 +97,12 @@ class Cron(Timing):
             self.after(0)
         except CronSimError as error:
             raise ValueError(f"The cron expression {expression!r} is invalid: {error}.") from None
+
+    @property
+    def has_two_kinds_of_day(self) -> bool:
+        """Whether a day matches by its day of the month *or* by its day of the week."""
+        _, _, of_month, _, of_week = self._expression.split()
+        return not of_month.startswith("*") and not of_week.startswith("*")
 
     def after(self, second: int) -> int:
         from cronsim import CronSim

@@ -62,3 +62,20 @@ def test_the_latest_occurrence_respects_both_bounds():
     assert timing.latest(60, 60) == 60
     assert timing.latest(61, 119) is None
     assert timing.latest(0, 10**9) == 999_999_960
+
+
+@pytest.mark.parametrize(
+    ("expression", "expected"),
+    [
+        ("@hourly", "2026-05-13 11:00"),
+        ("@daily", "2026-05-14 00:00"),
+        (" @Midnight ", "2026-05-14 00:00"),
+        ("@weekly", "2026-05-17 00:00"),
+        ("@monthly", "2026-06-01 00:00"),
+        ("@yearly", "2027-01-01 00:00"),
+        ("@annually", "2027-01-01 00:00"),
+        ("0 9 * * tue#1", "2026-06-02 09:00"),
+    ],
+)
+def test_nicknames_and_the_first_weekday_of_a_month_are_understood(expression, expected):
+    assert Cron(expression, "UTC").after(at("2026-05-13 10:30")) == at(expected)

@@ -37,7 +37,7 @@ def errors():
     [
         ({**EVENT, "cron": "61 * * * *"}, "minute"),
         ({**EVENT, "cron": "* * * * * *"}, "five"),
-        ({**EVENT, "cron": "@daily"}, "five"),
+        ({**EVENT, "cron": "@reboot"}, "@daily"),
         ({**EVENT, "cron": "0 0 30 2 *"}, "day-of-month"),
         ({**EVENT, "cron": "0 0 */31 2 MON#5"}, "no date"),
         ({**EVENT, "cron": "0 0 * * *", "timezone": "Europe/Nowhere"}, "Nowhere"),
@@ -67,6 +67,16 @@ def test_a_mistake_is_a_failed_check(outbox_settings, options, word):
     assert error.id == "django_outbox.E170"
     assert word in error.hint
     assert "jane" not in error.hint
+
+
+@pytest.mark.parametrize(
+    ("cron", "is_ambiguous"),
+    [("0 9 1-7 * tue", True), ("0 9 * * tue#1", False), ("0 9 1 * *", False), ("@weekly", False)],
+)
+def test_an_expression_that_means_something_else_in_celery_gets_a_warning(cron, is_ambiguous):
+    schedule("tick", **EVENT, cron=cron)
+    assert errors() == []
+    assert ("django_outbox.W174" in ids()) is is_ambiguous
 
 
 def test_names_must_be_valid_and_unique():
