@@ -7,7 +7,7 @@ may be imported before the models are loaded, so code that needs models is impor
 from __future__ import annotations
 
 from collections.abc import Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backend_options
@@ -110,7 +110,13 @@ class OutboxBackend(BaseTaskBackend):
         Tasks are validated when they are declared. If a priority were refused, changing a route
         would make the task's module fail to import, in workers too.
         """
-        framework_of(task).backend_class.validate_task(_AcceptingPriorities(self), task)
+        framework = framework_of(task)
+        if not isinstance(task.run_after, datetime | None):
+            raise framework.invalid_task(
+                f"run_after must be a datetime, but its type is {type(task.run_after).__name__}."
+                " To delay a task, use run_after=timezone.now() + timedelta(…)."
+            )
+        framework.backend_class.validate_task(_AcceptingPriorities(self), task)
 
     def enqueue(
         self, task: Task[P, R], args: list[Any], kwargs: dict[str, Any]

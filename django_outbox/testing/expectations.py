@@ -114,7 +114,7 @@ def _of_event(named: str | type[Any], payload: Any) -> Expectation:
 
     def is_met_by(message: OutboxMessage) -> bool:
         return (
-            (matches(topic, message.topic) or _task_path(message) == topic)
+            any(matches(topic, name) for name in _names_of(message))
             and (not versions or message.schema_version in versions)
             and (wanted is ANYTHING or _contains(_opened(message), wanted))
         )
@@ -164,6 +164,11 @@ def _of_task(
 
     shown = dict.fromkeys(wanted, "(encrypted)") if backend.seal else wanted
     return Expectation(repr(path), is_met_by, {**shown, **options})
+
+
+def _names_of(message: OutboxMessage) -> list[str]:
+    """Return the message's topic, and the name of its Django or Celery task if it has one."""
+    return [message.topic, _task_path(message) or message.topic.removeprefix(f"{CELERY_TASKS}.")]
 
 
 def _task_path(message: OutboxMessage) -> str | None:

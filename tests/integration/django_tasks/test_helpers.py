@@ -52,7 +52,9 @@ def test_the_options_of_using_must_match():
 
 
 @pytest.mark.usefixtures("project")
-@pytest.mark.parametrize("named", [tasks.book, tasks.book.module_path, "django-task.#"])
+@pytest.mark.parametrize(
+    "named", [tasks.book, tasks.book.module_path, f"{tasks.__name__}.*", "django-task.#"]
+)
 def test_nothing_enqueued_fails_for_a_task_however_it_is_named(named):
     outbox.assert_nothing_enqueued(named)
     tasks.book.enqueue("ledger")

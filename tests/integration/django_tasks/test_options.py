@@ -243,6 +243,12 @@ def test_a_new_process_knows_the_attempts_before_it_imports_the_task(
         sys.modules.pop("crashing_tasks", None)
 
 
+@pytest.mark.parametrize("run_after", [timedelta(minutes=5), 300, "2030-01-01T00:00:00Z"])
+def test_run_after_must_be_a_datetime(run_after):
+    with pytest.raises(framework_of(once).invalid_task, match=r"timezone\.now\(\) \+"):
+        once.using(run_after=run_after).enqueue()
+
+
 def test_another_backend_ignores_the_options(settings):
     settings.TASKS = {"default": {"BACKEND": IMMEDIATE}}
     result = impatient.enqueue()

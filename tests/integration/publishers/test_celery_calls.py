@@ -600,6 +600,16 @@ def test_a_relay_without_the_app_leaves_calls_alone(app_on: Callable[..., Any]) 
     assert OutboxMessage.objects.other_kind().filter(attempts=0).count() == 1
 
 
+@pytest.mark.parametrize("named", ["calls.add", "calls.*", "celery-task.calls.add"])
+def test_assert_nothing_enqueued_knows_a_call_by_its_tasks_name(app_on, named):
+    app, outbox = app_on(), Outbox()
+    outbox.assert_nothing_enqueued(named)
+    with transaction.atomic():
+        app.send_task("calls.add", (1, 2))
+    with pytest.raises(AssertionError):
+        outbox.assert_nothing_enqueued(named)
+
+
 def test_no_event_takes_the_topic_of_a_call(app_on: Callable[..., Any]) -> None:
     app_on()
     with transaction.atomic(), pytest.raises(NoRoute):
