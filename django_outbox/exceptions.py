@@ -223,11 +223,37 @@ class UnstorableReturnValue(RejectMessage):
     """A Django task returned a value that cannot be stored. The task has failed, and is not retried."""
 
 
+class RetryMessage(OutboxError):
+    """Raise this in a handler or task to count a failed attempt and retry after a delay.
+
+    The handler's database changes are rolled back. If this was the last attempt, the message is
+    dead-lettered. ``retry_on`` and ``fail_on`` do not apply to this exception.
+
+    :param delay: How long to wait before the next attempt, as a ``timedelta`` or in seconds. The
+        default is the delay after any other failure. More than five years are shortened to that.
+    :param reason: Why the attempt failed. It is logged and stored, so do not include personal data.
+        If you pass an exception, the name of its class is used.
+    """
+
+    def __init__(
+        self,
+        delay: timedelta | float | None = None,
+        reason: str | BaseException = "the handler asked for a retry",
+    ) -> None:
+        super().__init__(delay, reason)
+        self.delay = None if delay is None else postponement(delay)
+        self.reason = reason_text(reason)
+
+    def __str__(self) -> str:
+        return self.reason
+
+
 class PostponeMessage(OutboxError):
     """Raise this in a handler to have the message redelivered later.
 
     The handler's database changes are rolled back. No attempt is counted, so a message can be
-    postponed forever. Use it only for a condition that is certain to end.
+    postponed forever. Use it only for a condition that is certain to end, and ``RetryMessage``
+    otherwise.
 
     :param delay: How long to wait before the message is redelivered, as a ``timedelta`` or in
         seconds. A delay of more than five years is shortened to that.

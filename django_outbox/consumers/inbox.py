@@ -52,6 +52,7 @@ from django_outbox.databases.errors import (
     idled_out,
     is_disk_full,
     is_locked_file,
+    is_retryable,
     is_write_conflict,
     lost_connection,
 )
@@ -72,6 +73,7 @@ from django_outbox.exceptions import (
     MalformedMessage,
     PostponeMessage,
     RejectMessage,
+    RetryMessage,
     TimeLimitExceeded,
     TransactionMisused,
     UnknownSchemaVersion,
@@ -681,7 +683,9 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.REJECTED, str(error), specific_cause=Cause.STOPPED)
         case TimeLimitExceeded():
             reason = f"TimeLimitExceeded: {error}"
-            return Failed(Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT)
+            return Failed(
+                Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT, exception=type(error)
+            )
         case _ if isinstance(error, TransactionMisused) or idled_out(error):
             _close_broken()
             reason = str(error) if isinstance(error, TransactionMisused) else IDLED_OUT
@@ -705,10 +709,22 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.POSTPONED, reason, _CONFLICT_DELAY)
         case _ if is_locked_file(error):
             return Failed(Failure.UNAVAILABLE, f"the database {alias!r} is locked")
+        case RetryMessage():  # After the outages, which count no attempt even if they are wrapped.
+            delay = None if error.delay is None else postponement(error.delay)
+            return Failed(Failure.RAISED, reason_text(error.reason), delay)
         case _:
             cause = Cause.MISSING_KEY if isinstance(error, _KEY_ERRORS) else None
+            # A missing key or a deadlock is not the handler's own error, and is always retried.
+            own = None if cause or is_retryable(error) else type(error)
             details = error_message(error)
-            return Failed(Failure.RAISED, class_name(error), details=details, specific_cause=cause)
+            return Failed(
+                Failure.RAISED,
+                class_name(error),
+                None,
+                details,
+                specific_cause=cause,
+                exception=own,
+            )
 
 
 def _close_broken() -> None:

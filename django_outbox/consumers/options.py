@@ -1,20 +1,26 @@
-"""The options ``max_attempts``, ``retry`` and ``timeout``, which consumers and Django tasks share."""
+"""The options for attempts, retries and time limits, which consumers and Django tasks share."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Final, Self
+from typing import Final, Self, TypeAlias
+
+from django.utils.module_loading import import_string
 
 from django_outbox.consumers.retry_schedules import read_schedule
 from django_outbox.messages.policies import RetryPolicy
 
 MAX_ATTEMPTS: Final = 32_000
 
+#: One exception class or a list of them. Each can also be given by its import path.
+Exceptions: TypeAlias = type[BaseException] | str | Sequence[type[BaseException] | str]
+
 
 @dataclass(frozen=True, slots=True)
 class AttemptOptions:
-    """How often a message is tried, after which delays, and for how long.
+    """How often a message is tried, after which exceptions and delays, and for how long.
 
     An option that is None or empty is taken from the settings.
     """
@@ -22,17 +28,28 @@ class AttemptOptions:
     max_attempts: int | None = None
     retry: tuple[timedelta, ...] = ()
     timeout: timedelta | None = None
+    retry_on: tuple[type[BaseException], ...] = ()
+    fail_on: tuple[type[BaseException], ...] = ()
 
     @classmethod
     def read(
-        cls, max_attempts: object = None, retry: object = None, timeout: object = None
+        cls,
+        max_attempts: object = None,
+        retry: object = None,
+        timeout: object = None,
+        retry_on: object = None,
+        fail_on: object = None,
     ) -> Self:
         """Validate the options as a user has written them.
 
         :raises ValueError: An option is invalid. The error names it.
         """
         delays = () if retry is None else read_schedule(retry, "retry")
-        return cls(_attempts(max_attempts, len(delays)), delays, _timeout(timeout))
+        retried, failing = _exceptions(retry_on, "retry_on"), _exceptions(fail_on, "fail_on")
+        for kind in set(retried) & set(failing):
+            raise ValueError(f"{kind.__name__} is in retry_on and in fail_on. Remove it from one.")
+        attempts = _attempts(max_attempts, len(delays))
+        return cls(attempts, delays, _timeout(timeout), retried, failing)
 
     @property
     def attempts(self) -> int | None:
@@ -45,13 +62,19 @@ class AttemptOptions:
             self.max_attempts or other.max_attempts,
             self.retry or other.retry,
             self.timeout or other.timeout,
+            self.retry_on or other.retry_on,
+            self.fail_on or tuple(kind for kind in other.fail_on if kind not in self.retry_on),
         )
 
     def applied_to(self, default: RetryPolicy) -> RetryPolicy:
-        """Return the retry policy ``default`` with these attempts and delays."""
-        if (attempts := self.attempts) is None:
-            return default
-        return replace(default, max_attempts=attempts, delays=self.retry)
+        """Return the retry policy ``default`` with these attempts, delays and exceptions."""
+        return replace(
+            default,
+            max_attempts=self.attempts or default.max_attempts,
+            delays=self.retry if self.attempts else default.delays,
+            retry_on=self.retry_on,
+            fail_on=self.fail_on,
+        )
 
 
 def _attempts(value: object, delays: int) -> int | None:
@@ -68,6 +91,32 @@ def _attempts(value: object, delays: int) -> int | None:
             f" max_attempts, or set it to at least {delays + 1}."
         )
     return int(value)
+
+
+def _exceptions(value: object, option: str) -> tuple[type[BaseException], ...]:
+    if value is None:
+        return ()
+    given = value if isinstance(value, list | tuple | set | frozenset) else [value]
+    if not given and option == "retry_on":
+        raise ValueError("retry_on is empty. To turn retries off, use max_attempts=1 instead.")
+    return tuple(_exception(each, option) for each in given)
+
+
+def _exception(value: object, option: str) -> type[BaseException]:
+    found = value
+    if isinstance(value, str):
+        try:
+            found = import_string(value if "." in value else f"builtins.{value}")
+        except (ImportError, TypeError, ValueError):
+            raise ValueError(
+                f"{option} names {value!r}, which cannot be imported. Use the import path of an"
+                " exception class, such as 'smtplib.SMTPException'."
+            ) from None
+    if not isinstance(found, type) or not issubclass(found, BaseException):
+        raise ValueError(
+            f"{option} must be an exception class or a list of them, but it has {value!r}."
+        )
+    return found
 
 
 def _timeout(value: object) -> timedelta | None:

@@ -107,7 +107,9 @@ class Failed:
     failure: Failure
     reason: str
     delay: timedelta | None = None
-    """How long to wait before the message is redelivered. It is only set for ``Failure.POSTPONED``."""
+    """How long to wait before the message is redelivered. It is only set if the handler chose it, or
+    for ``Failure.POSTPONED``.
+    """
     details: str = field(default="", compare=False, repr=False)
     """The exception's message, if ``SHOW_ERROR_DETAILS`` allows it.
 
@@ -118,6 +120,8 @@ class Failed:
     """The exception, for the admin. It is None if the attempt failed without one."""
     is_permanent: bool = field(default=False, compare=False, repr=False)
     """Whether even a relay, which retries the messages that a handler rejects, must not retry."""
+    exception: type[BaseException] | None = field(default=None, compare=False, repr=False)
+    """The class of the exception, if ``retry_on`` and ``fail_on`` apply to it."""
 
     @property
     def cause(self) -> Cause:
@@ -205,14 +209,31 @@ def disposition_of(
             delay = retry_delay(max(attempt, _OUTAGE_ATTEMPTS), replace(policy, delays=()), rng)
             return Postpone(delay, reason, is_outage=True, cause=cause)
         case Failure.RAISED | Failure.UNKNOWN_TOPIC | Failure.UNKNOWN_VERSION:
+            if not may_be_retried(result, policy):
+                return GiveUp(f"{reason}, which is not retried", cause, result.details)
             if attempt >= policy.max_attempts:
                 reason = f"{reason}, attempt {attempt} of {policy.max_attempts}"
                 return GiveUp(reason, cause, result.details)
-            return RetryLater(retry_delay(attempt, policy, rng), reason, cause, result.details)
+            delay = retry_delay(attempt, policy, rng) if result.delay is None else result.delay
+            return RetryLater(delay, reason, cause, result.details)
         case Failure.REJECTED | Failure.MALFORMED | Failure.INVALID:
             return GiveUp(reason, cause)
         case _ as never:
             assert_never(never)
+
+
+def may_be_retried(failed: Failed, policy: RetryPolicy) -> bool:
+    """Return whether the failure may be retried while attempts are left.
+
+    If both ``retry_on`` and ``fail_on`` name a base class of the exception, the nearer one decides.
+    A time limit is not the handler's own exception, so ``retry_on`` need not name it.
+    """
+    if failed.exception is None:
+        return not failed.is_permanent
+    for kind in failed.exception.__mro__:
+        if kind in policy.fail_on or kind in policy.retry_on:
+            return kind in policy.retry_on and kind not in policy.fail_on
+    return not policy.retry_on or failed.cause is Cause.TIMED_OUT
 
 
 def wait_for_new_code(

@@ -19,7 +19,7 @@ from typing import Any, TypeAlias, TypeVar, overload
 
 from django.db import connections
 
-from django_outbox.consumers.options import AttemptOptions
+from django_outbox.consumers.options import AttemptOptions, Exceptions
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
@@ -86,6 +86,10 @@ class Consumer:
     """Whether the payload's encrypted fields are decrypted before the handler is called."""
     timeout: timedelta | None = None
     """The time limit for one call. If None, it is ``OUTBOX["CONSUMERS"]["TIMEOUT"]``."""
+    retry_on: Exceptions | None = None
+    """The exceptions of the handler that are retried. If None, all are."""
+    fail_on: Exceptions | None = None
+    """The exceptions of the handler that dead-letter the message at once."""
     on_dead_letter: Callable[[Message, str], object] | None = field(default=None, repr=False)
     """A function that is called with the message and the reason before the message is dead-lettered
     by a worker. It may be called more than once for the same message. If it raises a database error
@@ -106,7 +110,7 @@ class Consumer:
     function must not raise or use the database.
     """
     options_of: Callable[[Message], AttemptOptions] | None = field(default=None, repr=False)
-    """A function that returns ``max_attempts``, ``retry`` and ``timeout`` for one message.
+    """A function that returns the options for the attempts of one message.
 
     The built-in consumer that runs Django tasks uses it to give each task its own options. The
     function must not raise or use the database.
@@ -121,7 +125,9 @@ class Consumer:
 
     def __post_init__(self) -> None:
         retry = None if self.retry == () else self.retry
-        options = _options(self.name, self.max_attempts, retry, self.timeout)
+        options = _options(
+            self.name, self.max_attempts, retry, self.timeout, self.retry_on, self.fail_on
+        )
         object.__setattr__(self, "retry", options.retry)
         object.__setattr__(self, "timeout", options.timeout)
         object.__setattr__(self, "_options", options)
@@ -169,6 +175,8 @@ def consumer(
     database: str | None = ...,
     open: bool = ...,
     timeout: float | timedelta | None = ...,
+    retry_on: Exceptions | None = ...,
+    fail_on: Exceptions | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -186,6 +194,8 @@ def consumer(
     database: str | None = ...,
     open: bool = ...,
     timeout: float | timedelta | None = ...,
+    retry_on: Exceptions | None = ...,
+    fail_on: Exceptions | None = ...,
 ) -> Callable[[Callable[[TypedMessage[E]], R]], Callable[[TypedMessage[E]], R]]: ...
 
 
@@ -203,6 +213,8 @@ def consumer(
     database: str | None = ...,
     open: bool = ...,
     timeout: float | timedelta | None = ...,
+    retry_on: Exceptions | None = ...,
+    fail_on: Exceptions | None = ...,
 ) -> Callable[[Callable[[list[TypedMessage[E]]], R]], Callable[[list[TypedMessage[E]]], R]]: ...
 
 
@@ -221,6 +233,8 @@ def consumer(
     database: str | None = ...,
     open: bool = ...,
     timeout: float | timedelta | None = ...,
+    retry_on: Exceptions | None = ...,
+    fail_on: Exceptions | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -235,6 +249,8 @@ def consumer(
     database: str | None = None,
     open: bool = True,  # noqa: A002 - what it does to the sealed members
     timeout: float | timedelta | None = None,
+    retry_on: Exceptions | None = None,
+    fail_on: Exceptions | None = None,
 ) -> Callable[[Any], Any]:
     """Register the decorated function as a consumer of the given topics.
 
@@ -268,6 +284,10 @@ def consumer(
     :param timeout: The time limit for one call of the function, in seconds or as a ``timedelta``.
         A call that exceeds it is interrupted and rolled back, and counts as a failed attempt. The
         default is ``OUTBOX["CONSUMERS"]["TIMEOUT"]``.
+    :param retry_on: An exception class or a list of them. If it is set, any other exception from the
+        function dead-letters the message at once. Outages, crashes and time limits are still retried.
+    :param fail_on: The exceptions that dead-letter the message at once. If both options name a base
+        class of an exception, the nearer one decides.
     :returns: A decorator that registers the function.
     :raises ImproperlyConfiguredOutbox: An option is invalid, or the function is async, is a
         generator, or cannot be called with one argument.
@@ -303,6 +323,8 @@ def consumer(
                 database=database,
                 open=open,
                 timeout=options.timeout,
+                retry_on=retry_on,
+                fail_on=fail_on,
             )
         )
         return handler
@@ -418,9 +440,9 @@ def _mode(name: str, mode: Mode | str) -> Mode:
         ) from None
 
 
-def _options(name: str, max_attempts: object, retry: object, timeout: object) -> AttemptOptions:
+def _options(name: str, *options: object) -> AttemptOptions:
     try:
-        return AttemptOptions.read(max_attempts, retry, timeout)
+        return AttemptOptions.read(*options)
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@consumer(name={name!r}): {error}") from None
 

@@ -17,7 +17,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import OPTIONS_BY_TASK, task_backends
-from django_outbox.consumers.options import AttemptOptions
+from django_outbox.consumers.options import AttemptOptions, Exceptions
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.django_tasks.compat import is_task
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -26,7 +26,7 @@ from django_outbox.messages import Message
 T = TypeVar("T")
 
 _ATTRIBUTE: Final = "django_outbox_options"
-_NAMES: Final = ("max_attempts", "retry", "timeout")
+_NAMES: Final = ("max_attempts", "retry", "timeout", "retry_on", "fail_on")
 _NONE: Final = AttemptOptions()
 _EXAMPLE: Final = 'For example: {"shop.tasks.charge": {"max_attempts": 3, "timeout": 30}}.'
 
@@ -36,6 +36,8 @@ def task_options(
     max_attempts: int | None = None,
     retry: Schedule | None = None,
     timeout: float | timedelta | None = None,
+    retry_on: Exceptions | None = None,
+    fail_on: Exceptions | None = None,
 ) -> Callable[[T], T]:
     """Give a Django task its own attempts, retry delays and time limit.
 
@@ -48,11 +50,15 @@ def task_options(
         up to 30 days each. If ``max_attempts`` allows more retries, the last delay repeats.
     :param timeout: The time limit for one attempt, in seconds or as a ``timedelta``. The default is
         ``OUTBOX["CONSUMERS"]["TIMEOUT"]``.
+    :param retry_on: An exception class or a list of them. If it is set, any other exception makes
+        the task fail at once. Outages, crashes and time limits are still retried.
+    :param fail_on: The exceptions that make the task fail at once. If both options name a base class
+        of an exception, the nearer one decides.
     :returns: A decorator that returns the same function.
     :raises ImproperlyConfiguredOutbox: An option is invalid.
     """
     try:
-        options = AttemptOptions.read(max_attempts, retry, timeout)
+        options = AttemptOptions.read(max_attempts, retry, timeout, retry_on, fail_on)
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@task_options: {error}") from None
 

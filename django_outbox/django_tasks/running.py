@@ -38,7 +38,7 @@ from django_outbox.consumers.inbox import (
     inbox_row,
 )
 from django_outbox.consumers.lost_connections import record_success, refuse_lost_connections
-from django_outbox.consumers.policy import Failed, Failure, Processed
+from django_outbox.consumers.policy import Failed, Failure, Processed, may_be_retried
 from django_outbox.consumers.registry import (
     Consumer,
     Mode,
@@ -532,7 +532,7 @@ def _is_given_up(message: Message, failed: Failed) -> bool:
         messages = OutboxMessage.objects.using(outbox_alias())
         if messages.pending().filter(message_id=message.id).exists():
             policy = options_of_message(message).applied_to(outbox_settings().retry)
-            return failed.is_permanent or message.attempt >= policy.max_attempts
+            return not may_be_retried(failed, policy) or message.attempt >= policy.max_attempts
     return False
 
 

@@ -26,6 +26,10 @@ class RetryPolicy:
     max_attempts: int = 10
     delays: tuple[timedelta, ...] = ()
     """The delay after each failed attempt. The last one repeats. If empty, ``base`` and ``cap`` apply."""
+    retry_on: tuple[type[BaseException], ...] = ()
+    """The exceptions of a handler that are retried. If empty, all are."""
+    fail_on: tuple[type[BaseException], ...] = ()
+    """The exceptions of a handler that are not retried."""
 
 
 @dataclass(frozen=True, slots=True)

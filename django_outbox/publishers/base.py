@@ -68,7 +68,7 @@ class Receipt:
     Examples are a missing queue, exchange or permission. No attempt is counted.
     """
     delay: timedelta | None = None
-    """How long a ``POSTPONED`` message should wait. If it is None, the relay chooses the delay."""
+    """How long a ``POSTPONED`` or ``FAILED`` message should wait. If it is None, the relay chooses the delay."""
     is_permanent: bool = False
     """Whether a ``REJECTED`` message can never succeed, so that it is marked as dead without a retry."""
 

@@ -7,6 +7,7 @@ handles a message once, even if the message is published several times.
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from time import monotonic
 from typing import Any, assert_never
 
@@ -15,7 +16,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import attempt
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
-from django_outbox.consumers.policy import Failed, Failure, Processed, Result
+from django_outbox.consumers.policy import Failed, Failure, Processed, Result, may_be_retried
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
@@ -113,11 +114,11 @@ class LocalPublisher(InProcessPublisher):
         worst = max(outcomes, key=_PRECEDENCE.index)
         reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
         cause = failures[outcomes.index(worst)][1].cause
-        if worst is not Outcome.POSTPONED:
-            is_permanent = all(failed.is_permanent for _, failed in failures)
-            return Receipt(message.id, worst, reason, cause, is_permanent=is_permanent)
+        if all(failed.is_permanent for _, failed in failures):
+            return Receipt(message.id, Outcome.REJECTED, reason, cause, is_permanent=True)
         if all(failed.failure is not Failure.UNAVAILABLE for _, failed in failures):
-            delays = [failed.delay for _, failed in failures if failed.delay is not None]
+            asking = (failed for _, failed in failures if _outcome(failed.failure) is worst)
+            delays = [failed.delay for failed in asking if failed.delay is not None]
             return Receipt(message.id, worst, reason, cause, delay=min(delays, default=None))
         if _is_outbox_down():
             return Receipt(message.id, Outcome.BROKER_DOWN, reason)
@@ -137,6 +138,7 @@ class LocalPublisher(InProcessPublisher):
         seconds = monotonic() - began
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)
+            result = replace(result, is_permanent=not may_be_retried(result, policy))
             is_counted = _outcome(result.failure) is not Outcome.POSTPONED
             is_last = result.is_permanent or (is_counted and message.attempt >= policy.max_attempts)
             store_failure(consumer.name, message, result, is_last=is_last)

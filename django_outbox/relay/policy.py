@@ -408,7 +408,7 @@ def settlement(
         case Outcome.REJECTED | Outcome.FAILED if attempts >= policy.max_attempts:
             return Dead(receipt.reason, receipt.kind, last_cause=receipt.cause)
         case Outcome.REJECTED | Outcome.FAILED:
-            delay = retry_delay(attempts, policy, rng)
+            delay = retry_delay(attempts, policy, rng) if receipt.delay is None else receipt.delay
             return Retry(delay, receipt.reason, receipt.kind, last_cause=receipt.cause)
         case _ as never:
             assert_never(never)

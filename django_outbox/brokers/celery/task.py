@@ -38,6 +38,7 @@ from django_outbox.brokers.celery.state import resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.options import AttemptOptions, Exceptions
 from django_outbox.consumers.policy import (
     Ack,
     Failed,
@@ -58,6 +59,7 @@ from django_outbox.exceptions import (
     MalformedMessage,
     PostponeMessage,
     RejectMessage,
+    RetryMessage,
     is_interrupt,
 )
 from django_outbox.logs import class_name
@@ -295,8 +297,8 @@ class ConsumerMixin:
     ``"handled"``, ``"duplicate"``, ``"stale"`` or ``"erased"``.
 
     ``self.retry``, ``autoretry_for`` and time limits work as in any task. In the default ``mode``,
-    they roll back the handler's transaction. Raise ``RejectMessage`` to dead-letter the message, or
-    ``PostponeMessage`` to have it redelivered later.
+    they roll back the handler's transaction. Raise ``RejectMessage`` to dead-letter the message,
+    ``RetryMessage`` to choose the delay of a retry, or ``PostponeMessage`` to count no attempt.
 
     You can also pass the attributes to the decorator: ``@shared_task(base=ConsumerTask,
     topics=[…])``.
@@ -337,6 +339,10 @@ class ConsumerMixin:
     #: The delays between the attempts, like the ``retry`` option of ``@consumer``. They also apply
     #: to ``self.retry()`` and ``autoretry_for``, unless you give those a delay.
     retry_schedule: Schedule | None = None
+    #: The exceptions that are retried, and those that dead-letter the message at once, like the
+    #: options of ``@consumer``. An exception that ``autoretry_for`` names is always retried.
+    retry_on: Exceptions | None = None
+    fail_on: Exceptions | None = None
     #: The database alias for the inbox row and the transaction. If None, the routers choose it.
     database: str | None = None
 
@@ -411,7 +417,7 @@ class ConsumerMixin:
                     f"Task {getattr(cls, 'name', cls.__name__)!r}: {option}={not safe} is not allowed"
                     f" for a consumer, because {danger}. Remove the option."
                 )
-        cls._delays()  # An invalid schedule is reported at startup.
+        cls._retries()  # An invalid option is reported at startup.
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
         send_heartbeats()
         parent: Any = super()
@@ -427,16 +433,16 @@ class ConsumerMixin:
             mode=Mode(self.mode),
             drop_stale=self.drop_stale,
             max_attempts=self.max_attempts,
-            retry=self._delays(),
+            retry=self._retries().retry,
             database=self.database,
         )
 
     @classmethod
-    def _delays(cls) -> tuple[timedelta, ...]:
-        if cls.retry_schedule is None:
-            return ()
+    def _retries(cls) -> AttemptOptions:
+        schedule = cls.retry_schedule
         try:
-            return read_schedule(cls.retry_schedule, "retry_schedule")
+            delays = None if schedule is None else read_schedule(schedule, "retry_schedule")
+            return AttemptOptions.read(retry=delays, retry_on=cls.retry_on, fail_on=cls.fail_on)
         except ValueError as error:
             name = getattr(cls, "name", cls.__name__)
             raise ImproperlyConfiguredOutbox(f"Task {name!r}: {error}") from None
@@ -444,14 +450,12 @@ class ConsumerMixin:
     @property
     def retry_policy(self) -> RetryPolicy:
         """The task's maximum number of attempts and the delays between them."""
-        configured = outbox_settings().consumers.retry
         limit = self.max_attempts
         option = getattr(type(self), "max_retries", None)
         if limit is None and isinstance(option, int):
             limit = option + 1
-        delays = self._delays()
-        default = len(delays) + 1 if delays else configured.max_attempts
-        return replace(configured, max_attempts=limit or default, delays=delays)
+        options = replace(self._retries(), max_attempts=limit)
+        return options.applied_to(outbox_settings().consumers.retry)
 
     @property
     def max_retries(self) -> int:
@@ -479,7 +483,7 @@ class ConsumerMixin:
         such as ``RejectMessage`` or a lost database connection, that error is raised instead of
         ``Retry``.
         """
-        if _is_no_failed_attempt(kwargs.get("exc")):
+        if _is_not_for_celery_to_retry(kwargs.get("exc")):
             raise kwargs["exc"]
         parent: Any = super()
         wait: Any = countdown
@@ -787,13 +791,13 @@ def _is_from_pool(error: BaseException) -> bool:
     return isinstance(error, SystemExit) and compat.is_pool_process()  # The worker replaces it.
 
 
-def _is_no_failed_attempt(error: object) -> bool:
-    """Return whether the error must not use up a retry, even with ``autoretry_for=(Exception,)``.
+def _is_not_for_celery_to_retry(error: object) -> bool:
+    """Return whether ``retry()`` must raise the error unchanged, even with ``autoretry_for=(Exception,)``.
 
-    This is true if the handler rejected or postponed the message, if a database or a key provider
-    is down, if the database aborted the transaction, or if the message is about an erased person.
+    This is true if the handler has chosen what happens to the message, if a database or a key
+    provider is down, if the database aborted the transaction, or if the message is about an erased person.
     """
-    if isinstance(error, RejectMessage | PostponeMessage):
+    if isinstance(error, RejectMessage | RetryMessage | PostponeMessage):
         return True
     tests = (lost_connection, is_disk_full, is_retryable, provider_outage, is_about_erased)
     return isinstance(error, BaseException) and any(test(error) for test in tests)

@@ -16,7 +16,12 @@ from django_outbox.brokers.celery.format import to_celery
 from django_outbox.consumers.attempt import PROCESS_ENDED
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from django_outbox.databases import Database
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, MalformedMessage, RejectMessage
+from django_outbox.exceptions import (
+    ImproperlyConfiguredOutbox,
+    MalformedMessage,
+    RejectMessage,
+    RetryMessage,
+)
 from django_outbox.models import ProcessedMessage
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.messages import received
@@ -230,6 +235,33 @@ def test_a_task_follows_its_retry_schedule(database, app):
         book.apply([argument], headers=headers, retries=1)
     assert 7200 <= raised.value.when <= 7920
     assert book.retry_policy.max_attempts == 3
+
+
+@pytest.mark.parametrize(
+    ("options", "attempts"),
+    [({"fail_on": ValueError}, 1), ({"retry_on": OSError}, 1), ({"retry_on": ValueError}, 3)],
+)
+def test_a_task_is_retried_only_after_the_exceptions_that_it_names(
+    database, app, options, attempts
+):
+    book, handled = declared(app, max_attempts=3, **options)
+    app.conf.task_eager_propagates = False
+    assert book.apply([event(received(body='{"fail": true}'))[0]]).failed()
+    assert len(handled) == attempts
+
+
+@pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}])
+def test_retry_message_chooses_the_delay_and_counts_the_attempt(database, app, options):
+    @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=2, **options)
+    def book(message):
+        raise RetryMessage(123)
+
+    argument, headers = event(received())
+    with pytest.raises(Retry) as raised:
+        book.apply([argument], headers=headers)
+    assert raised.value.when == 123
+    with pytest.raises(RetryMessage):
+        book.apply([argument], headers=headers, retries=1)
 
 
 def test_an_invalid_retry_schedule_is_refused_when_the_task_is_bound(app):
