@@ -190,3 +190,52 @@ def test_every_logger_of_the_package_escapes_its_records() -> None:
         for argument in plain.findall(path.read_text(encoding="utf-8"))
     }
     assert found == {"django_outbox.encryption", "django_outbox.publishers.base"}
+
+
+SQL = re.compile(r"\b(SELECT|UPDATE|INSERT INTO|DELETE FROM|ALTER TABLE) ")
+#: The functions that replace text in a module that contains SQL, and what they replace it in.
+REPLACES_TEXT = {
+    "databases.compat.with_index_hint": "the ORM's UPDATE, because Django has no index hints",
+    "databases.capturing.connector_name": "a database's name",
+    "databases.postgresql.text_array": "values",
+}
+
+
+@cache
+def syntax_of(path: Path) -> ast.Module:
+    return ast.parse(path.read_text(encoding="utf-8"))
+
+
+def texts_in(tree: ast.AST) -> list[str]:
+    """The source of each string and f-string, except for docstrings."""
+    docstrings = {node.value for node in ast.walk(tree) if isinstance(node, ast.Expr)}
+    return [
+        node.value if isinstance(node, ast.Constant) else ast.unparse(node)
+        for node in ast.walk(tree)
+        if node not in docstrings
+        and (isinstance(node, ast.JoinedStr) or isinstance(getattr(node, "value", None), str))
+    ]
+
+
+def calls_of(tree: ast.AST, *methods: str) -> list[ast.Call]:
+    calls = (node for node in ast.walk(tree) if isinstance(node, ast.Call))
+    return [call for call in calls if getattr(call.func, "attr", "") in methods]
+
+
+def replaces_words(call: ast.Call) -> bool:
+    """Whether the call replaces text, and more than a single character."""
+    return len(call.args) > 1 and len(str(getattr(call.args[0], "value", call.args[0]))) > 1
+
+
+def test_sql_is_composed_from_parts_and_never_edited() -> None:
+    """A replacement silently does nothing once somebody rewords the statement that it edits."""
+    found = {
+        f"{name}.{getattr(definition, 'name', definition.lineno)}"
+        for name, path in modules().items()
+        if SQL.search(path.read_text(encoding="utf-8"))
+        and any(map(SQL.search, texts_in(syntax_of(path))))
+        for top in syntax_of(path).body
+        for definition in (top.body if isinstance(top, ast.ClassDef) else [top])
+        if any(map(replaces_words, calls_of(definition, "replace", "sub", "subn")))
+    }
+    assert found == REPLACES_TEXT.keys()

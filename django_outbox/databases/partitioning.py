@@ -433,7 +433,7 @@ def _unite(cursor: CursorWrapper, table: str) -> None:
     cursor.execute(f"ALTER TABLE {whole} ADD PRIMARY KEY (id), ADD UNIQUE (message_id)")
     _give_identity(cursor, whole, last_value)
     for _, definition in indexes:
-        cursor.execute(definition.replace(" ON ONLY ", " ON ", 1))
+        cursor.execute(definition)  # Its ON ONLY has no effect on a table without partitions.
     _finish(cursor, whole, owner, grants)
 
 

@@ -62,7 +62,7 @@ from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.claims import Lease, _storable
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
-from django_outbox.deliveries.table import FROM_DELIVERY, DeliveryTable, NewDelivery, Statement
+from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
@@ -216,25 +216,25 @@ UNBLOCK_ROWS: Final = 1000
 #: The longest retry delay. A longer one is shortened, so that the due time fits every database's
 #: column.
 _LONGEST_DELAY: Final = timedelta(days=36_500)
-#: The SQL assignments that lease a delivery. A row that is still marked as running was left by a
-#: worker that died. Keep their order, because MySQL lets later assignments see earlier ones.
-TAKE: Final = """
-was_interrupted = (was_interrupted OR is_running), is_running = FALSE,
-lease_token = %s, lease_expires_at = {later}, leased_by = %s
+#: A row that is still marked as running was left by a worker that died. This assignment must come
+#: before that of ``is_running``, because MySQL lets later assignments see earlier ones.
+_NOTE_INTERRUPTION: Final = "was_interrupted = (was_interrupted OR is_running)"
+_NEW_LEASE: Final = "lease_token = %s, lease_expires_at = {later}, leased_by = %s"
+#: The SQL assignments that lease a delivery.
+TAKE: Final = f"{_NOTE_INTERRUPTION}, is_running = FALSE, {_NEW_LEASE}"
+#: ``TAKE``, and also the assignments of ``START`` for a batch if the condition ``starts`` holds.
+TAKE_AND_START: Final = f"""
+{_NOTE_INTERRUPTION}, is_running = {{starts}}, {_NEW_LEASE},
+started_at = coalesce(started_at, CASE WHEN {{starts}} THEN {{now}} END),
+last_attempted_at = CASE WHEN {{starts}} THEN {{now}} ELSE last_attempted_at END
 """
-#: ``TAKE``, and also the assignments of ``START`` for a batch if the condition ``<starts>`` holds.
-TAKE_AND_START: Final = TAKE.replace(
-    "is_running = FALSE",
-    """is_running = <starts>,
-    started_at = coalesce(started_at, CASE WHEN <starts> THEN {now} END),
-    last_attempted_at = CASE WHEN <starts> THEN {now} ELSE last_attempted_at END""",
-)
 _LEASE: Final = f"UPDATE {{table}} {{primary}} SET {TAKE} WHERE {{ids}}"
+#: The UPDATE that marks deliveries as started, without its WHERE clause.
 START: Final = """
 UPDATE {table} {primary} SET is_running = TRUE, attempts = coalesce(%s, attempts),
     started_at = coalesce(started_at, {now}), last_attempted_at = {now}
-WHERE {ids} AND lease_token = %s
 """
+_START_HELD: Final = START + "WHERE {ids} AND lease_token = %s"
 _SETTLED: Final = """
 is_running = FALSE, was_interrupted = FALSE, may_unblock = (ordering_key IS NOT NULL),
 lease_token = NULL, lease_expires_at = NULL
@@ -460,7 +460,7 @@ class Lifecycle(DeliveryTable):
         return [each for each in deliveries if each.id in marked]
 
     def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
-        return self._change_unlocked(START, deliveries, attempt)
+        return self._change_unlocked(_START_HELD, deliveries, attempt)
 
     def finish(
         self,
@@ -486,9 +486,9 @@ class Lifecycle(DeliveryTable):
 
     def execute(self, statement: Statement, delivery: ClaimedDelivery) -> None:
         """Run a statement about the delivery immediately, on this thread's connection."""
-        source = f"FROM {self._words['table']} AS delivery WHERE id = {delivery.id}"
+        source = f"{self._words['table']} AS delivery WHERE id = {delivery.id}"
         with self.database.connection.cursor() as cursor:
-            cursor.execute(statement.sql.replace(FROM_DELIVERY, source), statement.params)
+            cursor.execute(statement.reading(source), statement.params)
 
     def retry(
         self,

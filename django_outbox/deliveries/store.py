@@ -85,7 +85,7 @@ SELECT * FROM (
 DUE: Final = f"""
 SELECT id, size, is_running OR was_interrupted AS is_suspect FROM {{table}} {{due_index}}
 WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s
-    AND available_at <= {{now}} AND {FREE}
+    AND {{since}} available_at <= {{now}} AND {FREE}
 ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
 """
 _READ: Final = f"""
@@ -190,7 +190,7 @@ class DeliveryStore(Lifecycle):
         def claim() -> list[ClaimedDelivery]:
             with self._transaction() as cursor:
                 where: list[Any] = [lane.destination_id, lane.queue, lane.niceness]
-                cursor.execute(self._sql(DUE, rows=rows), where)
+                cursor.execute(self._sql(DUE, rows=rows, since=""), where)
                 return self._lease(cursor, _within(cursor.fetchall(), size), lease)
 
         return self.database.retrying(claim)

@@ -34,22 +34,20 @@ class NewDelivery(NamedTuple):
 
 
 class Statement(NamedTuple):
-    """A SQL statement that stores the result of one delivery, such as a Django task's, and its
-    parameters.
+    """An INSERT … SELECT that stores the result of one delivery, such as a Django task's.
 
-    ``FROM_DELIVERY`` in the SQL is replaced with a FROM clause that reads the delivery's row under
-    the name ``delivery``. The statement may use its ``message_id``, ``started_at`` and
-    ``last_attempted_at``.
+    ``insert`` is the statement up to its FROM clause. It may use the columns ``message_id``,
+    ``started_at`` and ``last_attempted_at`` of the row ``delivery``.
     """
 
-    sql: str
+    insert: str
+    on_conflict: str
     params: Sequence[Any]
 
+    def reading(self, source: str) -> str:
+        """Return the complete SQL. ``source`` follows FROM, and selects the row ``delivery``."""
+        return f"{self.insert}FROM {source}\n{self.on_conflict}"
 
-#: A placeholder in SQL templates, which is replaced with the condition that selects rows by id.
-IDS: Final = "<ids>"
-#: A placeholder for the FROM clause of a ``Statement``.
-FROM_DELIVERY: Final = "<from delivery>"
 
 #: The SQL condition for a delivery that no process has leased.
 FREE: Final = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
@@ -109,7 +107,7 @@ class DeliveryTable(ABC):
         those that follow it.
         """
         listed = f"id IN ({', '.join(map(str, ids))})"
-        cursor.execute(self._sql(sql).replace(IDS, listed), [*params, *after])
+        cursor.execute(self._sql(sql, ids=listed), [*params, *after])
         return cursor
 
     @contextmanager
@@ -131,7 +129,6 @@ class DeliveryTable(ABC):
             "table": quote(Delivery._meta.db_table),
             "destinations": quote(Destination._meta.db_table),
             "outbox": self.database.table,
-            "ids": IDS,
             "new_columns": ", ".join(NewDelivery._fields),
             "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),
             "until_not_before": self._seconds_until("not_before"),

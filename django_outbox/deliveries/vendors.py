@@ -43,7 +43,7 @@ from django_outbox.deliveries.store import (
     Survey,
     claimed_deliveries,
 )
-from django_outbox.deliveries.table import FREE, FROM_DELIVERY, IDS, NewDelivery, Statement
+from django_outbox.deliveries.table import FREE, NewDelivery, Statement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 #: The condition of the index on ordering keys. A query has to repeat it for the index to be usable.
@@ -157,24 +157,26 @@ _BY_ID: Final = ("SET LOCAL enable_seqscan = off", "SET LOCAL plan_cache_mode = 
 # Without statistics, the planner would follow an index and fetch a page for each row.
 _BY_PAGE: Final = "SELECT set_config('enable_indexscan', 'off', TRUE)"
 _READ_COMMITTED: Final = "SET TRANSACTION ISOLATION LEVEL READ COMMITTED"
-_ANY_ID: Final = "id = ANY(%s::bigint[])"
-_FIRST_AFTER: Final = f"""LATERAL (
+
+
+def _first_of_lane(after: str) -> str:
+    """Return a subquery for the first free delivery of the first lane that meets ``after``."""
+    return f"""LATERAL (
     SELECT queue, niceness, available_at FROM {{table}}
-    WHERE status = 'pending' AND destination_id = previous.id AND {FREE} AND <after>
+    WHERE status = 'pending' AND destination_id = previous.id AND {FREE} AND {after}
     ORDER BY queue, niceness, available_at LIMIT 1
 ) AS first"""
+
+
+_NEXT_LANE: Final = _first_of_lane("(queue, niceness) > (previous.queue, previous.niceness)")
 _SURVEY: Final = f"""
 WITH RECURSIVE destination AS MATERIALIZED (
     SELECT id, name, not_before FROM {{destinations}}
     WHERE kind = %s AND name IN (SELECT json_array_elements_text(%s::json))
 ), lane AS (
-    SELECT previous.*, first.* FROM destination AS previous, {
-    _FIRST_AFTER.replace("<after>", "TRUE")
-}
+    SELECT previous.*, first.* FROM destination AS previous, {_first_of_lane("TRUE")}
     UNION ALL
-    SELECT id, name, not_before, first.* FROM lane AS previous, {
-    _FIRST_AFTER.replace("<after>", "(queue, niceness) > (previous.queue, previous.niceness)")
-}
+    SELECT id, name, not_before, first.* FROM lane AS previous, {_NEXT_LANE}
 )
 SELECT id, name, queue, niceness, date_part('epoch', greatest(available_at, not_before) - {{now}}),
     {MICROSECONDS.format("available_at")}
@@ -193,29 +195,28 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEF
     SELECT available_at FROM {{table}}
     WHERE status = 'pending' AND destination_id = (value->>0)::bigint AND queue = value->>1
         AND niceness = (value->>2)::smallint AND available_at >= {_FROM_MICROSECONDS.format("(value->>3)")}
-        AND {FREE}
+        AND {{wanted}}
     ORDER BY available_at LIMIT 1
 ) AS first ON TRUE
 """
-# The lower bound skips the index entries of finished deliveries, which remain until a vacuum.
-_DUE_SINCE: Final = DUE.replace(
-    "available_at <=", f"available_at >= {_FROM_MICROSECONDS.format('%s')} AND available_at <="
-)
-_CLAIM: Final = f"""
-WITH due AS MATERIALIZED ({_DUE_SINCE}), taken AS MATERIALIZED (
+_TO_CLAIM: Final = f"""
+WITH due AS MATERIALIZED ({DUE}), taken AS MATERIALIZED (
     SELECT id, is_suspect FROM (
         SELECT *, sum(size) OVER (ROWS UNBOUNDED PRECEDING) AS running FROM due
     ) AS summed
     WHERE running <= %s OR running = size
-), anchor AS (
-    UPDATE {{table}} SET {TAKE} WHERE id = ANY(ARRAY(SELECT id FROM taken)) RETURNING *
-)
+)"""
+_READ_CLAIMED: Final = f"""
 SELECT {CLAIMED}, message.* FROM anchor LEFT JOIN LATERAL (
     SELECT {{message_columns}} FROM {{outbox}} AS message WHERE message_id = anchor.message_id LIMIT 1
 ) AS message ON TRUE
 """
-_STARTS: Final = "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)"
-_CLAIM_BATCH: Final = _CLAIM.replace(TAKE, TAKE_AND_START.replace("<starts>", _STARTS))
+_CLAIM, _CLAIM_BATCH = (
+    f"""{_TO_CLAIM}, anchor AS (
+    UPDATE {{table}} SET {take} WHERE id = ANY(ARRAY(SELECT id FROM taken)) RETURNING *
+){_READ_CLAIMED}"""
+    for take in (TAKE, TAKE_AND_START)
+)
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
@@ -249,20 +250,16 @@ _ANNOUNCED: Final = "destination_id, queue, niceness, available_at, status"
 _ANNOUNCE_IDS: Final = (
     f"WITH changed AS MATERIALIZED (SELECT {_ANNOUNCED} FROM {{table}} WHERE {{ids}}) {_ANNOUNCE}"
 )
-_START_UNLOCKED: Final = START.replace(
-    "{ids} AND lease_token = %s",
-    "id = ANY(ARRAY(SELECT id FROM {table} WHERE {ids} AND lease_token = %s {skip_locked})) RETURNING id",
-)
-_FINISH_MANY: Final = f"WITH finished AS ({FINISH} RETURNING 1)"
-# A single delivery has its own statement, because comparing with an array makes PostgreSQL build a
-# bitmap.
-_FINISH_ONE: Final = f"""
-WITH finished AS ({FINISH.replace("{ids}", "id = %s")} RETURNING message_id, started_at, last_attempted_at)
+_START_UNLOCKED: Final = f"""{START}
+WHERE id = ANY(ARRAY(SELECT id FROM {{table}} WHERE {{ids}} AND lease_token = %s {{skip_locked}})) RETURNING id
 """
-_THEN_START: Final = START.replace(
-    "{ids} AND lease_token = %s",
-    "id = (SELECT id FROM {table} WHERE id = %s AND lease_token = %s {skip_locked}) RETURNING 1",
-)
+_FINISH_MANY: Final = f"WITH finished AS ({FINISH} RETURNING 1)"
+_FINISH_ONE: Final = f"""
+WITH finished AS ({FINISH} RETURNING message_id, started_at, last_attempted_at)
+"""
+_THEN_START: Final = f"""{START}
+WHERE id = (SELECT id FROM {{table}} WHERE id = %s AND lease_token = %s {{skip_locked}}) RETURNING 1
+"""
 _FINISH_AND_START: Final = f""", started AS ({_THEN_START})
 SELECT (SELECT count(*) FROM finished) || ' ' || (SELECT count(*) FROM started),
     set_config('enable_seqscan', NULL, TRUE), set_config('plan_cache_mode', NULL, TRUE)
@@ -314,8 +311,8 @@ class PostgreSQLStore(DeliveryStore):
         self, lanes: Sequence[Lane], *, with_leased: bool = False
     ) -> tuple[list[Lane], int]:
         asked = [(each.destination_id, each.queue, each.niceness, each.due_since) for each in lanes]
-        sql = _SURVEY_FROM.replace(FREE, "TRUE") if with_leased else _SURVEY_FROM
-        rows = self._run([self._sql(sql)], [json.dumps(asked)])
+        sql = self._sql(_SURVEY_FROM, wanted="TRUE" if with_leased else self._sql(FREE))
+        rows = self._run([sql], [json.dumps(asked)])
         found = [
             lanes[number - 1]._replace(due_in=due_in, due_since=due_since)
             for due_in, due_since, _, number in rows
@@ -357,7 +354,8 @@ class PostgreSQLStore(DeliveryStore):
             params += (then_start.failures + 1, then_start.id, then_start.token.hex)
         else:
             params += (None, None, None)
-        statements = [self._finishing(is_one, result.sql if result else "")]
+        stores_result = result.reading("finished AS delivery") if result else ""
+        statements = [self._finishing(is_one, stores_result)]
         connection = self.database.connection
         if compat.in_atomic_block(connection):
             [(counts, *_)] = self._run_in_handler(connection, statements, params)
@@ -369,9 +367,10 @@ class PostgreSQLStore(DeliveryStore):
     def _finishing(self, is_one: bool, result: str) -> str:
         """Return the statement that finishes deliveries, stores ``result`` and starts another one."""
         if (is_one, result) not in self._finish_statements:
-            sql = self._sql(_FINISH_ONE if is_one else _FINISH_MANY)
+            # Comparing a single id with an array would make PostgreSQL build a bitmap.
+            sql = self._sql(_FINISH_ONE, ids="id = %s") if is_one else self._sql(_FINISH_MANY)
             if result:
-                sql += f", result AS ({result.replace(FROM_DELIVERY, 'FROM finished AS delivery')})"
+                sql += f", result AS ({result})"
             self._finish_statements[is_one, result] = sql + self._sql(_FINISH_AND_START)
         return self._finish_statements[is_one, result]
 
@@ -389,7 +388,7 @@ class PostgreSQLStore(DeliveryStore):
             return
         if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
             with self.database.connection.cursor() as cursor:
-                cursor.execute(_with_id_array(self._sql(sql)), [param])
+                cursor.execute(self._sql(sql), [param])
         else:
             self._run([self._sql(sql)], [param], _REPEATABLE)
 
@@ -442,8 +441,7 @@ class PostgreSQLStore(DeliveryStore):
         with connection.cursor() as cursor:
             driver = connection.connection
             if compat.prepares_statements(driver):
-                plain = [_with_id_array(each) for each in statements]
-                return run_together(cursor, [*_BY_ID, *plain], params)
+                return run_together(cursor, [*_BY_ID, *statements], params)
             try:
                 commands = self._commands(connection, statements)
                 rows = run_together(cursor, [*_BY_ID, *commands], params)
@@ -460,7 +458,7 @@ class PostgreSQLStore(DeliveryStore):
         # Poolers are the reason for WAKEUP = "poll", and they do not keep prepared statements.
         if self._prepared.is_new(driver) and not (self._notifies and leads_to_server(connection)):
             self._prepared.give_up(driver)
-        return self._prepared.commands(driver, [_with_id_array(each) for each in statements])
+        return self._prepared.commands(driver, statements)
 
     @contextmanager
     def _transaction(self) -> Iterator[CursorWrapper]:
@@ -482,6 +480,10 @@ class PostgreSQLStore(DeliveryStore):
             ) AS anchor""",
             # A claim sees its own changes, and may just have marked the delivery as started.
             "was_attempted": "coalesce(anchor.started_at <> statement_timestamp(), FALSE)",
+            "ids": "id = ANY(%s::bigint[])",
+            # The lower bound skips the index entries of finished deliveries, which remain until a vacuum.
+            "since": f"available_at >= {_FROM_MICROSECONDS.format('%s')} AND",
+            "starts": "(SELECT count(*) > 1 AND NOT bool_or(is_suspect) FROM taken)",
             "no_merge": "OFFSET 0",
             "first_by": "status, id",
             "still_blocked": "status || '' = 'blocked'",
@@ -500,11 +502,6 @@ class PostgreSQLStore(DeliveryStore):
 
     def _seconds_until(self, column: str) -> str:
         return f"date_part('epoch', {column} - statement_timestamp())"
-
-
-@lru_cache(maxsize=64)
-def _with_id_array(sql: str) -> str:
-    return sql.replace(IDS, _ANY_ID)
 
 
 def _array(ids: Collection[int]) -> str:

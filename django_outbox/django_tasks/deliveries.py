@@ -20,7 +20,7 @@ from django_outbox.databases.clock import sql_of_now
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.source import write_with_settle
-from django_outbox.deliveries.table import FROM_DELIVERY, Statement
+from django_outbox.deliveries.table import Statement
 from django_outbox.django_tasks.compat import RUNNING
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
@@ -30,7 +30,6 @@ UNKNOWN_WORKER = "unknown"
 _SUCCEED = """
 INSERT INTO {runs} (message_id, status, started_at, last_attempted_at, finished_at, worker_ids, errors, return_value)
 SELECT message_id, 'SUCCESSFUL', coalesce(started_at, {now}), {last_attempted}, {now}, {json}, '[]', {value}
-{from_delivery}
 """
 _CHANGED = ("status", "last_attempted_at", "finished_at", "return_value")
 
@@ -84,7 +83,7 @@ def store_success(database: Database, worker: str, return_value: tuple[str, list
     ``return_value`` is a result of ``json_value()``.
     """
     sql, params = return_value
-    write_with_settle(Statement(_statement(database, sql), [_as_worker_ids(worker), *params]))
+    write_with_settle(Statement(*_statement(database, sql), [_as_worker_ids(worker), *params]))
 
 
 @lru_cache(maxsize=1)
@@ -93,7 +92,7 @@ def _as_worker_ids(worker: str) -> str:
 
 
 @lru_cache(maxsize=64)
-def _statement(database: Database, value: str) -> str:
+def _statement(database: Database, value: str) -> tuple[str, str]:
     now, params = sql_of_now(database.connection)
     assert not params  # noqa: S101 - the clock is a plain SQL function on every database
     # A TaskRun row exists if a relay or a broker's worker attempted the task before its route was
@@ -104,11 +103,11 @@ def _statement(database: Database, value: str) -> str:
     else:
         changes = ", ".join(f"{column} = excluded.{column}" for column in _CHANGED)
         on_conflict = f"ON CONFLICT (message_id) DO UPDATE SET {changes}"
-    return (_SUCCEED + on_conflict).format(
+    insert = _SUCCEED.format(
         runs=database.quote(TaskRun._meta.db_table),
-        from_delivery=FROM_DELIVERY,
         now=now,
         last_attempted=f"coalesce(delivery.last_attempted_at, {now})",
         json="%s::jsonb" if database.vendor == "postgresql" else "%s",
         value=f"{value}::jsonb" if database.vendor == "postgresql" else value,
     )
+    return insert, on_conflict

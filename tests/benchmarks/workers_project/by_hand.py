@@ -31,7 +31,7 @@ def run():
     database = store.database
     database.prepare_inbox(is_on=True)
     sql, params = json_value(database.connection, '{"return_value": null}', "")
-    result = Statement(_statement(database, sql), ['["host:1"]', *params])
+    result = Statement(*_statement(database, sql), ['["host:1"]', *params])
     while True:
         lanes = store.survey("consumer", [TASK_CONSUMER]).lanes
         lease = Lease.new(timedelta(minutes=1), "host:1")
