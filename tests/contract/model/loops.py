@@ -7,8 +7,8 @@ generator that is never continued. Only the broker and the HTTP requests are imi
 import json
 import time
 from collections import deque
+from dataclasses import replace
 from datetime import timedelta
-from itertools import groupby
 from types import SimpleNamespace
 
 import django
@@ -18,20 +18,35 @@ from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import RejectMessage
-from django_outbox.messages.batches import Dead, Published, Released, Retry
-from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.base import Outcome, Receipt, creates_deliveries
 from django_outbox.relay.loop import Relay
-from django_outbox.relay.publish import InFlightBatch
 from django_outbox.transports import Worker
 from django_outbox.webhooks.outgoing.policy import Result, error_of_status
 from django_outbox.webhooks.outgoing.results import Sent
 from django_outbox.webhooks.outgoing.sender import Sender
-from tests.contract.model.reference import BROKER, CONSUMER, ENDPOINT, TASKS
+from tests.contract.model.reference import (
+    BROKER,
+    CONSUMER,
+    ENDPOINT,
+    EXACTLY_ONCE,
+    FAIL,
+    MAX_ATTEMPTS,
+    OUTAGE,
+    OUTBOX,
+    REJECT,
+    SUCCEED,
+    TASKS,
+)
 from tests.testapp.models import LedgerEntry
 
-#: What a destination does with the next message.
-SUCCEED, FAIL, REJECT = "succeed", "fail", "reject"
-RETRY_DELAY = timedelta(minutes=10)
+HOUR = timedelta(hours=1)
+RETRY_DELAY = timedelta(minutes=30)
+_OUTCOMES = {
+    SUCCEED: Outcome.CONFIRMED,
+    FAIL: Outcome.FAILED,
+    REJECT: Outcome.REJECTED,
+    OUTAGE: Outcome.BROKER_DOWN,
+}
 
 #: The loop whose handler is running.
 _running = []
@@ -39,10 +54,11 @@ _running = []
 
 def handle(destination, number):
     loop = _running[-1]
-    loop.calls.append((destination, number))
+    assert loop.answered is None
+    loop.answered = answer = loop.answer().replace(OUTAGE, FAIL)
     LedgerEntry.objects.create(account=destination, amount=number)
-    if loop.answer != SUCCEED:
-        raise RejectMessage("refused") if loop.answer == REJECT else ValueError
+    if answer != SUCCEED:
+        raise RejectMessage("refused") if answer == REJECT else ValueError
 
 
 def ledger(message):
@@ -60,75 +76,110 @@ if django.VERSION >= (6, 0):
 class Loop:
     """One process."""
 
-    def __init__(self, reference):
-        self.reference, self.answer = reference, SUCCEED
+    places = ()
+    """The places at which nothing may be due if the process finds no work."""
+
+    def __init__(self, reference, numbers):
+        self.reference, self.numbers = reference, numbers
         self._steps = self.steps()
 
-    def step(self, answer=SUCCEED):
+    def step(self, answer):
+        """``answer()`` returns what a destination does with the next message."""
         self.answer = answer
         return next(self._steps)
 
     def time_has_passed(self):
         """Do what the process would do because its own clock has moved on."""
 
-    def answer_for(self, delivery):
-        """Let only the lease's holder fail, so that the reference knows which failures count."""
-        return self.answer if self.answer == SUCCEED or store_for().held([delivery]) else SUCCEED
+
+class FailingPublisher:
+    """Stands in front of a relay's publisher. One that creates deliveries can only have an outage."""
+
+    supports_concurrent_publish = False
+
+    def __init__(self, publisher, loop):
+        self._publisher, self._loop = publisher, loop
+
+    def __getattr__(self, name):
+        return getattr(self._publisher, name)
+
+    def publish(self, messages):
+        if not creates_deliveries(self._publisher):
+            answers = [self._loop.answer() for _ in messages]
+        elif self._loop.answer() == OUTAGE:
+            answers = [OUTAGE] * len(messages)
+        else:
+            self._loop.sent += [(each, SUCCEED) for each in messages]
+            return self._publisher.publish(messages)
+        pairs = list(zip(messages, answers, strict=True))
+        self._loop.sent += [] if creates_deliveries(self._publisher) else pairs
+        return [
+            Receipt(each.id, _OUTCOMES[answer], answer, is_permanent=answer == REJECT)
+            for each, answer in pairs
+        ]
 
 
 class RelayLoop(Loop):
+    """Claims, publishes and settles outbox messages, in three steps."""
+
+    places = (OUTBOX,)
+    batch = None
+
+    def time_has_passed(self):
+        if self.batch:
+            self.batch = replace(self.batch, started=self.batch.started - HOUR.total_seconds())
+
+    def claim(self, relay):
+        """Return a batch or None, its publisher, and whether another claim should follow."""
+        relay._gate.look_again()
+        return relay._gate.claim(relay._limits, "relay"), None, relay._gate.has_more
+
     def steps(self):
-        relay = Relay()
-        routes = relay.settings.routes
+        relay, [place] = Relay(), self.places
+        for alias, publisher in relay._publishers.items():
+            relay._publishers[alias] = FailingPublisher(publisher, self)
+        # Leases end only when the model lets time pass.
+        relay._prolong, relay._beat_in_background = lambda batch, waiting: batch, lambda: None
+        with relay._batches_in_flight(None):
+            pass
         while True:
-            relay._gate.look_again()
-            batch = relay._gate.claim(relay._limits, "relay")
-            yield bool(batch or relay._gate.has_more)
-            if not batch:
+            relay._breakers.outages.clear()
+            self.batch, publisher, has_more = self.claim(relay)
+            yield bool(self.batch or has_more)
+            if not (batch := self.batch):
                 continue
-            messages = [each.message for each in batch.claimed]
-            for target, same in groupby(messages, lambda m: routes.route_for(m.topic).target):
-                receipts = relay._publishers[target].publish(list(same))
-                assert {each.outcome for each in receipts} == {Outcome.CONFIRMED}, receipts
-            yield True
-            published = {each.row_id: Published() for each in batch.claimed}
-            relay.database.settle(batch.token, published, delete_published=False)
-            yield True
-
-
-class ForwarderLoop(Loop):
-    def steps(self):
-        forwarder = Relay()._forwarder
-        while True:
-            forwarder.look_again()
-            forwarder.pauses.forget()
-            claims = list(forwarder.claim(()))
-            yield bool(claims or forwarder.has_parked)
-            for alias, batch in claims:
-                first = forwarder._held[batch.token][batch.claimed[0].row_id]
-                answer = self.answer_for(first)
-                decided = {each.row_id: Released() for each in batch.claimed}
-                for each in batch.claimed if answer == SUCCEED else batch.claimed[:1]:
-                    number = each.message.payload["n"]
-                    if store_for().held([forwarder._held[batch.token][each.row_id]]):
-                        self.reference.attempt(BROKER, number)
-                    else:  # Its lease has ended, so the message may be dead by now.
-                        assert not self.reference.messages[number].is_cancelled
-                    if answer == SUCCEED:
-                        self.reference.effects[BROKER].append(number)
-                        decided[each.row_id] = Published()
-                    elif answer == FAIL:
-                        decided[each.row_id] = Retry(RETRY_DELAY, "failed")
-                    else:
-                        self.reference.died(BROKER, number)
-                        decided[each.row_id] = Dead("refused")
-                if answer == SUCCEED:
-                    yield True
-                forwarder.settle(InFlightBatch(alias, batch), decided, lambda seconds: False)
+            self.sent = []
+            if is_suspect := any(each.is_suspect for each in batch.claimed):
+                relay._publish_with_suspects(batch)  # It also settles them.
+            else:
+                relay._publish(batch, publisher=publisher)
+            for message, answer in self.sent:
+                number = self.numbers[message.id]
+                self.reference.sent(place, number, batch.token, answer, message.attempt)
+            if not is_suspect:
                 yield True
+                relay._settle_all()
+            for each in batch.claimed:
+                self.reference.settled(place, self.numbers[each.message.id], batch.token)
+            yield True
+
+
+class ForwarderLoop(RelayLoop):
+    """The part of a relay that publishes the deliveries to a broker."""
+
+    places = (BROKER,)
+
+    def claim(self, relay):
+        forwarder = relay._forwarder
+        forwarder.look_again()
+        forwarder.pauses.forget()
+        [(publisher, batch)] = list(forwarder.claim(())) or [(None, None)]
+        return batch, publisher, forwarder.has_parked
 
 
 class WorkerLoop(Loop):
+    places = EXACTLY_ONCE
+
     def steps(self):
         dispatcher = Dispatcher(store_for(), all_consumers())
         source = DatabaseSource(dispatcher)
@@ -139,30 +190,27 @@ class WorkerLoop(Loop):
             items = source.fetch(3, 0)
             yield bool(items)
             for item in items:
+                if not source.is_lost(item) and item.failures < MAX_ATTEMPTS:
+                    source.start([item])
+                    yield True
                 if source.is_lost(item):
                     continue
-                source.start([item])
-                yield True
-                is_held = store_for().held([item.handle.delivery])
-                self.answer, self.calls = self.answer if is_held else SUCCEED, []
+                self.answered = None
                 _running.append(self)
                 try:
                     worker._handle([worker._handlers.read(item)])
                 finally:
                     _running.pop()
-                for destination, number in self.calls if is_held else ():
-                    self.reference.attempt(destination, number)
-                    if self.answer == REJECT:
-                        self.reference.died(destination, number)
-                assert not any(self.reference.messages[n].is_cancelled for _, n in self.calls)
+                number, token = self.numbers[item.message.id], item.handle.delivery.token
+                self.reference.handled(item.consumer, number, token, self.answered)
                 yield True
 
 
 class SenderLoop(Loop):
-    """An endpoint has two attempts for each message."""
+    """It names no places, because it may be idle while an endpoint that has failed is left alone."""
 
-    def __init__(self, reference):
-        super().__init__(reference)
+    def __init__(self, reference, numbers):
+        super().__init__(reference, numbers)
         self.sender = sender = Sender()
         nothing = lambda *arguments: None  # noqa: E731
         sender._alarm = SimpleNamespace(listen=nothing)
@@ -184,17 +232,13 @@ class SenderLoop(Loop):
                 if channel.queue and not channel.is_halted and channel.send_until:
                     delivery = (job := channel.queue.popleft()).delivery
                     number = json.loads(job.body)["data"]["n"]
-                    self.reference.attempt(ENDPOINT, number)
-                    status = 200 if self.answer == SUCCEED else 500
+                    answer = SUCCEED if self.answer() == SUCCEED else FAIL
+                    self.reference.sent(ENDPOINT, number, delivery.token, answer)
+                    status = 200 if answer == SUCCEED else 500
                     result = Result(time.time(), 0.0, status, error_of_status(status))
                     sender._dispatcher.results.append(Sent(turn.target, delivery, result))
-                    if status == 200:
-                        self.reference.effects[ENDPOINT].append(number)
-                        yield True
-                        if store_for().held([delivery]):
-                            self.reference.recorded_webhooks.add(number)
-                    elif delivery.failures:
-                        self.reference.died(ENDPOINT, number)
+                    yield True
+                    self.reference.settled(ENDPOINT, number, delivery.token)
                     self._iterate()
                     yield True
 

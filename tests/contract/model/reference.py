@@ -1,127 +1,385 @@
 """What must happen to messages, as a reference model. This file is the specification.
 
-The model knows nothing about tables, leases or loops. It is told what the application and the
-operators did, what they were told, and what reached each destination.
+A message has an *entry* in the outbox, and later one at each of its destinations, which is its
+delivery. The reference is told what applications, operators and destinations do, and predicts every
+entry from that. Only what a process claims and starts is its own choice. ``compare()`` learns those
+choices from the tables after each step, and checks that they were allowed.
 """
 
-from collections import Counter, defaultdict
-from dataclasses import dataclass, field
+from collections import Counter
+from dataclasses import dataclass, field, replace
+from itertools import count
 
-CONSUMER, TASKS, BROKER, ENDPOINT = "ledger", "django-tasks", "broker", "endpoint"
+#: The places at which a message can have an entry.
+OUTBOX, CONSUMER, TASKS, BROKER, ENDPOINT = "outbox", "ledger", "django-tasks", "broker", "endpoint"
 #: These apply an effect once. A broker and an endpoint may get a message again after a crash.
 EXACTLY_ONCE = (CONSUMER, TASKS)
+#: The statuses of an entry. A published message is done.
+OPEN, DONE, DEAD, DISCARDED = "open", "done", "dead", "discarded"
+#: What a publisher, a handler or an endpoint does with a message.
+SUCCEED, FAIL, REJECT, OUTAGE = "succeed", "fail", "reject", "outage"
+MAX_ATTEMPTS = 2
 
 
 @dataclass
-class Committed:
-    """A message that a committed transaction has enqueued."""
-
-    destinations: tuple[str, ...]
+class Message:
+    topic: str
     aggregate: str | None
+    destinations: tuple[str, ...]
+    blocks_when_dead: bool
     is_cancelled: bool = False
 
 
-@dataclass
+@dataclass(eq=False)
+class Entry:
+    place: str
+    number: int
+    position: int
+    """Orders the entries of an aggregate."""
+    status: str = OPEN
+    attempts: int = 0
+    is_delayed: bool = False
+    is_old: bool = False
+    """Whether time has passed since the entry ended, so that it may be pruned."""
+    # The claim. Its token stays valid after the lease has expired, until somebody takes it away.
+    token: object = None
+    holder: object = None
+    is_leased: bool = False
+    was_sent: bool = False
+    # Only in the outbox.
+    was_claimed: bool = False
+    was_interrupted: bool = False
+    is_first_try: bool = True
+    # Only for deliveries.
+    is_blocked: bool = False
+    is_running: bool = False
+    has_started: bool = False
+    counted_at_start: int = 0
+    must_stop: bool = False
+    was_stopped: bool = False
+    lets_pass: set = field(default_factory=set)
+    """The later deliveries that already had their turn when this one was requeued."""
+
+    def __str__(self):
+        return f"{self.number} at {self.place}"
+
+    def let_go(self, status=OPEN):
+        self.status, self.token, self.holder = status, None, None
+        self.is_leased = self.is_running = self.is_old = False
+        self.counted_at_start = 0
+
+    def take_away(self, status=OPEN):
+        """End the claim against the will of its holder. An attempt counted at its start remains."""
+        self.attempts += self.counted_at_start
+        self.was_interrupted |= self.token is not None
+        self.let_go(status)
+
+
 class Reference:
     """Messages are numbered in the order in which they were enqueued."""
 
-    messages: dict[int, Committed] = field(default_factory=dict)
-    attempted: set[int] = field(default_factory=set)
-    effects: dict[str, list[int]] = field(default_factory=lambda: defaultdict(list))
-    recorded_webhooks: set[int] = field(default_factory=set)
-    # These have (destination, number) pairs.
-    dead: set[tuple[str, int]] = field(default_factory=set)
-    discarded: set[tuple[str, int]] = field(default_factory=set)
-    were_dead: set[tuple[str, int]] = field(default_factory=set)
-    attempts_left: dict[tuple[str, int], int] = field(default_factory=dict)
-    outcomes: dict[tuple[str, int], bool] = field(default_factory=dict)
+    def __init__(self, seen):
+        self.messages, self.entries, self.latest_with_key = {}, {}, {}
+        self.paused_topics, self.paused_consumers = set(), set()
+        self.effects = []
+        """The (place, number) pairs whose handler has committed."""
+        self.answers = {}
+        """The answers that the holder of a token has received, by (token, number)."""
+        self.positions = count()
+        self.seen: Counter[str] = seen
+        """How often each situation has occurred."""
 
-    # What the application was told by a transaction that has now committed.
+    def at(self, place):
+        return [each for each in self.entries.values() if each.place == place]
 
-    def enqueued(self, number, destinations, aggregate):
-        self.messages[number] = Committed(destinations, aggregate)
+    def deliveries_of(self, number):
+        return [e for e in self.entries.values() if e.number == number and e.place != OUTBOX]
+
+    def _add(self, place, number, **values):
+        entry = Entry(place, number, next(self.positions), **values)
+        self.entries.setdefault((place, number), entry)
+
+    # Order and pauses.
+
+    def _aggregate_of(self, entry):
+        """Return the other entries of the aggregate that are open, or dead and blocking."""
+        blockers = (OPEN,) if entry.place == ENDPOINT else (OPEN, DEAD)
+        aggregate = self.messages[entry.number].aggregate
+        return [
+            each
+            for each in self.at(entry.place)
+            if aggregate and each is not entry
+            if (message := self.messages[each.number]).aggregate == aggregate
+            if each.status in (blockers if message.blocks_when_dead else (OPEN,))
+        ]
+
+    def ahead_of(self, entry):
+        """Return the entries that must end before this one is sent."""
+
+        def rank(each):  # In the outbox, the messages that have been attempted come first.
+            is_tried = each.token or each.attempts or each.was_interrupted
+            return (0, each.number) if each.place == OUTBOX and is_tried else (1, each.position)
+
+        earlier = [each for each in self._aggregate_of(entry) if rank(each) < rank(entry)]
+        return [each for each in earlier if entry not in each.lets_pass]
+
+    def is_paused(self, entry):
+        topic = self.messages[entry.number].topic
+        is_matched = any(topic.startswith(each.rstrip("#")) for each in self.paused_topics)
+        return is_matched or entry.place in self.paused_consumers
+
+    def _obstacle(self, entry):
+        """Return why the entry must not be claimed now, apart from its order."""
+        obstacles = {
+            entry.status: entry.status != OPEN,
+            "leased": entry.is_leased,
+            "not due": entry.is_delayed,
+            "paused": self.is_paused(entry),
+            "stopped": entry.must_stop,
+        }
+        return next((name for name, applies in obstacles.items() if applies), None)
+
+    def idle(self, place):
+        """A process has found nothing to claim, although no transaction holds a lock."""
+        for entry in self.at(place):
+            if entry.status == OPEN:
+                waits = self.ahead_of(entry) or entry.lets_pass & set(self._aggregate_of(entry))
+                obstacle = self._obstacle(entry) or (waits and "blocked")
+                assert obstacle, f"{entry} is due, but was not claimed"
+                self.seen[f"{place}: left because {obstacle}"] += 1
+
+    # Applications.
+
+    def enqueued(self, number, message, *, is_delayed=False, key=None):
+        self.messages[number] = message
+        self._add(OUTBOX, number, is_delayed=is_delayed)
+        if key:
+            self.latest_with_key[key] = number
+
+    def cancellability(self, number):
+        """Return "waiting", "discarded" before any attempt, "attempted" or "missing"."""
+        entry, deliveries = self.entries.get((OUTBOX, number)), self.deliveries_of(number)
+        if entry is None:
+            return "missing"
+        if self.messages[number].is_cancelled:
+            return "discarded"
+        if not entry.was_claimed:
+            return "waiting" if entry.status == OPEN else "discarded"
+        is_untouched = all(each.status == OPEN and not each.has_started for each in deliveries)
+        is_handed_on = entry.status == DONE and entry.is_first_try and deliveries
+        return "waiting" if is_handed_on and is_untouched else "attempted"
+
+    def key_outcome(self, key, *, replaces):
+        if key not in self.latest_with_key:
+            return "new"
+        outcomes = {"waiting": "replaced" if replaces else "dropped", "discarded": "new"}
+        return outcomes.get(self.cancellability(self.latest_with_key[key]), "too_late")
+
+    def kept_waiting(self, number):
+        """A transaction that found the message waiting has committed."""
+        assert self.cancellability(number) == "waiting", f"{number} started while it was locked"
 
     def cancelled(self, number):
-        """``cancel()`` reported success, or ``Replace`` replaced the message."""
-        assert number not in self.attempted, f"{number} was cancelled after it had been attempted"
+        self.kept_waiting(number)
         self.messages[number].is_cancelled = True
+        for entry in (self.entries[OUTBOX, number], *self.deliveries_of(number)):
+            entry.take_away(DISCARDED)
 
-    def dropped_in_favour_of(self, number):
-        """``Unique`` dropped a message, so this one must start after the commit."""
-        assert number not in self.attempted, f"a message was dropped after {number} had started"
-        assert not self.messages[number].is_cancelled, f"{number} will never start"
+    # Processes.
 
-    # What the destinations saw.
-
-    def attempt(self, destination, number):
-        assert number in self.messages, f"{number} was not committed, but reached {destination}"
+    def sent(self, place, number, token, answer, attempt=None):
+        """The holder of ``token`` has given the message to a publisher, handler or endpoint."""
         assert not self.messages[number].is_cancelled, f"{number} was cancelled, but sent"
-        assert (destination, number) not in self.dead, f"{number} is dead, but was sent"
-        if (destination, number) in self.attempts_left:
-            assert self.attempts_left[destination, number], f"{number} was stopped, but ran again"
-            self.attempts_left[destination, number] -= 1
-        if destination == ENDPOINT:
-            assert number not in self.recorded_webhooks, f"the endpoint got {number} again"
-        self.attempted.add(number)
+        self.answers[token, number] = answer
+        entry = self.entries.get((place, number))
+        if entry is None or entry.token != token:
+            assert place not in (OUTBOX, BROKER), f"{entry} was sent without a lease"
+            return
+        assert place == OUTBOX or entry.is_running, f"{entry} was sent without having started"
+        assert place not in (OUTBOX, BROKER) or entry.is_leased, f"{entry} was sent too late"
+        assert entry.attempts < MAX_ATTEMPTS, f"{entry} was sent without an attempt left"
+        assert attempt in (None, entry.attempts + 1), f"{entry} was sent as attempt {attempt}"
+        for each in self.ahead_of(entry):
+            is_confirmed = self.answers.get((token, each.number)) == SUCCEED
+            # In the outbox, a message may have been requeued since the claim.
+            is_new = place == OUTBOX and each.token != token
+            assert is_confirmed or is_new, f"{entry} has overtaken {each.number}"
+        entry.was_sent = True
+        if place == OUTBOX and answer == SUCCEED:
+            for destination in self.messages[number].destinations:
+                self._add(destination, number)
 
-    def died(self, destination, number):
-        self.dead.add((destination, number))
-        self.were_dead.add((destination, number))
+    def handled(self, place, number, token, answer):
+        """A worker has dealt with a delivery. ``answer`` is None if it has called no handler."""
+        entry, is_duplicate = self.entries.get((place, number)), (place, number) in self.effects
+        is_held = entry is not None and entry.token == token
+        if answer is not None:
+            assert not is_duplicate, f"the inbox has let {number} reach {place} again"
+            self.sent(place, number, token, answer)
+            if is_held and answer == SUCCEED:
+                self.effects.append((place, number))
+        elif is_held and entry.attempts < MAX_ATTEMPTS:
+            assert is_duplicate, f"{entry} was skipped"
+            self.seen[f"{place}: duplicate"] += 1
+            self.answers[token, number] = SUCCEED
+        self.settled(place, number, token)
 
-    # What operators did.
+    def settled(self, place, number, token):
+        """The holder of ``token`` has stored the outcome, which counts only if it is still valid."""
+        entry, answer = self.entries.get((place, number)), self.answers.pop((token, number), None)
+        if entry is None or entry.token != token:
+            is_taken = entry is not None and entry.token is not None
+            self.seen[f"{place}: settled {'after a takeover' if is_taken else 'too late'}"] += 1
+            return
+        if entry.attempts >= MAX_ATTEMPTS:  # A crash has used up the last one.
+            answer = "exhausted"
+            entry.let_go(DEAD)
+        elif answer in (None, OUTAGE):
+            entry.let_go()
+        else:
+            entry.attempts += 1
+            is_last = answer == REJECT or entry.attempts == MAX_ATTEMPTS
+            entry.let_go(DONE if answer == SUCCEED else DEAD if is_last else OPEN)
+            entry.is_delayed = entry.status == OPEN
+            entry.is_first_try &= answer == SUCCEED and not entry.was_interrupted
+            entry.was_interrupted = False
+        self.seen[f"{place}: {answer or 'not sent'}, then {entry.status}"] += 1
 
-    def requeued(self, destination, number):
-        if (destination, number) in self.dead:  # Its last attempt has failed before it was stopped.
-            self.attempts_left.pop((destination, number), None)
-        self.dead.discard((destination, number))
+    def time_passed(self):
+        for entry in self.entries.values():
+            entry.is_leased, entry.is_delayed, entry.is_old = False, False, True
 
-    def replayed(self, destination, number):
-        """A replay also brings back a message that an operator has stopped."""
-        self.requeued(destination, number)
-        self.attempts_left.pop((destination, number), None)
-        self.outcomes.pop((destination, number), None)
+    # Operators.
 
-    def operator_discarded(self, destination, number):
-        self.dead.discard((destination, number))
-        self.discarded.add((destination, number))
+    def requeued(self, entry):
+        """A dead entry gets new attempts. One that waits for a retry is due now."""
+        if entry.status == DEAD:
+            self.seen[f"{entry.place}: requeued"] += 1
+            entry.let_go()
+            entry.attempts, entry.must_stop, entry.was_interrupted = 0, False, False
+            if entry.place != OUTBOX:
+                others = self._aggregate_of(entry)
+                entry.lets_pass = {each for each in others if each.token or not each.is_blocked}
+        if entry.attempts or entry.place != OUTBOX:
+            entry.is_delayed = False
 
-    def stopped(self, destination, number, *, is_running):
-        """An attempt that has already started may still succeed, but no other one may follow."""
-        self.discarded.add((destination, number))
-        self.attempts_left.setdefault((destination, number), int(is_running))
+    def discarded(self, entry):
+        is_busy = entry.is_leased and (entry.place == OUTBOX or entry.is_running)
+        if entry.status in (OPEN, DEAD):
+            self.seen[f"{entry.place}: discard {'refused' if is_busy else 'done'}"] += 1
+            if not is_busy:
+                entry.take_away(DISCARDED)
 
-    def told(self, destination, number, *, has_finished):
-        """``stop()`` has reported a final outcome."""
-        self.attempts_left[destination, number] = 0
-        self.outcomes[destination, number] = has_finished
+    def replayed(self, entry):
+        """Endpoints, and deliveries that were discarded before they started, are left alone."""
+        if entry.status != DONE:
+            return
+        self.seen["outbox: replayed"] += 1
+        entry.let_go()
+        entry.attempts, entry.is_first_try, entry.position = 0, False, next(self.positions)
+        for each in self.deliveries_of(entry.number):
+            if each.place != ENDPOINT and each.status == DEAD:
+                self.requeued(each)
+            elif each.place != ENDPOINT and each.status != OPEN and each.has_started:
+                del self.entries[each.place, each.number]
 
-    # What holds once everything has been resumed and drained.
+    def stopped(self, entry):
+        """Return the outcome of ``stop()``. A running attempt may end, but no other may follow."""
+        if entry.status == OPEN:
+            entry.must_stop = True
+            if entry.is_running and entry.is_leased:
+                return "requested"
+            entry.take_away(DISCARDED)
+            entry.was_stopped = True
+        if not entry.was_stopped:
+            return "finished" if entry.status == DONE else "already_ended"
+        if not entry.has_started:
+            return "not_started"
+        return "finished" if (entry.place, entry.number) in self.effects else "rolled_back"
 
-    def check(self, dashboard):
-        """``dashboard`` has the numbers of waiting and of dead messages for each destination."""
-        for (destination, number), has_finished in self.outcomes.items():
-            is_true = (number in self.effects[destination]) == has_finished
-            assert is_true, f"stop() reported the wrong outcome for {number}"
-        for destination, (waiting, dead) in dashboard.items():
-            effects = self.effects[destination]
-            for number, message in self.messages.items():
-                is_due = destination in message.destinations and not message.is_cancelled
-                is_reported = (destination, number) in self.dead | self.discarded
-                if is_due and not is_reported:
-                    assert number in effects, f"{number} was lost on its way to {destination}"
-            if destination in EXACTLY_ONCE:
-                twice = [number for number, times in Counter(effects).items() if times > 1]
-                assert not twice, f"{twice} took effect twice at {destination}"
-            self._check_order(destination)
-            expected = 0, sum(each == destination for each, _ in self.dead)
-            assert (waiting, dead) == expected, f"the dashboard is wrong about {destination}"
+    def pruned(self, remaining):
+        """Only what has ended long ago, and is not needed any more, may be gone."""
+        gone = [self.entries.pop(key) for key in sorted(self.entries.keys() - remaining)]
+        for entry in gone:
+            self.seen[f"{entry.place}: pruned"] += 1
+            assert entry.status in (DONE, DISCARDED), f"{entry} was pruned while {entry.status}"
+            assert entry.is_old, f"{entry} was pruned early"
+            others, source = self.deliveries_of(entry.number), (OUTBOX, entry.number)
+            if entry.place == OUTBOX:
+                is_needed = any(each.status in (OPEN, DEAD) for each in others)
+            else:
+                is_needed = any(each.status == OPEN and not each.has_started for each in others)
+                is_needed |= source in self.entries and self.entries[source].status in (OPEN, DEAD)
+            assert not is_needed, f"{entry} was pruned, but is still needed"
 
-    def _check_order(self, destination):
-        """Each aggregate first arrives in order, except for messages that were dead or discarded."""
-        by_aggregate = defaultdict(list)
-        for number in dict.fromkeys(self.effects[destination]):
-            aggregate = self.messages[number].aggregate
-            if aggregate and (destination, number) not in self.were_dead | self.discarded:
-                by_aggregate[aggregate].append(number)
-        for numbers in by_aggregate.values():
-            assert numbers == sorted(numbers), f"{destination} got {numbers} out of order"
+    # What holds after each step.
+
+    def compare(self, rows, effects, inbox, process=None):
+        """Compare the tables with the entries. ``process`` is the one that has made the step."""
+        assert rows.keys() == self.entries.keys(), (
+            f"lost or unexpected: {rows.keys() ^ self.entries.keys()}"
+        )
+        pairs = [(self.entries[key], row) for key, row in rows.items()]
+        if process is not None:
+            self._learn_choices(pairs, process)
+        for entry, row in pairs:
+            expected = replace(
+                row,
+                status=entry.status,
+                token=entry.token,
+                is_leased=entry.is_leased,
+                is_running=entry.is_running,
+                has_started=entry.has_started,
+                is_delayed=entry.is_delayed if entry.status == OPEN else row.is_delayed,
+            )
+            if entry.place != OUTBOX:
+                expected.attempts = entry.attempts + entry.counted_at_start
+            elif (
+                not entry.was_interrupted
+            ):  # Otherwise the column has an attempt that is not counted.
+                expected.attempts = entry.attempts + (entry.token is not None)
+            assert row == expected, f"{entry} is\n{row}, and not\n{expected}"
+            entry.is_blocked = row.is_blocked
+        for entry, _ in pairs:
+            if entry.place != OUTBOX and entry.status == OPEN and not entry.is_blocked:
+                rivals = [each for each in self._aggregate_of(entry) if each.status == OPEN]
+                assert all(each.is_blocked for each in rivals), f"{entry} shares its turn"
+        assert effects == self.effects, f"the effects are {effects}, and not {self.effects}"
+        assert sorted(inbox) == sorted(effects), f"the inbox has {inbox} for the effects {effects}"
+
+    def _learn_choices(self, pairs, process):
+        changed = [(entry, row) for entry, row in pairs if row.token != entry.token]
+        for entry, _ in changed:
+            assert entry.holder is process or not entry.is_leased, f"{entry} lost its lease"
+            if entry.holder is process and entry.place != OUTBOX:
+                entry.let_go()
+        for entry, row in pairs:
+            if entry.must_stop and (entry.status, row.status) == (OPEN, DISCARDED):
+                self.seen[f"{entry.place}: ended after a stop"] += 1
+                entry.take_away(DISCARDED)
+                entry.was_stopped = True
+        claimed = {entry: row.token for entry, row in changed if row.token}
+        for entry, token in claimed.items():
+            assert not (why := self._obstacle(entry)), f"{entry} was claimed although it is {why}"
+            for each in self.ahead_of(entry):
+                assert token in (claimed.get(each), each.token), (
+                    f"{entry} was claimed before {each.number}"
+                )
+        for entry, row in changed:
+            if entry.token:
+                assert row.token or entry.place != OUTBOX, f"{entry} was released by a stranger"
+                self.seen[f"{entry.place}: taken over"] += 1
+                entry.take_away()
+            if row.token:
+                entry.token, entry.holder, entry.is_leased = row.token, process, True
+                entry.was_claimed = True
+        for entry, row in pairs:
+            if entry.holder is process:
+                entry.is_leased |= row.is_leased
+                if row.is_running and not entry.is_running:
+                    entry.is_running = True
+                    is_alone = sum(each.token == entry.token for each, _ in pairs) == 1
+                    is_counted = entry.place in EXACTLY_ONCE or (entry.place == BROKER and is_alone)
+                    entry.counted_at_start = int(is_counted)
+            if entry.place != OUTBOX:  # The mark of a start may go only if nothing was sent.
+                entry.has_started = row.has_started or entry.is_running or entry.was_sent

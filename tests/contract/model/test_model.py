@@ -1,52 +1,78 @@
-"""Random sequences of everything that touches a delivery, against the model in ``reference.py``.
+"""Random sequences of everything that touches a message, against the model in ``reference.py``.
 
-By default, a few seeded sequences run. After you change how deliveries work, run more::
+By default, a few seeded sequences run. After you change how messages or deliveries work, run more::
 
-    TEST_SEQUENCES=2000 TEST_SEED=1 pytest tests/contract/model -k "together and postgresql" --timeout 0
+    TEST_SEQUENCES=500 TEST_SEED=1 pytest tests/contract/model/test_model.py -k postgresql --timeout 0
+
+A failure lists its steps, and the values of ``TEST_SEED`` and ``TEST_SEQUENCE`` that repeat it alone.
+Pass ``-s`` to see how often each step and each situation has occurred.
 """
 
 import logging
 import os
+from collections import Counter
 from math import inf
+from random import SystemRandom
 
 import pytest
 from django.db import connection
-from hypothesis import HealthCheck, Phase, seed, settings
-from hypothesis.stateful import run_state_machine_as_test
 
+from django_outbox import Unique
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries import gate, source
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.lifecycle import Lifecycle
+from django_outbox.models import OutboxMessage
 from django_outbox.webhooks.outgoing import sender
 from tests.conftest import EVERY_DATABASE
 from tests.contract.model import loops
-from tests.contract.model.machine import HAS_TASKS, HOUR, Outbox
-from tests.contract.model.reference import BROKER, CONSUMER
+from tests.contract.model.machine import DESTINATIONS, HAS_TASKS, HOUR, Outbox
+from tests.contract.model.reference import (
+    BROKER,
+    CONSUMER,
+    ENDPOINT,
+    FAIL,
+    MAX_ATTEMPTS,
+    OUTBOX,
+    TASKS,
+)
+from tests.contract.model.sequences import run_sequence
 from tests.support.webhooks import LOOPBACK, event_types
 
-SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "6"))
+SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "18"))
 SEED = int(os.environ.get("TEST_SEED", "0"))
 
 
 @pytest.fixture(autouse=True)
 def project(database, settings, outbox_settings, monkeypatch):
-    retries = {"MAX_ATTEMPTS": 100, "BACKOFF_BASE": 600, "BACKOFF_CAP": 600}
+    retries = {"MAX_ATTEMPTS": MAX_ATTEMPTS, "BACKOFF_BASE": 1800, "BACKOFF_CAP": 1800}
+    locmem = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
+    aliases = {CONSUMER: "default", BROKER: BROKER, ENDPOINT: "webhooks"}
+    routes = [
+        (pattern, {"publisher": [aliases[each] for each in places] or "direct", "on_dead": on_dead})
+        for family, places in DESTINATIONS.items()
+        if TASKS not in places
+        for pattern, on_dead in [(f"{family}.paid", "block"), (f"{family}.#", "pass")]
+    ]
     outbox_settings(
         PUBLISHERS={
             "default": {"BACKEND": DATABASE_PUBLISHER},
-            BROKER: {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"},
+            BROKER: locmem,
+            "direct": locmem,
             "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
         },
-        ROUTES=[("order.#", {"publisher": ["default", BROKER, "webhooks"]}), ("#", {})],
+        ROUTES=[*routes, ("#", {})],
+        BATCH_SIZE=3,
+        **retries,
         LEASE=HOUR / 2,
         CONSUMERS=retries,
         RETENTION={"published": HOUR / 2, "discarded": HOUR / 2},
     )
     settings.OUTBOX_WEBHOOKS = {**LOOPBACK, "RETRY_DELAYS": [loops.RETRY_DELAY]}
-    # Real time must not decide anything, or a sequence could not be repeated.
+    # Neither chance nor real time may decide anything, or a sequence could not be repeated.
+    monkeypatch.setattr(SystemRandom, "uniform", lambda self, low, high: high)
     monkeypatch.setattr(Pace, "rows", 3)
     monkeypatch.setattr(Pace, "record", lambda *arguments: None)
     monkeypatch.setattr(source, "LONGEST_HOLD", inf)
@@ -60,7 +86,8 @@ def project(database, settings, outbox_settings, monkeypatch):
             cursor.execute("SET innodb_lock_wait_timeout = 20")
     logging.disable(logging.CRITICAL)
     with event_types(), isolated_registry():
-        consumer("order.#", name=CONSUMER, retry=[loops.RETRY_DELAY], max_attempts=100)(
+        topics = [f"{family}.#" for family, places in DESTINATIONS.items() if CONSUMER in places]
+        consumer(*topics, name=CONSUMER, retry=[loops.RETRY_DELAY], max_attempts=MAX_ATTEMPTS)(
             loops.ledger
         )
         if HAS_TASKS:
@@ -73,22 +100,28 @@ def project(database, settings, outbox_settings, monkeypatch):
     logging.disable(logging.NOTSET)
 
 
-def explore(sequences, *, shrinks):
-    limits = settings(
-        max_examples=sequences,
-        stateful_step_count=25,
-        database=None,
-        deadline=None,
-        phases=[Phase.generate, *[Phase.shrink] * shrinks],
-        suppress_health_check=list(HealthCheck),
-        report_multiple_bugs=False,
-    )
-    run_state_machine_as_test(seed(SEED)(lambda: Outbox()), settings=limits)
-
-
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_features_keep_their_promises_together():
-    explore(SEQUENCES, shrinks="TEST_SHRINK" in os.environ)
+    seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
+    for number in [int(only)] if only else range(SEQUENCES):
+        run_sequence(SEED, number, seen)
+    print(*(f"{times:6} {what}" for what, times in sorted(seen.items())), sep="\n")
+
+
+def test_a_crash_counts_no_attempt_after_the_replay_of_a_message_that_was_published_alone():
+    with Outbox() as outbox:
+
+        def crash_and_publish():
+            outbox.do("step", ("relay", 0))
+            outbox.do("crash", ("relay", 0))
+            outbox.do("pass_time")
+            outbox.do("run", ("relay", 0))
+
+        outbox.do("commit", "enqueue", "invoice.placed")
+        crash_and_publish()
+        outbox.do("replay", OUTBOX, 1)
+        crash_and_publish()
+        assert OutboxMessage.objects.published().get().attempts == 1
 
 
 def sender_starts_nothing(monkeypatch):
@@ -117,59 +150,41 @@ def claims_ignore_a_stop(monkeypatch):
     monkeypatch.setattr(source.DatabaseSource, "_end_stopped", lambda self, held: None)
 
 
-@pytest.mark.deep
-@pytest.mark.timeout(0)
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
-@pytest.mark.parametrize(
-    ("fault", "violation"),
-    [
-        (sender_starts_nothing, "cancelled|dropped after"),
-        (locked_rows_count_as_restored, "was lost"),
-    ],
-)
-def test_the_model_finds_a_fault_that_is_put_back(fault, violation, monkeypatch):
-    fault(monkeypatch)
-    with pytest.raises(AssertionError, match=violation):
-        explore(2000, shrinks=False)
+def webhook_is_sent(outbox):
+    outbox.do("commit", "enqueue", "order.placed")
+    outbox.do("run", ("relay", 0))
+    outbox.do("run", ("sender", 0))
 
 
-def webhook_is_cancelled_while_it_is_sent(machine):
-    machine.enqueue("order.placed", None, 1)
-    machine.run_until_idle("relay", loops.SUCCEED)
-    machine.step(("sender", 0), loops.SUCCEED, 2)
-    machine.cancel(0)
+def topic_is_resumed_during_a_request(outbox):
+    outbox.do("commit", "enqueue", "order.placed", None, Unique)
+    outbox.do("run", ("relay", 0))
+    outbox.do("pause", "topic", "order.#")
+    outbox.do("run", ("worker", 0))
+    outbox.do("begin_request", "enqueue", "order.placed", None, Unique)
 
 
-def topic_is_resumed_during_a_request(machine):
-    machine.begin("order.placed", None, {"topic": "order.#"}, ["worker"], holds=True)
-
-
-def stopped_handler_fails_by_itself(machine):
-    machine.enqueue("order.placed", None, 1)
-    machine.run_until_idle("relay", loops.SUCCEED)
-    machine.step(("worker", 0), loops.FAIL, 2)
-    machine.stop(0, prefers_running=True)
-    machine.step(("worker", 0), loops.FAIL, 1)
+def stopped_handler_fails_by_itself(outbox):
+    outbox.do("commit", "enqueue", "order.placed")
+    outbox.do("run", ("relay", 0))
+    outbox.do("step", ("worker", 0))
+    outbox.do("step", ("worker", 0))
+    outbox.do("stop", CONSUMER, 1)
+    outbox.do("step", ("worker", 0), lambda: FAIL)
 
 
 @pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 @pytest.mark.parametrize(
     ("fault", "sequence", "violation"),
     [
-        (sender_starts_nothing, webhook_is_cancelled_while_it_is_sent, "was cancelled"),
-        (locked_rows_count_as_restored, topic_is_resumed_during_a_request, "was lost"),
-        (claims_ignore_a_stop, stopped_handler_fails_by_itself, "ran again"),
+        (sender_starts_nothing, webhook_is_sent, "without having started"),
+        (locked_rows_count_as_restored, topic_is_resumed_during_a_request, "was not claimed"),
+        (claims_ignore_a_stop, stopped_handler_fails_by_itself, "although it is stopped"),
     ],
 )
 def test_the_reference_notices_a_fault_that_is_put_back(fault, sequence, violation, monkeypatch):
-    def run():
-        machine = Outbox()
-        try:
-            sequence(machine)
-        finally:
-            machine.teardown()
-
-    run()
+    with Outbox() as outbox:
+        sequence(outbox)
     fault(monkeypatch)
-    with pytest.raises(AssertionError, match=violation):
-        run()
+    with pytest.raises(AssertionError, match=violation), Outbox() as outbox:
+        sequence(outbox)

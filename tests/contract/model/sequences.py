@@ -1,0 +1,205 @@
+"""Choose the steps of a random sequence.
+
+Faults show when several things happen to one message. So each sequence keeps to one kind of
+process and a few messages, and operators prefer the entries that their action applies to.
+"""
+
+from random import Random
+
+from django.db import connection
+
+from django_outbox import Replace, Unique
+from tests.contract.model.loops import HOUR
+from tests.contract.model.machine import HAS_TASKS, TASK, Outbox
+from tests.contract.model.reference import (
+    BROKER,
+    CONSUMER,
+    DEAD,
+    DONE,
+    ENDPOINT,
+    EXACTLY_ONCE,
+    FAIL,
+    OPEN,
+    OUTAGE,
+    OUTBOX,
+    REJECT,
+    SUCCEED,
+    TASKS,
+)
+
+STEPS = 200
+#: New messages are rare while this many are open at the place in focus.
+FEW = 4
+INVOICES, ACCOUNTS, STOCK, ORDERS = (
+    (f"{family}.placed", f"{family}.paid") for family in ("invoice", "account", "stock", "order")
+)
+#: Sequences take turns with these: the place in focus, the process that serves it, and the topics.
+THEMES = [
+    (OUTBOX, "relay", INVOICES),
+    (CONSUMER, "worker", ACCOUNTS),
+    (BROKER, "forwarder", STOCK),
+    (OUTBOX, "relay", (*INVOICES, *ACCOUNTS)),
+    (TASKS, "worker", (TASK,)) if HAS_TASKS else (CONSUMER, "worker", ACCOUNTS),
+    (ENDPOINT, "sender", ORDERS),
+    (OUTBOX, "relay", INVOICES),
+    (CONSUMER, "worker", ACCOUNTS),
+    (CONSUMER, "worker", ORDERS),
+]
+
+
+def run_sequence(seed, number, seen):
+    with Outbox(seen) as outbox:
+        outbox.history.append(f"# TEST_SEED={seed} TEST_SEQUENCE={number}")
+        chooser = Chooser(outbox, Random(f"{seed} {number}"), *THEMES[number % len(THEMES)])
+        while len(outbox.history) <= STEPS:
+            chooser.choose()
+
+
+class Chooser:
+    """Each move makes one step, or a few that belong together."""
+
+    def __init__(self, outbox, random, place, process, topics):
+        self.outbox, self.reference, self.do = outbox, outbox.reference, outbox.do
+        self.random, self.pick = random, random.choice
+        self.place, self.process, self.topics = place, process, topics
+        self.is_idle = False
+
+    def choose(self):
+        entries = self.reference.at(self.place)
+        waiting = sum(each.status == OPEN for each in entries)
+        is_held = any(each.is_leased for each in entries)
+        moves = {
+            self.step: 10 if self.is_idle else 40,
+            self.step_elsewhere: 3,
+            self.crash: 2 * is_held,
+            self.pause: 1.5,
+            self.resume: 4 * len(self.outbox.pauses()),
+        }
+        if self.outbox.open is not None:  # Applications and operators would wait for its locks.
+            moves[self.end_request] = 10
+        else:
+            moves |= {
+                self.enqueue: 8 if waiting < 2 else 2 if waiting < FEW else 0.2,
+                self.use_key: 2.5 if waiting <= FEW else 0.5,
+                self.cancel: 3,
+                self.pass_time: 1 + 4 * any(each.is_delayed for each in entries),
+                self.take_over: 4 * is_held,
+                self.requeue: 1 + 4 * any(each.status == DEAD for each in entries),
+                self.discard: 2.5,
+                self.replay: 2,
+                self.stop: 3 * (self.place in EXACTLY_ONCE),
+                self.prune: 0.7,
+            }
+        self.random.choices(list(moves), list(moves.values()))[0]()
+
+    def answer(self):
+        return self.random.choices([SUCCEED, FAIL, REJECT, OUTAGE], [8, 8, 2, 2])[0]
+
+    def _entry(self, places, *preferences):
+        """Return the place and number of an entry, which often meets one of the preferences."""
+        entries = [each for place in dict.fromkeys(places) for each in self.reference.at(place)]
+        preferred = [found for test in preferences if (found := list(filter(test, entries)))]
+        if preferred and self.random.random() < 0.85:
+            entries = self.pick(preferred)
+        return [(each.place, each.number) for each in self.random.sample(entries, bool(entries))]
+
+    def _hand_on(self):
+        """Usually let a relay create the deliveries, if those are in focus."""
+        if self.place != OUTBOX and self.random.random() < 0.85:
+            self.do("run", ("relay", 0))
+
+    # Processes and time.
+
+    def step(self):
+        which = self.process, self.pick([0, 0, 1])
+        steps = range(self.pick([1, 1, 2, 3]))
+        self.is_idle = not all(self.do("step", which, self.answer) for _ in steps)
+
+    def step_elsewhere(self):
+        others = ["forwarder", "sender"] if self.topics is ORDERS else []
+        name = self.pick(["relay", "worker", *others])
+        self.do(self.pick(["step", "run"]), (name, self.pick([0, 1])), self.answer)
+
+    def crash(self):
+        self.do("crash", (self.process, self.pick([0, 1])))
+
+    def pass_time(self):
+        self.do("pass_time")
+
+    def take_over(self):
+        """Let a lease expire, and let another process act before its holder goes on."""
+        holders = [each.holder for each in self.reference.at(self.place) if each.is_leased]
+        number = int(self.outbox.processes.get((self.process, 1)) is self.pick(holders))
+        if self.random.random() < 0.5:
+            self.do("step", (self.process, number), self.answer)
+        self.do("pass_time")
+        if self.random.random() < 0.25:
+            self.pick([self.discard, self.stop, self.cancel])()
+        for each in (1 - number, number):
+            for _ in range(self.pick([1, 1, 2])):
+                self.do("step", (self.process, each), self.answer)
+
+    # Applications.
+
+    def _message(self, key=None):
+        if self.random.random() < 0.08:
+            return "enqueue", self.pick(self.topics), None, key, HOUR / 2
+        return "enqueue", self.pick(self.topics), self.pick(["a", "a", "a", "b", None]), key
+
+    def _transact(self, *action):
+        # On SQLite, nobody else could write during a request.
+        other = "roll_back" if connection.vendor == "sqlite" else "begin_request"
+        self.do(self.pick(["commit", "commit", other]), *action)
+
+    def enqueue(self):
+        for _ in range(self.pick([1, 2, 3])):
+            self.do("commit", *self._message(self.pick([None, None, None, Unique])))
+        self._hand_on()
+
+    def use_key(self):
+        self._transact(*self._message(self.pick([Unique, Replace])))
+        self._hand_on()
+
+    def cancel(self):
+        preferences = (lambda e: e.status == OPEN, lambda e: e.token, lambda e: e.was_sent)
+        for _, number in self._entry([self.place], *preferences):
+            self._transact("cancel", number)
+
+    def end_request(self):
+        self.do("end_request", self.pick([True, False]))
+
+    # Operators.
+
+    def pause(self):
+        topics = [self.pick(self.topics).partition(".")[0] + ".#", *{*self.topics} - {TASK}]
+        consumers = [("consumer", self.place)] * (self.place in EXACTLY_ONCE)
+        self.do("pause", *self.pick([("topic", each) for each in sorted(topics)] + consumers))
+
+    def resume(self):
+        self.do("resume", *self.pick(self.outbox.pauses()))
+
+    def requeue(self):
+        for entry in self._entry([self.place], lambda e: e.status == DEAD, lambda e: e.is_delayed):
+            self.do("requeue", *entry)
+
+    def discard(self):
+        places = [OUTBOX if self.place == ENDPOINT else self.place]
+        preferences = (lambda e: e.token, lambda e: e.status == DEAD, lambda e: e.status == OPEN)
+        for entry in self._entry(places, *preferences):
+            self.do("discard", *entry)
+
+    def replay(self):
+        for _, number in self._entry(
+            [self.place], lambda e: e.status == DONE, lambda e: e.status != OPEN
+        ):
+            if (OUTBOX, number) in self.reference.entries:
+                self.do("replay", OUTBOX, number)
+                self._hand_on()
+
+    def stop(self):
+        for entry in self._entry(EXACTLY_ONCE, lambda e: e.is_running):
+            if (OUTBOX, entry[1]) in self.reference.entries:
+                self.do("stop", *entry)
+
+    def prune(self):
+        self.do("prune")

@@ -1,0 +1,75 @@
+"""Read the state that the reference predicts. It is read after every step, so this must be fast."""
+
+from dataclasses import dataclass
+from uuid import UUID
+
+from django.db import connection
+from django.db.models import Case, Q, When
+
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.parking import is_parked
+from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
+from tests.contract.model.reference import DONE, ENDPOINT, OPEN, OUTBOX
+from tests.testapp.models import LedgerEntry
+
+_STATUSES = {"pending": OPEN, "blocked": OPEN, "published": DONE}
+
+
+@dataclass
+class Row:
+    """An outbox message or a delivery."""
+
+    status: str
+    attempts: int
+    token: UUID | None
+    is_blocked: bool
+    is_leased: bool
+    is_delayed: bool
+    is_running: bool = False
+    has_started: bool = False
+
+
+def _flag(*conditions, **lookups):
+    return Case(When(Q(*conditions, **lookups), then=1), default=0)
+
+
+def _row(status, attempts, token, *flags):
+    token = token and UUID(str(token))
+    return Row(
+        _STATUSES.get(status, status), attempts, token, status == "blocked", *map(bool, flags)
+    )
+
+
+class Tables:
+    def __init__(self):
+        self.numbers = {}
+        """The number of each message, by its id."""
+        leased = _flag(lease_expires_at__gt=DatabaseNow())
+        delayed = _flag(~is_parked(), available_at__gt=DatabaseNow())
+        columns = ("message_id", "status", "attempts", "lease_token", leased, delayed)
+        place = ("destination__kind", "destination__name")
+        started = _flag(started_at__isnull=False)
+        querysets = (
+            OutboxMessage.objects.values_list(*columns),
+            Delivery.objects.values_list(*place, *columns, "is_running", started),
+            LedgerEntry.objects.values_list("account", "amount"),
+            ProcessedMessage.objects.values_list("consumer", "message_id"),
+        )
+        self._queries = [
+            each.order_by("pk").query.get_compiler("default").as_sql() for each in querysets
+        ]
+
+    def read(self):
+        """Return the rows by (place, number), and those pairs for the effects and for the inbox."""
+        with connection.cursor() as cursor:
+            messages, deliveries, effects, inbox = (
+                (cursor.execute(*query), cursor.fetchall())[1] for query in self._queries
+            )
+        rows = {(OUTBOX, self._number(id_)): _row(*rest) for id_, *rest in messages}
+        for kind, name, id_, *rest in deliveries:
+            place = name if kind in ("consumer", "publisher") else ENDPOINT
+            rows[place, self._number(id_)] = _row(*rest)
+        return rows, list(effects), [(name, self._number(id_)) for name, id_ in inbox]
+
+    def _number(self, message_id):
+        return self.numbers[UUID(str(message_id))]
