@@ -11,6 +11,7 @@ from django.db.models.functions import Concat, Least
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
+from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import has_deliveries
@@ -224,8 +225,9 @@ def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
         published_at=None,
         replayed_at=DatabaseNow(),
         # cancel(), Replace and Unique must be able to tell that this message has been sent before.
+        # If ALONE remained, a claim would count the next crash as an attempt.
         last_error=Case(
-            When(last_error="", then=Value("replayed")),
+            When(last_error__in=("", ALONE), then=Value("replayed")),
             default=F("last_error"),
             output_field=TextField(),
         ),
