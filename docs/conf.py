@@ -2,18 +2,12 @@
 
 from __future__ import annotations
 
-import argparse
 import re
-from collections.abc import Iterator
 from typing import Any
 
 import django
 from django.conf import settings
-from django.core.management import get_commands, load_command_class
-from django.core.management.base import BaseCommand
-from docutils import nodes
 from sphinx.application import Sphinx
-from sphinx.util.docutils import SphinxDirective
 
 from django_outbox import __version__
 
@@ -42,36 +36,6 @@ html_theme = "furo"
 html_title = f"{project} {release}"
 html_copy_source = False
 
-_OF_DJANGO = {action.dest for action in BaseCommand().create_parser("manage.py", "x")._actions}
-
-
-class Command(SphinxDirective):
-    """A management command as its parser describes it: its help, then each option."""
-
-    required_arguments = 1
-
-    def run(self) -> list[nodes.Node]:
-        (name,) = self.arguments
-        command = load_command_class(get_commands()[name], name)
-        options = nodes.definition_list()
-        for option, meaning in _options(command.create_parser("manage.py", name)):
-            term = nodes.term("", "", nodes.literal("", option))
-            options += nodes.definition_list_item(
-                "", term, nodes.definition("", nodes.paragraph("", meaning))
-            )
-        return [nodes.paragraph("", command.help), options]
-
-
-def _options(parser: argparse.ArgumentParser, prefix: str = "") -> Iterator[tuple[str, str]]:
-    for action in parser._actions:
-        if isinstance(action, argparse._SubParsersAction):
-            for name, subparser in action.choices.items():
-                yield from _options(subparser, f"{name} ")
-        elif action.dest not in _OF_DJANGO and action.help != argparse.SUPPRESS:
-            name = action.option_strings[-1] if action.option_strings else action.dest
-            yield prefix + name, action.help or " or ".join(action.choices or ())
-
-
 _TABLE = re.compile(r"<table.*?</table>", re.DOTALL)
 #: A long word of code, which Sphinx keeps on one line.
 _LONG_WORD = re.compile(r'<span class="pre">([^<]{22,})</span>')
@@ -90,5 +54,4 @@ def wrap_long_names(
 
 
 def setup(app: Sphinx) -> None:
-    app.add_directive("command", Command)
     app.connect("html-page-context", wrap_long_names)

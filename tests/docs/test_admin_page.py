@@ -14,7 +14,7 @@ from django_outbox.operations.messages.changes import CHUNK
 from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
 from django_outbox.operations.pauses.status import RECENT
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/reference/admin.md").read_text("utf-8")
 
 
 def test_every_permission_has_its_row_and_no_other_is_shown() -> None:

@@ -75,9 +75,9 @@ def test_text_columns_are_converted_in_place(project):
     migrate = ("$ makemigrations crm", "$ migrate -v0")
     read = f"{IMPORTS}{values}assert Other.objects.values(*values).get() == values\n"
 
-    project.write(
-        "crm/models.py", example("crm/models.py, before") + others.format("one", "two", "")
-    )
+    old = "from encrypted_fields.fields import EncryptedCharField"
+    before = MODEL.format(old, "EncryptedCharField(max_length=11)")
+    project.write("crm/models.py", before + others.format("one", "two", ""))
     write = "Customer.objects.create(tax_id='123'); Other.objects.create(**values)"
     project.run(*migrate, IMPORTS + values + write)
     during = example("crm/models.py, during the move") + others.format("new", "new", both)

@@ -246,13 +246,15 @@ def test_a_closed_allauth_account_is_found_in_no_table_and_by_no_lookup(tmp_path
 
 @pytest.mark.slow
 def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
+    blocking = "from django.contrib.auth.hashers import make_password\n"
+    blocking += EXAMPLES["accounts/models.py"].rpartition("\n\n\n")[2]
     clearing = indent(EXAMPLES["accounts/closing.py, with Django's user model"], "    ")
     run_site(
         tmp_path,
         WITH_DJANGO_ALONE,
         settings="",
         models=EXAMPLES["accounts/models.py, with Django's user model"],
-        closing=EXAMPLES["accounts/closing.py"].replace("uid", "pk") + clearing,
+        closing=(EXAMPLES["accounts/closing.py"] + clearing + blocking).replace("uid", "pk"),
         views=EXAMPLES["accounts/views.py"].replace("uid", "pk")
         + EXAMPLES["accounts/views.py, with Django's user model"],
     )

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
+from tests.docs.commands_reference import with_current_options
+
 ROOT = Path(__file__).parents[2]
 PAGE = (ROOT / "docs" / "reference" / "commands.md").read_text(encoding="utf-8")
 HOMES = (
@@ -17,7 +19,11 @@ NAMES = sorted(path.stem for home in HOMES for path in (ROOT / home).glob("outbo
 
 def test_every_command_has_a_section_with_the_options_of_its_parser() -> None:
     assert sorted(re.findall(r"^## (\w+)$", PAGE, re.MULTILINE)) == NAMES
-    assert sorted(re.findall(r"^```\{command\} (\w+)$", PAGE, re.MULTILINE)) == NAMES
+    assert sorted(re.findall(r"^<!-- options of (\w+) -->$", PAGE, re.MULTILINE)) == NAMES
+
+
+def test_the_options_are_current() -> None:
+    assert with_current_options(PAGE) == PAGE, "Run python -m tests.docs.commands_reference"
 
 
 def test_the_keys_of_the_json_are_those_of_the_stats() -> None:

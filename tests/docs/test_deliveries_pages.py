@@ -30,7 +30,10 @@ def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, sett
 
 def test_the_commands_do_what_the_page_says(database, outbox_settings):
     outbox_settings(PUBLISHERS=PUBLISHERS)
-    page = (PAGES / "operate-deliveries.md").read_text()
+    replay = (PAGES / "replay.md").read_text().partition("## Replay to one consumer")[2]
+    requeue = re.sub(r".* --id .*", "", (PAGES / "requeue.md").read_text())  # That id is made up.
+    requeue = requeue.replace("invoice.paid", "order.cancelled")
+    page = requeue + replay + (PAGES / "operate-deliveries.md").read_text()
     store_consumers([consumer("newsletter"), consumer("ledger", "order.#", "invoice.*")])
     publish(1)
     publish(2, topic="order.cancelled")

@@ -7,7 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.small_project import small_project
+from tests.support.pages import DOCS, Reader
+from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/encrypted-fields.md").read_text(encoding="utf-8")
 
@@ -50,9 +51,31 @@ def example(path):
 
 
 @pytest.mark.slow
-def test_the_api_answers_as_the_table_says(tmp_path):
+def test_the_api_answers_as_the_page_says(tmp_path):
     apps = ["django.contrib.contenttypes", "django.contrib.auth", "crm"]
     with small_project(tmp_path, "sqlite", *apps) as project:
         for path in ("crm/models.py", "crm/api.py"):
             project.write(path, example(path))
         project.run("$ makemigrations crm", "$ migrate -v0", REQUESTS)
+
+
+@pytest.mark.slow
+def test_a_field_is_searched_and_its_key_is_rotated(tmp_path):
+    with small_project(tmp_path, "sqlite", "crm") as project:
+        bare = f"{SETTINGS}INSTALLED_APPS = ['crm']\n"
+        project.write("settings.py", bare + example("settings.py"))
+        project.write("crm/models.py", example("crm/models.py"))
+        project.write(
+            "manage.py", "import django.core.management as m\nm.execute_from_command_line()"
+        )
+        del project.env["PATH"]
+        reader = Reader(tmp_path, project.env)
+        reader.do(PAGE.partition("\n## ")[0])
+        usage = re.search(r"```python\n(Customer.objects.create.*?)```", PAGE, re.DOTALL)[1]
+        project.run(f"from crm.models import *\n{usage}")
+
+        reader.do((DOCS / "howto/rotate-keys.md").read_text("utf-8").partition("\n## ")[0])
+        _, project.env["OUTBOX_KEYRING"] = project.env["OUTBOX_KEYRING"].split()
+        assert project.env["OUTBOX_KEYRING"].startswith("2027a:primary:")
+        show = "from crm.models import *; print(Customer.objects.get(tax_id='123456789').tax_id)"
+        assert "123-45-6789" in project.run(show)

@@ -13,7 +13,10 @@ from tests.support.small_project import SETTINGS, small_project
 DOCS = Path(__file__).parents[2] / "docs/howto"
 PAGE = (DOCS / "erase-a-person.md").read_text("utf-8")
 EXAMPLE = r"```python\n# ([^\n]+)\n(.*?)```"
-EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
+FURTHER = [
+    (DOCS / f"{n}.md").read_text("utf-8") for n in ("erase-existing-data", "merge-two-persons")
+]
+EXAMPLES = dict(re.findall(EXAMPLE, "".join([PAGE, *FURTHER]), re.DOTALL))
 COMMANDS = [f"$ {line}" for line in re.findall(r"^python manage.py (.+)$", PAGE, re.MULTILINE)]
 UID = re.search(r"customer:([0-9a-f-]{36})", PAGE)[1]
 CREATE = f"""

@@ -8,17 +8,19 @@ from pathlib import Path
 DOCS = Path(__file__).parents[2] / "docs"
 LINK = re.compile(r"\[([^\]]+)\]\(([^)#:]+\.md)\)")
 FRONT = [(text, DOCS / page) for text, page in LINK.findall((DOCS / "index.md").read_text("utf-8"))]
+DECISIONS = DOCS / "decisions"
 
 
-def test_the_front_page_links_to_every_page() -> None:
-    assert {page for _, page in FRONT} == {*DOCS.rglob("*.md")} - {DOCS / "index.md"}
+def test_the_front_page_links_to_every_page_for_users() -> None:
+    others = {DOCS / "index.md", *DECISIONS.glob("*.md")}
+    assert {page for _, page in FRONT} == {*DOCS.rglob("*.md")} - others
 
 
 def test_a_decision_is_listed_by_its_title() -> None:
-    decisions = {page: text for text, page in FRONT if page.parent.name == "decisions"}
-    titles = {
-        page: page.read_text("utf-8").splitlines()[0].removeprefix("# ") for page in decisions
-    }
+    listed = LINK.findall((DECISIONS / "index.md").read_text("utf-8"))
+    decisions = {DECISIONS / page: text for text, page in listed}
+    pages = {*DECISIONS.glob("*.md")} - {DECISIONS / "index.md"}
+    titles = {page: page.read_text("utf-8").splitlines()[0].removeprefix("# ") for page in pages}
     assert decisions == titles
 
 

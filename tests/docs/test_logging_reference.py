@@ -26,7 +26,7 @@ from tests.support.messages import received
 from tests.support.threads import Worker, wait_until
 
 ROOT = Path(__file__).parents[2]
-PAGE = (ROOT / "docs/howto/watching.md").read_text(encoding="utf-8").partition("## Logs")[2]
+PAGE = (ROOT / "docs/howto/logs-and-traces.md").read_text(encoding="utf-8").partition("## Logs")[2]
 LEVELS = r"(?:debug|info|warning|error)(?:, (?:info|warning|error))*"
 REFERENCE = (ROOT / "docs/reference/monitoring.md").read_text(encoding="utf-8")
 LISTED = dict(re.findall(rf"^\| `(\w+)` \| ({LEVELS}) \|", REFERENCE, re.M))

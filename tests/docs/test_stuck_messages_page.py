@@ -21,8 +21,9 @@ from tests.testapp.models import LedgerEntry
 __all__ = ["plant", "workers"]
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/stuck-messages.md").read_text("utf-8")
+RECIPE = (Path(__file__).parents[2] / "docs/howto/requeue.md").read_text("utf-8")
 LIST, SHOW, REQUEUE, DISCARD = re.findall(
-    r"^\$ python manage.py (outbox_dead_letters.*)$", PAGE, re.M
+    r"^\$ python manage.py (outbox_dead_letters.*)$", RECIPE, re.M
 )
 [SHOWN_ID] = set(re.findall(r"--id (\S+)$", SHOW))
 

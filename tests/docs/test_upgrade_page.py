@@ -19,7 +19,7 @@ from tests.support.small_project import RUN, SETTINGS, small_project
 pytestmark = pytest.mark.thorough
 
 ROOT = Path(__file__).parents[2]
-RELEASE = "3335e34"
+RELEASE = "9bb3930"
 OUTBOX = """
 OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}}
 """
@@ -41,7 +41,7 @@ DRAIN = "$ outbox_consume --relay --once"
 #: What a relay leaves behind when it is killed: a claim whose lease has ended.
 ABANDON = """
 from datetime import timedelta
-from django_outbox.messages.batches import Limits
+from django_outbox.batches import Limits
 from django_outbox.databases import database_for
 
 limits = Limits(rows=1, bytes=1 << 20, lease=timedelta(milliseconds=1))
@@ -72,8 +72,8 @@ assert numbers == list(range({count})), numbers
 """
 
 
-def commands(heading):
-    text = section("howto/upgrade.md", heading)
+def commands(heading, page="howto/upgrade.md"):
+    text = section(page, heading)
     found = re.findall(r"^ *\$ python manage.py (.+)$", text, re.MULTILINE)
     assert found
     return [f"$ {line}" for line in found]
@@ -163,4 +163,8 @@ assert set(loader.applied_migrations) == set(loader.disk_migrations)
         refusal = project.run("$ migrate django_outbox 0011", fails=True)
         shown = re.search(r"```text\n(.*?)```", section("howto/upgrade.md", "Roll back"), re.DOTALL)
         assert shown[1].replace("(5)", "(1)") in refusal, refusal
-        project.run(*commands("Uninstall"), handled_once(11), NO_TABLES)
+        project.run(
+            *commands("Finish the work", "howto/uninstall.md"),
+            *commands("Drop the tables", "howto/uninstall.md"),
+            *(handled_once(11), NO_TABLES),
+        )

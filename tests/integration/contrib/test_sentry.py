@@ -135,7 +135,7 @@ def test_outside_of_any_span_the_message_carries_a_trace_and_no_span_is_sent(dat
 
 
 def test_the_privacy_options_of_the_docs_keep_variables_out_of_events():
-    text = section("howto/watching.md", "Keep personal data out of Sentry")
+    text = section("howto/logs-and-traces.md", "Keep personal data out of Sentry")
     newer, older = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
     options: dict[str, Any] = {}
     recorder = SimpleNamespace(init=lambda dsn, **given: options.update(given))

@@ -1,0 +1,42 @@
+"""Write the commands' options into their reference: ``python -m tests.docs.commands_reference``."""
+
+import argparse
+import re
+from pathlib import Path
+
+import django
+from django.conf import settings
+from django.core.management import get_commands, load_command_class
+from django.core.management.base import BaseCommand
+
+PATH = Path(__file__).parents[2] / "docs/reference/commands.md"
+GENERATED = re.compile(r"(<!-- options of (\w+) -->\n).*?(<!-- end -->)", re.DOTALL)
+
+
+def options(parser, prefix=""):
+    of_django = {action.dest for action in BaseCommand().create_parser("manage.py", "x")._actions}
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for name, subparser in action.choices.items():
+                yield from options(subparser, f"{name} ")
+        elif action.dest not in of_django and action.help != argparse.SUPPRESS:
+            name = action.option_strings[-1] if action.option_strings else action.dest
+            meaning = action.help or " or ".join(action.choices or ())
+            yield prefix + name, re.sub(r"([*<])", r"\\\1", meaning.replace("%%", "%"))
+
+
+def with_current_options(page):
+    def listed(found):
+        name = found[2]
+        parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
+        lines = "".join(f"- `{option}`: {meaning}\n" for option, meaning in options(parser))
+        return f"{found[1]}\n{lines}\n{found[3]}"
+
+    return GENERATED.sub(listed, page)
+
+
+if __name__ == "__main__":
+    apps = ["django_outbox", "django_outbox.encryption", "django_outbox.webhooks"]
+    settings.configure(INSTALLED_APPS=["django.contrib.contenttypes", *apps])
+    django.setup()
+    PATH.write_text(with_current_options(PATH.read_text("utf-8")), "utf-8")
