@@ -227,6 +227,57 @@ def replaces_words(call: ast.Call) -> bool:
     return len(call.args) > 1 and len(str(getattr(call.args[0], "value", call.args[0]))) > 1
 
 
+STATE = "status|available_at|published_at|attempts|lease_token|lease_expires_at|leased_by"
+#: The modules that write columns with these names, and the rows in which they do.
+CHANGES_STATE = {
+    "databases.lifecycle": "outbox messages",
+    "mongodb.database": "outbox messages, to claim and settle them without SQL",
+    "deliveries.lifecycle": "deliveries",
+    "deliveries.vendors": "deliveries",
+    "idempotency.calls": "external calls",
+    "idempotency.http": "idempotency keys",
+    "webhooks.outgoing.schedule": "destinations",
+}
+
+
+def changes_state(tree: ast.Module) -> bool:
+    """Whether a module sets a state column with the ORM, in SQL or in a MongoDB pipeline."""
+    writes = calls_of(tree, "update", "create", "save", "bulk_update", "update_or_create")
+    for call in writes:
+        for argument in (*call.args, *call.keywords):
+            text = ast.unparse(argument)
+            # Many models have a status. That of an outbox message is a member of Status.
+            if re.search(rf"(^|')(?!status)({STATE})[=']|^status=.*\bStatus\.", text):
+                return True
+    assignment = re.compile(rf"\bSET\b((?!WHERE).)*\b({STATE}) =", re.DOTALL)
+    return bool(calls_of(tree, "update_many") and "lease_token" in texts_in(tree)) or any(
+        map(assignment.search, texts_in(tree))
+    )
+
+
+def test_only_its_life_cycle_changes_the_state_of_an_outbox_message() -> None:
+    found = {
+        name
+        for name, path in modules().items()
+        if re.search(STATE, path.read_text(encoding="utf-8")) and changes_state(syntax_of(path))
+    }
+    assert found == CHANGES_STATE.keys()
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "rows.update(status=Status.DEAD)",
+        "rows.update(available_at=now)",
+        "rows.update(**{'lease_token': None})",
+        "message.save(update_fields=['attempts'])",
+        "cursor.execute(f'UPDATE {table} SET kind = %s, status = %s')",
+    ],
+)
+def test_a_change_of_state_is_recognised(code: str) -> None:
+    assert changes_state(ast.parse(code))
+
+
 def test_sql_is_composed_from_parts_and_never_edited() -> None:
     """A replacement silently does nothing once somebody rewords the statement that it edits."""
     found = {

@@ -21,12 +21,12 @@ from django.db import connections
 import django_outbox
 from django_outbox.consumers.activity import SENDER, Activity, Report
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.claims import _storable
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.logs.text import storable_text
 from django_outbox.models import ConsumerProcess
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import current_tenant
@@ -133,7 +133,9 @@ class _Heartbeat:
             "stopped_at": DatabaseNow() if stopped else None,
             "version": django_outbox.__version__,
             "is_connected": not stopped and any(each.is_connected for each in workers),
-            "problem": _storable(next((each.problem for each in activities if each.problem), "")),
+            "problem": storable_text(
+                next((each.problem for each in activities if each.problem), "")
+            ),
             "handled": sum(each.handled for each in counted),
             "failed": sum(each.failed for each in counted),
             "reports": [_as_json(each) for each in (counted if stopped else reports)],
@@ -154,4 +156,4 @@ class _Heartbeat:
 
 
 def _as_json(report: Report) -> dict[str, Any]:
-    return asdict(replace(report, error=_storable(report.error)))
+    return asdict(replace(report, error=storable_text(report.error)))

@@ -24,22 +24,14 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models import Model, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import bounded, compat
+from django_outbox.databases import bounded, compat, lifecycle
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.claims import (
     DUE_SINCE,
-    EXPIRED,
-    FAILED,
     MESSAGE_COLUMNS,
-    PUBLISHED,
-    RELEASED,
-    SETTLE,
-    SETTLE_BY_DELETE,
-    SETTLE_FAILED,
     Dialect,
     Fragment,
     Lease,
-    Settled,
     blocked,
     claimable,
     claimed_rows,
@@ -56,11 +48,7 @@ from django_outbox.exceptions import (
     MessageInProgress,
 )
 from django_outbox.logs.safety import get_logger
-from django_outbox.messages.batches import (
-    Batch,
-    Limits,
-    Settlement,
-)
+from django_outbox.messages.batches import Batch, Limits, Settlement
 from django_outbox.messages.routing import Kind, Ordering, TopicSelection
 
 logger = get_logger("django_outbox.databases.base")
@@ -179,12 +167,6 @@ NEW_COLUMNS = {
 }
 
 
-#: The SQL values of ``status`` and ``published_at`` for a new row. A message for Debezium is stored
-#: as published, because no relay sends it. Any other message is pending.
-SETTLED = """
-CASE {kind} WHEN 'debezium' THEN 'published' ELSE 'pending' END, CASE {kind} WHEN 'debezium' THEN {now} END
-"""
-
 # Change data capture. Debezium's event router sends every INSERT that it sees. If the database
 # cannot filter its log by row, the messages for Debezium are copied into a separate table that
 # Debezium watches. The copies are deleted in the same transaction, so that table is always empty
@@ -195,9 +177,6 @@ CASE {kind} WHEN 'debezium' THEN 'published' ELSE 'pending' END, CASE {kind} WHE
 COPIED_COLUMNS = ("id", *MESSAGE_COLUMNS)
 _COPY = """
 INSERT INTO {captured} ({columns}) SELECT {values} FROM {listed} ORDER BY id
-"""
-_CAPTURE_AGAIN = """
-UPDATE {table} SET kind = 'debezium', status = 'published', published_at = {now} WHERE id IN ({ids})
 """
 
 
@@ -316,7 +295,7 @@ class Database(ABC):
 
         This also works for messages that were originally published by a relay.
         """
-        self._execute_on(_CAPTURE_AGAIN, self.table, row_ids)
+        self._execute_on(lifecycle.CAPTURE_AGAIN, self.table, row_ids)
         if self.copies_captured:
             self._copy(row_ids)
 
@@ -379,7 +358,7 @@ class Database(ABC):
         """
         if not settlements:
             return set()
-        settled = Settled.of(settlements)
+        settled = lifecycle.Settled.of(settlements)
         return settlements.keys() - self.retrying(
             lambda: self._write(token, settled, delete_published)
         )
@@ -391,39 +370,33 @@ class Database(ABC):
         Each row has the columns that ``CLAIMED_COLUMNS`` names.
         """
 
-    def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
+    def _write(self, token: UUID, settled: lifecycle.Settled, delete_published: bool) -> set[int]:
         """Store the outcome of each claimed message in a new transaction.
 
         Return the ids of the rows that were written, which are those whose lease still has this
         ``token``.
         """
         statements = []
-        if settled.published:
-            sql = SETTLE_BY_DELETE if delete_published else SETTLE
-            statements.append((sql, PUBLISHED, (json.dumps(settled.published), token.hex)))
-        if settled.released:
-            statements.append((SETTLE, RELEASED, (json.dumps(settled.released), token.hex)))
-        if settled.expired:
-            statements.append((SETTLE, EXPIRED, (json.dumps(settled.expired), token.hex)))
+        for outcome, ids in settled.without_failure():
+            deletes = delete_published and outcome == lifecycle.PUBLISHED
+            sql = lifecycle.SETTLE_BY_DELETE if deletes else lifecycle.SETTLE
+            statements.append((self._settling(sql, outcome), (json.dumps(ids), token.hex)))
         if settled.failed:
-            statements.append((SETTLE_FAILED, FAILED, (token.hex, json.dumps(settled.failed))))
+            sql = self._settling(lifecycle.SETTLE_FAILED, lifecycle.FAILED)
+            statements.append((sql, (token.hex, json.dumps(settled.failed))))
         written: set[int] = set()
         with self._transaction_for(len(statements)) as cursor:
-            for sql, changes, params in statements:
-                cursor.execute(self._settling(sql, changes), params)
+            for sql, params in statements:
+                cursor.execute(sql, params)
                 written.update(row_id for (row_id,) in cursor.fetchall())
         return written
 
-    def _settling(self, sql: str, changes: str) -> str:
-        """Fill in the SQL template ``sql``, which stores the outcome of claimed messages.
-
-        ``changes`` is the template of the assignments in the statement's SET clause.
-        """
+    def _settling(self, sql: str, outcome: str, ids: str = "") -> str:
+        """Fill in the SQL template ``sql``, which stores one of the outcomes in lifecycle.py."""
         words = self.dialect
-        changes = changes.format(now=words.now, due=words.due)
-        return sql.format(
-            table=self.table, changes=changes, id_in_list=words.id_in_list, failed=words.failed
-        )
+        changes = lifecycle.settling(outcome, now=words.now, due=words.due)
+        named = {"id_in_list": words.id_in_list, "failed": words.failed}
+        return sql.format(table=self.table, changes=changes, ids=ids, **named)
 
     def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
         """Return a context manager that yields a cursor and makes its statements one transaction.

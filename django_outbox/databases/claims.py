@@ -1,4 +1,4 @@
-"""The SQL that all databases share for claiming messages and recording their outcome.
+"""The SQL that all databases share for selecting the messages that a relay may claim.
 
 Messages are published in order within each aggregate. A row is *busy* if it is pending and has been
 attempted: it is in flight, is backing off, or was left behind by a relay that died. A row that was
@@ -11,37 +11,25 @@ the aggregate. To recognise unroutable rows, a claim has to read each busy row i
 index. It does so only while the relay knows that such rows exist (``Limits.unroutable_apart``).
 Otherwise, an unroutable row blocks its whole aggregate.
 
-An attempt that a crash or an outage interrupts does not count towards ``MAX_ATTEMPTS``. But setting
-``attempts`` back to 0 would let later rows overtake this one. So the column stays one too high, and
-the prefix ``NOT_COUNTED`` in ``last_error`` tells the relay to subtract one.
+What a claim and a settle write into a row is defined in lifecycle.py.
 """
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache, partial
 from operator import itemgetter
-from typing import Any, NamedTuple, TypeAlias, assert_never
+from typing import Any, TypeAlias
 from uuid import UUID, uuid4
 
-from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import as_aware
-from django_outbox.logs.text import shortened
+from django_outbox.databases.lifecycle import NOT_COUNTED, SUSPECT
 from django_outbox.messages import Message
-from django_outbox.messages.batches import (
-    Claimed,
-    Dead,
-    Expired,
-    Limits,
-    Published,
-    Released,
-    Retry,
-    Settlement,
-)
+from django_outbox.messages.batches import Claimed, Limits
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 
 #: A piece of SQL, and its parameters in the order of their placeholders.
@@ -394,30 +382,6 @@ def _truth(value: bool) -> str:
     return "TRUE" if value else "FALSE"
 
 
-# Values of ``last_error`` that a claim reads. They are stored and written into SQL: do not change them.
-
-NOT_COUNTED = "No attempt was counted: "
-#: The ``last_error`` of a message that was in flight when a lease expired. It may have crashed the
-#: relay, so it is published alone next time.
-SUSPECT = f"{NOT_COUNTED}a relay died or lost its lease, so the message is published alone"
-#: The ``last_error`` that is stored just before a suspect message is published alone. If this lease
-#: expires too, the message is taken to be the cause, and the attempt counts.
-ALONE = "A relay died or lost its lease, so the message was published alone"
-
-#: The assignments that a claim makes in addition to the lease. A row that still has a lease token
-#: was never settled, so it is marked as suspect. Its ``attempts`` then consist of its counted
-#: attempts, one uncounted attempt and the new attempt. These assignments must come in this order
-#: and before that of the token, because MySQL lets later assignments see earlier ones.
-COUNT_ATTEMPT = f"""
-attempts = attempts + CASE
-    WHEN lease_token IS NULL THEN 1
-    WHEN last_error = '{ALONE}' THEN 2
-    WHEN attempts > 1 AND substr(last_error, 1, {len(NOT_COUNTED)}) = '{NOT_COUNTED}' THEN 0
-    ELSE 1
-END,
-last_error = CASE WHEN lease_token IS NULL THEN last_error ELSE '{SUSPECT}' END
-"""
-
 #: The maximum number of characters that are stored in ``leased_by``.
 LEASED_BY_LENGTH = 100
 
@@ -511,112 +475,3 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
         is_suspect = uncounted == 1 and last_error == SUSPECT
         claimed.append(Claimed(row_id, attempts, size, message, waited, uncounted, is_suspect))
     return tuple(claimed)
-
-
-#: The maximum number of characters that are stored in ``last_error``.
-LAST_ERROR_LENGTH = 2000
-
-# The assignments that a settle makes for each outcome. Every outcome also ends the lease.
-
-PUBLISHED = "status = 'published', published_at = {now}"
-RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
-EXPIRED_REASON = "the message expired before it was sent"
-EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"
-#: The assignments for a failed attempt. The fields of ``FailedAttempt`` are available as columns.
-#: The attempts of an unroutable message do not count, except for the first, which keeps the row
-#: busy so that later rows cannot overtake it. An ``unroutable_since`` from before a requeue, which
-#: resets attempts to 0, is overwritten. Keep this order, because MySQL lets later assignments see
-#: earlier ones.
-FAILED = """
-last_error = reason, last_cause = cause,
-status = CASE WHEN delay IS NULL THEN 'dead' ELSE 'pending' END,
-available_at = CASE WHEN delay IS NULL THEN available_at ELSE {due} END,
-unroutable_since = CASE
-    WHEN is_charged = 1 THEN unroutable_since
-    WHEN attempts - refund > 1 THEN coalesce(unroutable_since, {now})
-    ELSE {now}
-END,
-attempts = attempts - refund - CASE WHEN is_charged = 0 AND attempts - refund > 1 THEN 1 ELSE 0 END
-"""
-
-# The settle statements for databases that support UPDATE … RETURNING.
-
-SETTLE = """
-UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
-WHERE {id_in_list} AND lease_token = %s
-RETURNING id
-"""
-SETTLE_BY_DELETE = "DELETE FROM {table} WHERE {id_in_list} AND lease_token = %s RETURNING id"
-# The token is compared with a column. If it were a constant, PostgreSQL would expect only one
-# matching row, and would scan all failed attempts again for each row that matches.
-SETTLE_FAILED = """
-WITH failed AS MATERIALIZED ({failed})
-UPDATE {table} SET {changes}, lease_token = NULL, lease_expires_at = NULL
-FROM failed
-WHERE id = row_id AND lease_token = token
-RETURNING id
-"""
-
-
-class FailedAttempt(NamedTuple):
-    """The values that are written to a message's row after a failed attempt to publish it."""
-
-    row_id: int
-    delay: float | None
-    """The number of seconds until the next attempt, or None if the message is dead."""
-    reason: str
-    is_charged: int
-    """1 if the attempt counts, or 0 if it does not because the message is unroutable."""
-    refund: int = 0
-    """The number of earlier attempts that must not count, and are subtracted from ``attempts``."""
-    cause: str = ""
-
-
-@dataclass(slots=True)
-class Settled:
-    """The messages of a batch, grouped by the outcome of publishing them."""
-
-    published: list[int] = field(default_factory=list)
-    released: list[int] = field(default_factory=list)
-    expired: list[int] = field(default_factory=list)
-    failed: list[FailedAttempt] = field(default_factory=list)
-
-    @classmethod
-    def of(cls, settlements: Mapping[int, Settlement]) -> Settled:
-        """Group the outcomes of claimed messages, which are given by row id, by type of outcome.
-
-        Each group is sorted by row id, so that all transactions lock rows in the same order, which
-        avoids deadlocks.
-        """
-        settled = cls()
-        for row_id, settlement in sorted(settlements.items(), key=itemgetter(0)):
-            match settlement:
-                case Published():
-                    settled.published.append(row_id)
-                case Released(stays_suspect=True):
-                    settled.failed.append(FailedAttempt(row_id, 0.0, SUSPECT, 1))
-                case Released():
-                    settled.released.append(row_id)
-                case Expired():
-                    settled.expired.append(row_id)
-                case Retry(delay, reason, _, is_charged, refund, holds_place):
-                    seconds = max(delay.total_seconds(), 0.0)
-                    text = _storable(NOT_COUNTED + reason if holds_place else reason)
-                    cause = settlement.last_cause[:CAUSE_LENGTH]
-                    failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund, cause)
-                    settled.failed.append(failed)
-                case Dead(reason, _, refund):
-                    text, cause = _storable(reason), settlement.last_cause[:CAUSE_LENGTH]
-                    settled.failed.append(FailedAttempt(row_id, None, text, 1, refund, cause))
-                case _ as never:
-                    assert_never(never)
-        return settled
-
-
-def _storable(reason: str) -> str:
-    """Shorten the error text, and replace the NUL characters and lone surrogates in it.
-
-    A text column cannot store those characters.
-    """
-    text = shortened(reason, LAST_ERROR_LENGTH).replace("\x00", "\ufffd")
-    return text.encode("utf-8", "replace").decode("utf-8")

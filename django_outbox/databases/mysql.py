@@ -20,7 +20,7 @@ from uuid import UUID, uuid4
 from django.db import DatabaseError, Error, IntegrityError, connections
 from django.db.backends.utils import CursorWrapper
 
-from django_outbox.databases import compat
+from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     NEW_COLUMNS,
@@ -32,18 +32,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import (
-    CLAIMED_COLUMNS,
-    COUNT_ATTEMPT,
-    EXPIRED,
-    FAILED,
-    PUBLISHED,
-    RELEASED,
-    Dialect,
-    Fragment,
-    Lease,
-    Settled,
-)
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Fragment, Lease
 from django_outbox.databases.clock import as_stored
 from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
@@ -68,7 +57,7 @@ _VALUES = f"({_PLACES}, {{due}}, {NOW}, {{settled}})"
 _PAYLOAD = list(NEW_COLUMNS).index("payload")
 #: The SQL values of ``status`` and ``published_at`` for a new row, keyed by whether the message is
 #: for Debezium. Such a message is stored as published.
-_SETTLED = {True: f"'published', {NOW}", False: "'pending', NULL"}
+_SETTLED = {True: lifecycle.FOR_DEBEZIUM.format(now=NOW), False: lifecycle.FOR_RELAY}
 #: Adds hyphens to the 32 hexadecimal digits of a UUID.
 _HYPHENATED = "INSERT(INSERT(INSERT(INSERT({}, 21, 0, '-'), 17, 0, '-'), 13, 0, '-'), 9, 0, '-')"
 _RETURNING = " RETURNING message_id, id, available_at, created_at"
@@ -140,8 +129,7 @@ FOR UPDATE SKIP LOCKED
 """
 _LEASE = f"""
 UPDATE {{table}} FORCE INDEX (PRIMARY)
-SET {COUNT_ATTEMPT},
-    lease_token = %s, lease_expires_at = {{now}} + INTERVAL %s MICROSECOND, leased_by = %s
+SET {lifecycle.claiming("{now} + INTERVAL %s MICROSECOND")}
 WHERE id IN {{ids}}
 """
 _READ = "SELECT {columns} FROM {table} WHERE id IN {ids}"
@@ -160,18 +148,14 @@ JSON_TABLE('[{ids}]', '$[*]' COLUMNS (row_id BIGINT PATH '$')) AS listed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
 """
 _DELETE = f"DELETE message FROM {_LISTED}"
-_SET = """
-UPDATE {table} FORCE INDEX (PRIMARY)
-SET {changes}, lease_token = NULL, lease_expires_at = NULL
-WHERE id IN ({ids})
-"""
+_SET = "UPDATE {table} FORCE INDEX (PRIMARY) SET {changes} WHERE id IN ({ids})"
 _SET_FAILED = """
 UPDATE JSON_TABLE(%s, '$[*]' COLUMNS (
     row_id BIGINT PATH '$[0]', delay DOUBLE PATH '$[1]', reason TEXT PATH '$[2]',
     is_charged INT PATH '$[3]', refund INT PATH '$[4]', cause TEXT PATH '$[5]'
 )) AS failed
 STRAIGHT_JOIN {table} AS message FORCE INDEX (PRIMARY) ON id = row_id
-SET {changes}, lease_token = NULL, lease_expires_at = NULL
+SET {changes}
 """
 
 #: Django's default character set. MySQL's "utf8" cannot store characters above U+FFFF.
@@ -408,22 +392,17 @@ class MySQL(Database):
                 passed_over.add(aggregate)
         return taken
 
-    def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
-        failed = {each.row_id: each for each in settled.failed}
-        ids = [*settled.published, *settled.released, *settled.expired, *failed]
+    def _write(self, token: UUID, settled: lifecycle.Settled, delete_published: bool) -> set[int]:
+        ids = settled.ids
         with self.transaction() as cursor:
             cursor.execute(_HELD.format(table=self.table, ids=places(ids)), [*ids, token.hex])
             held = {row_id for (row_id,) in cursor.fetchall()}
-            for sql, changes, wanted in (
-                (_DELETE if delete_published else _SET, PUBLISHED, settled.published),
-                (_SET, RELEASED, settled.released),
-                (_SET, EXPIRED, settled.expired),
-            ):
-                if found := [row_id for row_id in wanted if row_id in held]:
-                    listed, changes = ", ".join(map(str, found)), changes.format(now=NOW)
-                    cursor.execute(sql.format(table=self.table, changes=changes, ids=listed))
-            if rows := [each for row_id, each in failed.items() if row_id in held]:
-                cursor.execute(self._settling(_SET_FAILED, FAILED), [json.dumps(rows)])
+            for outcome, wanted in settled.without_failure():
+                sql = _DELETE if delete_published and outcome == lifecycle.PUBLISHED else _SET
+                if listed := ", ".join(str(row_id) for row_id in wanted if row_id in held):
+                    cursor.execute(self._settling(sql, outcome, listed))
+            if rows := [each for each in settled.failed if each.row_id in held]:
+                cursor.execute(self._settling(_SET_FAILED, lifecycle.FAILED), [json.dumps(rows)])
         return held
 
     @property

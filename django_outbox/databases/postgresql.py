@@ -22,12 +22,11 @@ from django.db.models import BooleanField, F, Func, Q, QuerySet, Value
 from django.db.transaction import atomic
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import compat
+from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     INBOX_LOCK_TIMEOUT,
     NEW_COLUMNS,
-    SETTLED,
     Database,
     Inserted,
     NewMessage,
@@ -38,12 +37,9 @@ from django_outbox.databases.base import (
     processed_row,
 )
 from django_outbox.databases.bounded import ScalarQuery, scalars_sql
-from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import MICROSECONDS, as_aware, as_model_value, as_stored
-from django_outbox.databases.connecting import (
-    leads_to_server,
-    own_connection,
-)
+from django_outbox.databases.connecting import leads_to_server, own_connection
 from django_outbox.databases.errors import is_lock_timeout, is_serialization_failure, is_void_plan
 from django_outbox.databases.listening import (
     CLAIM_LOCK,
@@ -189,7 +185,7 @@ def _inbox_sql(template: str, table: str, max_wait: float) -> str:
 
 _DELAYED = f"{NOW} + %s * INTERVAL '1 second'"
 #: The SQL values of ``available_at``, ``status`` and ``published_at`` for a message for Debezium.
-_CAPTURED = f"{NOW}, 'published', {NOW}"
+_CAPTURED = f"{NOW}, {lifecycle.FOR_DEBEZIUM.format(now=NOW)}"
 # A past due time is replaced with the current time. Otherwise the message would overtake earlier
 # messages of its aggregate.
 _SCHEDULED = f"GREATEST(%s, {NOW})"
@@ -263,8 +259,7 @@ taken AS (
 )"""
 _LEASE = f"""
 UPDATE {{table}} AS message
-SET {COUNT_ATTEMPT},
-    lease_token = %s, lease_expires_at = {{now}} + %s * INTERVAL '1 second', leased_by = %s
+SET {lifecycle.claiming("{now} + %s * INTERVAL '1 second'")}
 WHERE message.id = ANY(ARRAY(SELECT id FROM taken))
 """
 _CLAIM = f"WITH {_DUE}, {_TAKEN} {_LEASE} RETURNING {{returning}}"
@@ -508,7 +503,7 @@ class PostgreSQL(Database):
             columns=columns,
             arrays=arrays,
             now=NOW,
-            settled=SETTLED.format(kind="kind", now=NOW),
+            settled=lifecycle.BY_KIND.format(kind="kind", now=NOW),
         )
 
     @property

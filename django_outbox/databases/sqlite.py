@@ -17,10 +17,9 @@ from uuid import UUID
 
 from django.db import connections
 
-from django_outbox.databases import compat
+from django_outbox.databases import compat, lifecycle
 from django_outbox.databases.base import (
     NEW_COLUMNS,
-    SETTLED,
     Database,
     Inserted,
     NewMessage,
@@ -29,7 +28,7 @@ from django_outbox.databases.base import (
     message_chunks,
     processed_row,
 )
-from django_outbox.databases.claims import CLAIMED_COLUMNS, COUNT_ATTEMPT, Dialect, Lease
+from django_outbox.databases.claims import CLAIMED_COLUMNS, Dialect, Lease
 from django_outbox.databases.clock import as_stored
 from django_outbox.messages.batches import Limits
 
@@ -71,8 +70,7 @@ RETURNING message_id, id, available_at, created_at
 # Uses the partial index (available_at, id) WHERE status = 'pending'. Because this is a single
 # statement, it takes SQLite's write lock before it reads, whatever the transaction mode is.
 _CLAIM = """
-UPDATE {table}
-SET {count_attempt}, lease_token = %s, lease_expires_at = {lease_end}, leased_by = %s
+UPDATE {table} SET {changes}
 WHERE id IN (
     {with_busy}
     SELECT id FROM (
@@ -138,7 +136,7 @@ class SQLite(Database):
             values=", ".join(f"json_extract(value, '$.{name}')" for name in NEW_COLUMNS),
             now=NOW,
             due=NOW_PLUS.format(seconds="json_extract(value, '$.delay')"),
-            settled=SETTLED.format(kind="json_extract(value, '$.kind')", now=NOW),
+            settled=lifecycle.BY_KIND.format(kind="json_extract(value, '$.kind')", now=NOW),
         )
         found: list[tuple[Any, ...]] = []
         with self.connection.cursor() as cursor:
@@ -160,8 +158,7 @@ class SQLite(Database):
         sql, params = self._claiming(
             _CLAIM,
             limits,
-            count_attempt=COUNT_ATTEMPT,
-            lease_end=NOW_PLUS.format(seconds="%s"),
+            changes=lifecycle.claiming(NOW_PLUS.format(seconds="%s")),
             # Recent versions of SQLite would read all due rows and sort them by priority.
             indexed_by="INDEXED BY django_outbox_tasks" if limits.by_priority else "",
             returning=", ".join(_AS.get(column, column) for column in CLAIMED_COLUMNS),

@@ -59,10 +59,11 @@ from django.db.models.lookups import IsNull
 from django_outbox.causes import Cause
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.callbacks import on_commit
-from django_outbox.databases.claims import Lease, _storable
+from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
+from django_outbox.logs.text import storable_text
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
@@ -510,7 +511,7 @@ class Lifecycle(DeliveryTable):
         """
         seconds = min(max(delay, timedelta(0)), _LONGEST_DELAY).total_seconds()
         params = (seconds, is_unroutable, failures == delivery.failures)
-        return self._settle(_RETRY, delivery, failures, _storable(reason), str(cause), *params)
+        return self._settle(_RETRY, delivery, failures, storable_text(reason), str(cause), *params)
 
     def end(
         self,
@@ -521,7 +522,9 @@ class Lifecycle(DeliveryTable):
         cause: str = "",
     ) -> bool:
         """Set the delivery's status to dead or discarded. The rest is as for ``retry()``."""
-        return self._settle(_END, delivery, attempts, _storable(reason), str(cause), status.value)
+        return self._settle(
+            _END, delivery, attempts, storable_text(reason), str(cause), status.value
+        )
 
     def _settle(self, sql: str, delivery: ClaimedDelivery, *params: Any) -> bool:
         params = (*_keeps_mark(delivery), *params)

@@ -12,6 +12,8 @@ _UNSAFE: Final = re.compile(
 )
 _SHORT_ESCAPES: Final = {"\n": r"\n", "\r": r"\r", "\t": r"\t"}
 _GAP: Final = " … "
+#: The maximum number of characters that are stored in a ``last_error`` column.
+LAST_ERROR_LENGTH: Final = 2000
 
 
 def printable(text: str) -> str:
@@ -33,3 +35,8 @@ def shortened(text: str, limit: int) -> str:
     head = (limit - len(_GAP)) // 2
     tail = limit - len(_GAP) - head
     return f"{text[:head]}{_GAP}{text[-tail:]}"
+
+
+def storable_text(text: str, limit: int = LAST_ERROR_LENGTH) -> str:
+    """Shorten the text, and replace NUL and lone surrogates, which a text column cannot store."""
+    return shortened(text, limit).replace("\0", "\ufffd").encode(errors="replace").decode()

@@ -1,5 +1,6 @@
 """The models of the outbox, the inbox and the database transport, and those used to operate them."""
 
+from django_outbox.databases.lifecycle import Status
 from django_outbox.models.deliveries import (
     Delivery,
     DeliveryQuerySet,
@@ -34,7 +35,6 @@ from django_outbox.models.outbox import (
     MessageKeyQuerySet,
     OutboxMessage,
     OutboxMessageQuerySet,
-    Status,
 )
 from django_outbox.models.outcomes import (
     DeadLetterStatus,

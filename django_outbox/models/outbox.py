@@ -19,6 +19,7 @@ from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.columns import ExactCharField, ExactJSONField, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
+from django_outbox.databases.lifecycle import Status
 from django_outbox.databases.parking import is_parked
 from django_outbox.keys import KeyOutcome
 from django_outbox.messages.routing import Kind
@@ -54,15 +55,6 @@ class IsBlocked(Expression):
 #: This is a string because, with a UUID and mysqlclient, Django writes a constraint that MariaDB
 #: cannot parse.
 _NIL_UUID = models.Value(UUID(int=0).hex)
-
-
-class Status(models.TextChoices):
-    """The status of a message. A message in flight is pending and has a lease."""
-
-    PENDING = "pending", _("pending")
-    PUBLISHED = "published", _("published")
-    DEAD = "dead", _("dead")
-    DISCARDED = "discarded", _("discarded")
 
 
 class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):

@@ -29,6 +29,7 @@ from django_mongodb_backend import transaction
 from pymongo import ReturnDocument, UpdateOne
 
 from django_outbox.conf import outbox_settings
+from django_outbox.databases import lifecycle
 from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     INBOX_LOCK_TIMEOUT,
@@ -42,21 +43,10 @@ from django_outbox.databases.base import (
 )
 from django_outbox.databases.bounded import Group, ScalarQuery
 from django_outbox.databases.capturing import log_class
-from django_outbox.databases.claims import (
-    ALONE,
-    CLAIMED_COLUMNS,
-    EVERYTHING,
-    EXPIRED_REASON,
-    NOT_COUNTED,
-    SUSPECT,
-    Dialect,
-    FailedAttempt,
-    Fragment,
-    Lease,
-    Settled,
-)
+from django_outbox.databases.claims import CLAIMED_COLUMNS, EVERYTHING, Dialect, Fragment, Lease
 from django_outbox.databases.clock import as_aware, as_parameter, as_stored, read_clock
 from django_outbox.databases.errors import is_disconnect, is_retryable
+from django_outbox.databases.lifecycle import ALONE, EXPIRED_REASON, NOT_COUNTED, SUSPECT
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.messages.batches import Limits
 from django_outbox.messages.routing import Ordering, TopicSelection
@@ -372,24 +362,21 @@ class MongoDB(Database):
         now: datetime = found["now"]
         return now
 
-    def _write(self, token: UUID, settled: Settled, delete_published: bool) -> set[int]:
-        failed = [each.row_id for each in settled.failed]
-        ids = [*settled.published, *settled.released, *settled.expired, *failed]
+    def _write(self, token: UUID, settled: lifecycle.Settled, delete_published: bool) -> set[int]:
         with self.atomic():
             messages, session = self._messages, self._session
 
             def among(ids: Iterable[int]) -> dict[str, Any]:
                 return {"id": {"$in": list(ids)}, "lease_token": token.hex}
 
-            held = {each["id"] for each in messages.find(among(ids), {"id": 1}, session=session)}
-            if settled.published and delete_published:
-                messages.delete_many(among(settled.published), session=session)
-            elif settled.published:
-                messages.update_many(among(settled.published), _PUBLISHED, session=session)
-            if settled.released:
-                messages.update_many(among(settled.released), _RELEASED, session=session)
-            if settled.expired:
-                messages.update_many(among(settled.expired), _EXPIRED, session=session)
+            found = messages.find(among(settled.ids), {"id": 1}, session=session)
+            held = {each["id"] for each in found}
+            for outcome, ids in settled.without_failure():
+                if delete_published and outcome == lifecycle.PUBLISHED:
+                    messages.delete_many(among(ids), session=session)
+                else:
+                    pipeline = [{"$set": _OUTCOMES[outcome] | _LEASE_ENDS}]
+                    messages.update_many(among(ids), pipeline, session=session)
             if settled.failed:
                 changes = [
                     UpdateOne(among([each.row_id]), _failed(each)) for each in settled.failed
@@ -634,21 +621,23 @@ _NEW_ATTEMPTS = {
     "default": 1,
 }
 #: The update that counts an attempt when a message is claimed. It is the MongoDB equivalent of
-#: ``COUNT_ATTEMPT`` in databases/claims.py.
+#: ``claiming()`` in databases/lifecycle.py.
 _COUNT_ATTEMPT: dict[str, Any] = {
     "attempts": {"$add": ["$attempts", {"$switch": _NEW_ATTEMPTS}]},
     "last_error": {"$cond": [_WAS_SETTLED, "$last_error", SUSPECT]},
 }
 _LEASE_ENDS = {"lease_token": None, "lease_expires_at": None}
-_PUBLISHED = [{"$set": {"status": "published", "published_at": "$$NOW", **_LEASE_ENDS}}]
-_RELEASED = [{"$set": {"attempts": {"$max": [0, {"$subtract": ["$attempts", 1]}]}, **_LEASE_ENDS}}]
-_EXPIRED = [{"$set": {"status": "discarded", "last_error": EXPIRED_REASON, **_LEASE_ENDS}}]
+_OUTCOMES: dict[str, dict[str, Any]] = {
+    lifecycle.PUBLISHED: {"status": "published", "published_at": "$$NOW"},
+    lifecycle.RELEASED: {"attempts": {"$max": [0, {"$subtract": ["$attempts", 1]}]}},
+    lifecycle.EXPIRED: {"status": "discarded", "last_error": EXPIRED_REASON},
+}
 
 
-def _failed(message: FailedAttempt) -> list[dict[str, Any]]:
+def _failed(message: lifecycle.FailedAttempt) -> list[dict[str, Any]]:
     """Return the update that records a failed attempt to publish a message.
 
-    The message is scheduled for a retry or marked as dead, as by ``FAILED`` in claims.py.
+    The message is scheduled for a retry or marked as dead, as by ``FAILED`` in databases/lifecycle.py.
     """
     changes: dict[str, Any] = {"last_error": {"$literal": message.reason}, **_LEASE_ENDS}
     changes["last_cause"] = {"$literal": message.cause}

@@ -17,9 +17,9 @@ from django_outbox.causes import Cause
 from django_outbox.consumers.inbox import inbox_alias, inbox_name_in
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.context import current_context, fitted
-from django_outbox.databases import alias_for, database_for, outbox_alias
+from django_outbox.databases import alias_for, database_for, lifecycle, outbox_alias
 from django_outbox.databases.base import ROWS_PER_STATEMENT
-from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
+from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import has_table
@@ -140,16 +140,8 @@ def _end_messages(alias: str, name: str) -> int:
     for status in (Status.PENDING, Status.DEAD):
         for rows in _in_chunks(messages.filter(status=status), "headers", "aggregate_type"):
             own = [(pk, kind) for pk, headers, kind in rows if _names(headers, name)]
-            # Without its lease token, a relay that has claimed the message cannot settle it.
-            count += messages.filter(id__in=[pk for pk, _ in own], status=Status.PENDING).update(
-                status=Status.DEAD,
-                available_at=DatabaseNow(),
-                last_error=str(TenantRefused(name)),
-                last_cause=Cause.TENANT_RETIRED.value,
-                lease_token=None,
-                lease_expires_at=None,
-                unroutable_since=None,
-            )
+            chosen = messages.filter(id__in=[pk for pk, _ in own])
+            count += lifecycle.mark_dead(chosen, str(TenantRefused(name)), Cause.TENANT_RETIRED)
             # A dead message must not block the aggregate with the same id in a new tenant.
             for kind in {kind for _, kind in own if kind.endswith(suffix)}:
                 same = messages.filter(id__in=[pk for pk, each in own if each == kind])

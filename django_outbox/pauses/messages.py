@@ -14,9 +14,9 @@ from django.db import connections
 from django.db.models import QuerySet
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Database, database_for
-from django_outbox.databases.clock import DatabaseNow, as_moment
-from django_outbox.databases.parking import SHIFT, is_parked_time, shifted
+from django_outbox.databases import Database, database_for, lifecycle
+from django_outbox.databases.clock import as_moment
+from django_outbox.databases.parking import SHIFT, is_parked_time
 from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.models import OutboxMessage
 from django_outbox.pauses.state import is_movable, lock_matching
@@ -95,6 +95,4 @@ def move(database: Database, ids: Collection[int], *, parks: bool) -> int:
         return 0
     messages = OutboxMessage.objects.using(database.alias)
     rows = lock_matching(messages, ids, is_movable(parks=parks))
-    # A restored message gets its old due time back, but the time of the pause must not count as lateness.
-    more = {} if parks else {"requeued_at": DatabaseNow()}
-    return rows.update(available_at=shifted(database.alias, parks=parks), **more)
+    return lifecycle.park(rows) if parks else lifecycle.unpark(rows)

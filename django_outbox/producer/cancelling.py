@@ -25,7 +25,7 @@ from django.db.models import F, Q, QuerySet
 from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases import Database, database_for, lifecycle, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.parking import is_parked, is_parked_time
@@ -423,9 +423,7 @@ def _discard(database: Database, message: OutboxMessage, reason: str) -> None:
     if message.status == Status.PUBLISHED:
         is_ordered = bool(message.aggregate_id)
         store_for(database.alias).cancel(message.message_id, reason, is_ordered=is_ordered)
-    _messages(database).filter(pk=message.pk).update(
-        status=Status.DISCARDED, available_at=DatabaseNow(), published_at=None, last_error=reason
-    )
+    lifecycle.cancel(_messages(database).filter(pk=message.pk), reason)
 
 
 def _messages(database: Database) -> QuerySet[OutboxMessage]:

@@ -17,9 +17,7 @@ from time import monotonic
 from django.db import Error as DatabaseError
 
 from django_outbox import signals
-from django_outbox.databases import Database
-from django_outbox.databases.claims import ALONE
-from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_transient
 from django_outbox.logs.safety import get_logger
@@ -206,12 +204,11 @@ def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | N
 
     Return a batch that contains only this row, or None if the row's lease was lost.
     """
-    rows = OutboxMessage.objects.using(database.alias)
+    rows = OutboxMessage.objects.using(database.alias).filter(id=suspect.row_id)
 
     def record() -> int:
         with database.transaction():
-            held = rows.filter(id=suspect.row_id, lease_token=batch.token)
-            return held.update(attempts=suspect.attempts, last_error=ALONE)
+            return lifecycle.mark_alone(rows, batch.token, suspect.attempts)
 
     if not database.retrying(record):
         return None
@@ -227,14 +224,12 @@ def prolong_lease(database: Database, batch: Batch, waiting: Set[int]) -> Batch:
     """
     released = {each.row_id: Released() for each in batch.claimed if each.row_id in waiting}
     kept = tuple(each for each in batch.claimed if each.row_id not in waiting)
-    rows = OutboxMessage.objects.using(database.alias).filter(lease_token=batch.token)
+    rows = OutboxMessage.objects.using(database.alias).filter(id__in=[each.row_id for each in kept])
     now = monotonic()
     with suppress(DatabaseError), temporary_connection(database.alias):
         database.notice_lost_server()
         with database.transaction():
-            rows.filter(id__in=[each.row_id for each in kept]).update(
-                lease_expires_at=DatabaseNow() + batch.lease
-            )
+            lifecycle.extend_lease(rows, batch.token, batch.lease)
         database.settle(batch.token, released)
         return replace(batch, claimed=kept, prolonged=now)
     return batch

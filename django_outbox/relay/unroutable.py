@@ -12,7 +12,7 @@ from datetime import timedelta
 from functools import partial
 from time import monotonic
 
-from django_outbox.databases import Database
+from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.logs import messages_in_words
 from django_outbox.logs.safety import get_logger
@@ -104,7 +104,7 @@ class UnroutableMessages:
 
         def update(ids: list[int]) -> int:
             with self._database.transaction_between_claims():
-                return waiting.filter(id__in=ids).update(available_at=DatabaseNow())
+                return lifecycle.make_due(waiting.filter(id__in=ids))
 
         count, ends = 0, monotonic() + _MAKE_DUE_SECONDS
         while monotonic() < ends and (

@@ -26,7 +26,7 @@ from django.utils import timezone
 from django_outbox.conf import TASK_BACKEND, OutboxSettings, outbox_settings
 from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers, consumers_for, is_registered
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for, lifecycle, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import (
@@ -42,7 +42,7 @@ from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
-from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet
 from django_outbox.producer.cancelling import was_cancelled
 from django_outbox.producer.validation import topic_of_class
 from django_outbox.publishers import locmem
@@ -306,9 +306,7 @@ class Outbox:
         :returns: The number of messages and deliveries that were changed.
         """
         return sum(
-            rows.filter(~is_parked(), available_at__gt=DatabaseNow()).update(
-                available_at=DatabaseNow()
-            )
+            lifecycle.make_due(rows.filter(~is_parked(), available_at__gt=DatabaseNow()))
             for rows in (self._rows().pending(), Delivery.objects.using(outbox_alias()).open())
         )
 
@@ -335,8 +333,7 @@ class Outbox:
 
     def _leave_to_relays(self) -> bool:
         """Turn messages meant for Debezium into pending events. Return whether there were any."""
-        captured = self._rows().published().filter(kind=Kind.DEBEZIUM)
-        return captured.update(kind=Kind.EVENT, status=Status.PENDING, published_at=None) > 0
+        return lifecycle.leave_to_relays(self._rows()) > 0
 
     def _rows(self) -> OutboxMessageQuerySet:
         return OutboxMessage.objects.using(outbox_alias())

@@ -26,7 +26,7 @@ from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, O
 from django_outbox.idempotency.sealing import verify_key
 from django_outbox.logs import class_name, messages_in_words
 from django_outbox.logs.safety import get_logger
-from django_outbox.logs.text import printable, shortened
+from django_outbox.logs.text import printable, storable_text
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
 from django_outbox.operations.dead_letters.content import content_of, encrypts
@@ -372,16 +372,12 @@ def _row(
     return StoredDeadLetter(
         fingerprint=fingerprint,
         queue=queue.key,
-        original_queue=_storable(letter.queue, 255),
+        original_queue=storable_text(letter.queue, 255),
         message_id=letter.id,
-        topic=_storable(letter.topic, 255),
-        reason=_storable(letter.reason, _REASON_LENGTH),
+        topic=storable_text(letter.topic, 255),
+        reason=storable_text(letter.reason, _REASON_LENGTH),
         cause=printable(letter.cause).encode("ascii", "replace").decode()[:CAUSE_LENGTH],
         content=content_of(taken.raw, fingerprint),
         dead_at=as_parameter(min(at, now) if at and is_plausible else now, connection),
         changed_at=as_parameter(now, connection),
     )
-
-
-def _storable(text: str, length: int) -> str:
-    return shortened(text, length).replace("\0", "\ufffd").encode(errors="replace").decode()

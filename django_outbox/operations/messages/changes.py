@@ -6,14 +6,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import TypeAlias
 
-from django.db.models import Case, F, Q, TextField, Value, When
-from django.db.models.functions import Concat, Least
+from django.db.models import Q
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for
-from django_outbox.databases.claims import ALONE
-from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.parking import is_parked
+from django_outbox.databases import database_for, lifecycle
+from django_outbox.databases.lifecycle import UNPUBLISHED
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
@@ -25,10 +22,6 @@ from django_outbox.operations.messages.selection import Selection, every_message
 CHUNK = 1_000
 #: The maximum number of characters of a discard reason that are stored in ``last_error``.
 REASON_LENGTH = 500
-
-#: A filter for postponed messages that have no aggregate. Like scheduled messages, they have no
-#: attempts and are due later, but a relay has claimed them before.
-_POSTPONED = Q(~Q(leased_by=""), status=Status.PENDING, attempts=0, available_at__gt=DatabaseNow())
 
 #: The messages that an operation is applied to.
 Messages: TypeAlias = OutboxMessageQuerySet | Search
@@ -64,7 +57,7 @@ def requeue(
     their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
     it still shows why the message failed. Messages that a pause holds back are skipped.
     """
-    return _change(messages, _requeue, chunk, progress, record)
+    return _change(messages, lifecycle.requeue, chunk, progress, record)
 
 
 def discard(
@@ -82,7 +75,7 @@ def discard(
     starts now.
     """
     line = discard_line(reason)
-    return _change(messages, lambda rows: _discard(rows, line), chunk, progress, record)
+    return _change(messages, lambda rows: lifecycle.discard(rows, line), chunk, progress, record)
 
 
 def discard_line(reason: str) -> str:
@@ -160,48 +153,6 @@ def _change(
     return Changed(changed, in_flight, seen - changed - in_flight)
 
 
-# Each UPDATE repeats the status in its WHERE clause. A row whose status has changed since it was
-# selected is therefore updated only if the operation still applies to it.
-
-
-def _requeue(rows: OutboxMessageQuerySet) -> int:
-    # Keep the attempt count, because it is what blocks the aggregate's later messages. A message
-    # that is already due keeps its due time. For an unroutable message, the timeout starts again.
-    time_again = Case(When(unroutable_since__isnull=False, then=DatabaseNow()))
-    waiting = rows.retrying().update(
-        available_at=Least(F("available_at"), DatabaseNow()), unroutable_since=time_again
-    )
-    waiting += rows.scheduled().not_leased().filter(_POSTPONED).update(available_at=DatabaseNow())
-    # Relays claim the messages with the earliest due time first. Setting the due time to the
-    # creation time puts a message ahead of the later messages of its aggregate.
-    due_again = Case(When(aggregate_id="", then=DatabaseNow()), default=F("created_at"))
-    return waiting + rows.dead().update(
-        status=Status.PENDING,
-        attempts=0,
-        available_at=due_again,
-        requeued_at=DatabaseNow(),
-        unroutable_since=None,
-    )
-
-
-def _discard(rows: OutboxMessageQuerySet, line: str) -> int:
-    with_line = Case(
-        When(Q(last_error=""), then=Value(line)),
-        default=Concat(F("last_error"), Value(f"\n{line}")),
-        output_field=TextField(),
-    )
-    free = rows.not_leased().filter(status__in=(Status.PENDING, Status.DEAD))
-    # Clear any expired lease too, so that a relay that resumes late finds that it has lost the
-    # lease.
-    return free.update(
-        status=Status.DISCARDED,
-        available_at=DatabaseNow(),
-        last_error=with_line if line else F("last_error"),
-        lease_token=None,
-        lease_expires_at=None,
-    )
-
-
 def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
     if delivers:
         clear_for_replay(list(rows.published().values_list("message_id", flat=True)), rows.db)
@@ -216,23 +167,7 @@ def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
             if (route := routes.route_for(topic)) and route.kind is Kind.DEBEZIUM
         ]
         database_for(rows.db).capture_again(captured)
-    by_relay = Case(When(kind=Kind.DEBEZIUM, then=Value(Kind.EVENT.value)), default=F("kind"))
-    return len(captured) + rows.published().exclude(id__in=captured).update(
-        kind=by_relay,
-        status=Status.PENDING,
-        attempts=0,
-        available_at=DatabaseNow(),
-        published_at=None,
-        replayed_at=DatabaseNow(),
-        # cancel(), Replace and Unique must be able to tell that this message has been sent before.
-        # If ALONE remained, a claim would count the next crash as an attempt.
-        last_error=Case(
-            When(last_error__in=("", ALONE), then=Value("replayed")),
-            default=F("last_error"),
-            output_field=TextField(),
-        ),
-        unroutable_since=None,
-    )
+    return len(captured) + lifecycle.replay(rows.exclude(id__in=captured))
 
 
 @dataclass(frozen=True, slots=True)
@@ -289,15 +224,8 @@ class Action:
         return self.run(messages, progress=progress, record=record, **given)
 
 
-_UNPUBLISHED = (Status.DEAD, Status.PENDING)
-REQUEUE = Action(
-    "requeue",
-    requeue,
-    Q(status=Status.DEAD) | (Q(status=Status.PENDING, attempts__gt=0) | _POSTPONED) & ~is_parked(),
-    _UNPUBLISHED,
-    is_for_tried=True,
-)
-DISCARD = Action("discard", discard, Q(status__in=_UNPUBLISHED), _UNPUBLISHED, keeps_reason=True)
+REQUEUE = Action("requeue", requeue, lifecycle.CAN_REQUEUE, UNPUBLISHED, is_for_tried=True)
+DISCARD = Action("discard", discard, Q(status__in=UNPUBLISHED), UNPUBLISHED, keeps_reason=True)
 REPLAY = Action(
     "replay", replay, Q(status=Status.PUBLISHED), (Status.PUBLISHED,), reruns_tasks=True
 )

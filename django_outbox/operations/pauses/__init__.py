@@ -9,10 +9,10 @@ from typing import Final
 from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.databases.claims import _storable
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, as_utc, read_clock
 from django_outbox.exceptions import PauseRefused
 from django_outbox.logs.safety import get_logger
+from django_outbox.logs.text import storable_text
 from django_outbox.logs.times import with_zone
 from django_outbox.models import Pause, PauseKind, PauseQuerySet, RelayProcess
 from django_outbox.operations.audit import Actor, audited
@@ -199,7 +199,7 @@ def _text(argument: str, value: str) -> str:
         raise PauseRefused(
             "invalid", f"'{argument}' must be a text of 1 to {TEXT_LENGTH} characters."
         )
-    return _storable(" ".join(value.split()))
+    return storable_text(" ".join(value.split()))
 
 
 def _end(until: datetime | timedelta | None, alias: str) -> datetime | None:

@@ -24,6 +24,7 @@ from django.utils.translation import gettext
 from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.clock import DatabaseNow, as_parameter
+from django_outbox.databases.lifecycle import create_published
 from django_outbox.deliveries.lifecycle import is_cancelled
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
@@ -36,7 +37,6 @@ from django_outbox.models import (
     DeliveryStatus,
     Destination,
     OutboxMessage,
-    Status,
 )
 from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
@@ -238,15 +238,14 @@ def send_test_event(endpoint: Endpoint) -> UUID:
     payload = {"endpoint_id": endpoint.pk}
     message = Message(id=uuid7(), topic=TEST_TOPIC, body=json.dumps(payload))
     with _transaction(outbox_alias()), _sending_to(endpoint, EndpointState.ACTIVE):
-        OutboxMessage.objects.using(outbox_alias()).create(
+        create_published(
+            OutboxMessage.objects.using(outbox_alias()),
             message_id=message.id,
             topic=message.topic,
             payload=payload,
             headers={TENANT_HEADER: endpoint.tenant} if endpoint.tenant else {},
             size=len(message.body),
             kind=_TEST_KIND,
-            status=Status.PUBLISHED,
-            published_at=DatabaseNow(),
         )
         delivery = new_delivery(endpoint.pk, message, is_ordered=False)
         store_for().add(delivery)

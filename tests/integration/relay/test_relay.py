@@ -15,8 +15,8 @@ from django.utils import timezone
 
 from django_outbox import enqueue, signals
 from django_outbox.conf import outbox_settings as settings_in_force
-from django_outbox.databases.claims import ALONE
 from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.databases.lifecycle import ALONE
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage, RelayProcess, Status
