@@ -7,6 +7,7 @@ its message, topic and path, so it cannot be decrypted if it is copied elsewhere
 from __future__ import annotations
 
 import json
+import os
 from collections.abc import Callable, Iterable, Iterator
 from copy import deepcopy
 from functools import partial
@@ -19,7 +20,7 @@ from django_outbox.encryption.conf import (
     keyring_if_configured,
     topic_keys,
 )
-from django_outbox.encryption.crypto import SubjectSecret
+from django_outbox.encryption.crypto import KEY_ID_LENGTH, SubjectSecret
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionError,
@@ -85,6 +86,11 @@ def seal_members(
             pointer=member.pointer,
         )
         member.replace(wrap(token))
+
+
+def random_subject_key() -> SubjectSecret:
+    """Return a key of nobody, with which an encrypted payload has the same size as with a real one."""
+    return SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
 
 
 def subject_in(event_type: EventType, payload: Any) -> Subject | None:

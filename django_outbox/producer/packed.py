@@ -24,7 +24,8 @@ from django_outbox.exceptions import MessageTooLarge
 from django_outbox.messages import HeaderValue, Message
 from django_outbox.messages.routing import Kind
 from django_outbox.observers import carried_headers
-from django_outbox.producer import insert, uuid7
+from django_outbox.producer.draft import uuid7
+from django_outbox.producer.storing import insert
 from django_outbox.producer.validation import byte_length, headers_of
 from django_outbox.tenants import TENANT_HEADER, enqueuing_tenant
 

@@ -19,7 +19,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import InvalidKey
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
-from django_outbox.producer import require_transaction
+from django_outbox.producer.storing import require_transaction
 
 logger = get_logger("django_outbox.contrib.celery")
 

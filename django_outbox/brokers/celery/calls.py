@@ -42,7 +42,8 @@ from django_outbox.messages.cloudevents import TRACE_HEADERS
 from django_outbox.messages.routing import CELERY_TASKS, Kind, fitting_topic
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers
-from django_outbox.producer import insert, stored_aggregate_type, uuid7
+from django_outbox.producer.draft import stored_aggregate_type, uuid7
+from django_outbox.producer.storing import insert
 from django_outbox.producer.validation import byte_length, headers_of, identifier_of, json_text
 
 #: Task calls with the same value in this header are sent in order. For example:

@@ -1,0 +1,295 @@
+"""The steps that turn an event into a row: convert, validate and encrypt.
+
+They run in every transaction that enqueues, so they avoid function calls for arguments that were
+not given. Encryption is imported only when an event needs it. Error pages show local variables, so
+every function that holds a payload sets ``__traceback_hide__``.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterator, Mapping
+from datetime import datetime, timedelta
+from typing import TYPE_CHECKING, Any, cast
+from uuid import UUID
+
+from django_outbox.conf import outbox_settings
+from django_outbox.context import current_context
+from django_outbox.databases.base import NewMessage
+from django_outbox.encryption.exceptions import SubjectErased
+from django_outbox.encryption.subjects import Subject
+from django_outbox.encryption.wrapper import WRAPPER
+from django_outbox.event_types.adapters import plain_payload
+from django_outbox.event_types.registry import EventType
+from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.exceptions import (
+    InvalidIdentifier,
+    InvalidPayload,
+    InvalidSchedule,
+    MessageTooLarge,
+    NoRoute,
+)
+from django_outbox.messages import HeaderValue
+from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, niceness_of
+from django_outbox.models import OutboxMessage
+from django_outbox.observers import carried_headers, is_observed
+from django_outbox.producer.storing import Prepared, instance_of
+from django_outbox.producer.validation import (
+    AGGREGATE_TYPE_LENGTH,
+    Aggregate,
+    aggregate_of,
+    byte_length,
+    check_class,
+    check_marks,
+    check_payload,
+    check_sealed,
+    due_of,
+    event_type_of,
+    headers_of,
+    identifier_of,
+    json_text,
+    message_id_of,
+    refuse_oversized,
+    schema_version_of,
+    sequence_of,
+    write_json,
+)
+from django_outbox.tenants import (
+    TENANT_HEADER,
+    enqueuing_tenant,
+    own_id,
+    scoped_name,
+    sharing_tenant,
+)
+
+if TYPE_CHECKING:
+    from django_outbox.encryption.crypto import SubjectSecret
+
+try:
+    from uuid import uuid7 as uuid7  # type: ignore[attr-defined,unused-ignore]
+except ImportError:
+    from uuid_utils.compat import uuid7 as uuid7
+
+_AT_ONCE = None, timedelta(0)
+_EVENT, _DEBEZIUM = Kind.EVENT.value, Kind.DEBEZIUM.value
+_TASKS = f"{DJANGO_TASKS}."
+_PUBLISHED_AT_ONCE = (
+    "Debezium publishes this topic immediately, so it cannot be delayed. Remove this argument, or set"
+    " 'published_by': 'relay' in the topic's route."
+)
+_NO_SUBJECT = (
+    "has personal data, so the field that its event type names in subject= must hold an"
+    " integer or a text of at most 200 characters."
+)
+
+#: The JSON text of a payload contains this string if the payload has an encrypted field.
+_SEALED = f'"{WRAPPER}"'
+
+
+class Draft:
+    """An event on its way to the outbox.
+
+    Call ``convert()``, ``validate()``, ``encrypt()`` and ``finish()``, in this order. The constructor
+    and each of these steps raise a ``RefusedMessage`` for the first problem that they find.
+    """
+
+    #: The payload as JSON text in plaintext, from ``convert()``.
+    text: str
+    #: A copy of the payload that is decoded from ``text``, from ``validate()``. Its dates are
+    #: strings, and encrypting it leaves the caller's data alone.
+    tree: Any = None
+    #: The results of ``encrypt()``. ``subject`` is the person whose key the event needs.
+    encrypted_text = index_tag = ""
+    subject: Subject | None = None
+
+    def __init__(
+        self,
+        alias: str,
+        topic: str,
+        payload: Any,
+        aggregate: Aggregate,
+        sequence: int | None,
+        message_id: UUID | str | None,
+        headers: Mapping[str, HeaderValue] | None,
+        correlation_id: str | UUID,
+        causation_id: str | UUID,
+        available_at: datetime | None,
+        delay: timedelta | float | None,
+        schema_version: int,
+    ) -> None:
+        """Check the arguments of ``enqueue`` other than the payload. ``alias`` is the outbox's database."""
+        __traceback_hide__ = True
+        settings = outbox_settings()
+        self.alias, self.topic, self.limit = alias, topic, settings.max_message_bytes
+        self.given = self.payload = payload
+        route = settings.routes.route_for(topic)
+        if route is None or route.kind not in EVENT_KINDS:
+            patterns = [each.pattern for each in settings.routes.of_kind(*EVENT_KINDS).routes]
+            raise NoRoute(
+                topic,
+                "topic",
+                "no pattern of OUTBOX['ROUTES'] matches it, so no publisher would ever send it. Add a route,"
+                f" or use a topic that matches one of {patterns}.",
+            )
+        self.kind = _DEBEZIUM if route.kind is Kind.DEBEZIUM else _EVENT
+        self.schema_version = schema_version_of(topic, schema_version)
+        if type(payload) is not dict:
+            check_class(topic, schema_version, type(payload))
+        self.is_fresh = message_id is None
+        self.message_id = uuid7() if message_id is None else message_id_of(topic, message_id)
+        self.aggregate_type, self.aggregate_id = aggregate_of(topic, aggregate)
+        if (tenant := enqueuing_tenant()) is not None:
+            headers = {**headers_of(topic, headers)[0], TENANT_HEADER: tenant}
+            if message_id is not None:
+                # Tenants that share the outbox may choose the same id.
+                self.message_id = own_id(self.message_id, sharing_tenant(OutboxMessage))
+            if self.aggregate_id:
+                self.aggregate_type = stored_aggregate_type(topic, self.aggregate_type)
+        self.sequence = None if sequence is None else sequence_of(topic, sequence)
+        self.due: tuple[datetime | None, timedelta] = _AT_ONCE
+        if available_at is not None or delay is not None:
+            if route.kind is Kind.DEBEZIUM:
+                field = "delay" if available_at is None else "available_at"
+                raise InvalidSchedule(topic, field, _PUBLISHED_AT_ONCE)
+            self.due = due_of(topic, available_at, delay)
+        if is_observed():
+            headers = carried_headers(topic, self.message_id, headers)
+        self.headers, self.headers_text = headers_of(topic, headers) if headers else ({}, "{}")
+        handling = current_context()
+        self.correlation_id, self.causation_id = handling.correlation_id, handling.causation_id
+        if correlation_id:
+            self.correlation_id = identifier_of(topic, "correlation_id", correlation_id)
+        if causation_id:
+            self.causation_id = identifier_of(topic, "causation_id", causation_id)
+        self.event_type = event_type_of(topic, schema_version)
+
+    def convert(self) -> None:
+        """Convert an instance of an event type to plain values, and the payload to JSON text."""
+        __traceback_hide__ = True
+        if self.event_type is not None:
+            if type(self.given) is not dict:
+                refuse_oversized(self.topic, self.given)
+            try:
+                self.payload = plain_payload(self.given, self.event_type.sensitive_fields.protect)
+            except ValueError as error:
+                raise InvalidPayload(self.topic, "payload", str(error)) from None
+        self.text = json_text(self.topic, self.payload, is_event=True, limit=self.limit)
+
+    def validate(self) -> None:
+        """Validate the payload against its event type, and refuse fields that cannot be sent again."""
+        __traceback_hide__ = True
+        event_type, has_encrypted = self.event_type, _SEALED in self.text
+        if event_type is None and not has_encrypted:
+            return
+        if event_type is not None and event_type.subject is not None:
+            from django_outbox.event_types.sealing import erased_members
+
+            if any(erased_members(self.payload)):
+                reason = "the payload has a value of an erased person."
+                raise SubjectErased(reason, place=self.topic)
+        self.tree, is_copy = json.loads(self.text), self.payload is not self.given
+        if has_encrypted:
+            check_sealed(self.topic, self.message_id, self.tree, is_copy=is_copy)
+        if event_type is not None:
+            check_payload(event_type, self.tree, self.aggregate_id, self.sequence)
+            if is_copy and type(self.given) is not event_type.definition:
+                check_marks(event_type, type(self.given), self.tree)
+
+    def encrypt(self, *, fetches_key: bool = True) -> None:
+        """Compute the blind index tag, and encrypt the personal fields.
+
+        If ``fetches_key`` is false and the event needs a person's key, a random key is used
+        instead. That gives the row its final size. The caller must then call ``encrypt_again()``.
+        """
+        __traceback_hide__ = True
+        kind = self.event_type
+        if kind is None or not (kind.has_personal or kind.index_by or kind.subject):
+            return
+        from django_outbox.event_types import sealing
+
+        if kind.index_by:
+            self.index_tag = sealing.tag_of(kind, self.tree, self.alias)
+        key = None
+        if kind.subject is not None and (
+            self.index_tag or any(kind.sensitive_fields.members(self.tree, Mark.SENSITIVE))
+        ):
+            self.subject = sealing.subject_in(kind, self.tree)
+            if self.subject is None:
+                raise InvalidPayload(self.topic, "payload", _NO_SUBJECT)
+            [key] = keys_for([self]) if fetches_key else [sealing.random_subject_key()]
+        if kind.has_personal:
+            sealing.seal_members(kind, self.tree, self.message_id, self.alias, key)
+            # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
+            self.payload, self.encrypted_text = self.tree, write_json(self.tree)
+
+    def finish(self) -> Prepared:
+        """Check the final size, and return the row to insert and its ``OutboxMessage``."""
+        __traceback_hide__ = True
+        text = self.encrypted_text or self.text
+        size = byte_length(text) + byte_length(self.headers_text)
+        if size > self.limit:
+            raise MessageTooLarge(self.topic, size, self.limit)
+        row = NewMessage(
+            self.message_id,
+            self.topic,
+            self.schema_version,
+            self.aggregate_type,
+            self.aggregate_id,
+            self.sequence,
+            text,
+            self.headers_text,
+            self.correlation_id,
+            self.causation_id,
+            size,
+            self.index_tag,
+            self.kind,
+            niceness_of(self.payload) if self.topic.startswith(_TASKS) else None,
+            *self.due,
+            self.is_fresh,
+        )
+        return row, instance_of(row, self.payload, self.headers, self.alias)
+
+
+def keys_for(drafts: Collection[Draft]) -> Iterator[SubjectSecret]:
+    """Fetch the keys of the persons whom the events are about at once, and yield each event's key."""
+    __traceback_hide__ = True
+    from django_outbox.encryption.subjects import keys as subject_keys
+
+    wanted = [(each.subject, each.topic) for each in drafts if each.subject is not None]
+    keys = subject_keys.secrets_for_writing({each for each, _ in wanted}, next(iter(drafts)).alias)
+    for subject, topic in wanted:
+        if (key := keys[subject]) is None:
+            raise subject_keys.erased_error(subject, topic)
+        yield key
+
+
+def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft]) -> list[Prepared]:
+    """Encrypt the events of a batch that have a random key with their real keys, and return the batch.
+
+    ``drafts`` has these events by their position in the batch.
+    """
+    __traceback_hide__ = True
+    if not drafts:
+        return batch
+    from django_outbox.event_types.sealing import seal_members
+
+    for (position, draft), key in zip(drafts.items(), keys_for(drafts.values()), strict=True):
+        row, message = batch[position]
+        message.payload, event_type = json.loads(draft.text), cast("EventType", draft.event_type)
+        seal_members(event_type, message.payload, row.message_id, draft.alias, key)
+        batch[position] = row._replace(payload=write_json(message.payload)), message
+    return batch
+
+
+def stored_aggregate_type(topic: str, given: str) -> str:
+    """Return the aggregate type as it is stored: ``given``, or ``given@tenant`` in a shared outbox.
+
+    The tenant's name keeps one tenant's messages from blocking those of another tenant. Raise
+    ``InvalidIdentifier`` if the result is too long. ``topic`` is used only in that error.
+    """
+    stored = scoped_name(given, sharing_tenant(OutboxMessage))
+    if len(stored) > AGGREGATE_TYPE_LENGTH:
+        most = AGGREGATE_TYPE_LENGTH - len(stored) + len(given)
+        reason = f"may have at most {most} characters, because the tenant's name is appended."
+        raise InvalidIdentifier(topic, "aggregate type", reason)
+    return stored

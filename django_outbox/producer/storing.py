@@ -1,0 +1,184 @@
+"""Insert finished rows into the outbox, in the caller's transaction, and send ``message_enqueued``."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Callable, Sequence
+from typing import Any, Literal, NoReturn, TypeAlias, cast
+
+from django.db import DatabaseError
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.utils.asyncio import async_unsafe
+
+from django_outbox.databases import Database, compat, database_for, outbox_alias
+from django_outbox.databases.base import NewMessage
+from django_outbox.exceptions import DuplicateMessageId, EffectUndone, NotInTransaction
+from django_outbox.keys import Key
+from django_outbox.messages import HeaderValue
+from django_outbox.messages.routing import Kind
+from django_outbox.models import OutboxMessage, Status
+from django_outbox.producer.cancelling import write_with_key
+from django_outbox.signals import message_enqueued
+
+OnConflict = Literal["raise", "ignore"]
+Prepared: TypeAlias = tuple[NewMessage, OutboxMessage]
+"""A message that is ready to be stored: the row to insert, and the instance that the caller receives."""
+
+_PENDING, _PUBLISHED = Status.PENDING.value, Status.PUBLISHED.value
+_DEBEZIUM = Kind.DEBEZIUM.value
+
+
+def require_transaction(topic: str) -> Database:
+    """Return the outbox's database, or raise ``NotInTransaction`` if it has no open transaction.
+
+    ``topic`` is used only in the error message. In async code, which never has a transaction, the
+    error is Django's ``SynchronousOnlyOperation`` instead.
+    """
+    database = database_for(outbox_alias())
+    if not database.is_in_transaction:
+        _refuse(database, topic)
+    return database
+
+
+@async_unsafe(
+    "enqueue cannot be called from async code, because Django's transactions are synchronous. Use"
+    " sync_to_async to call the function that opens transaction.atomic()."
+)
+def _refuse(database: Database, topic: str) -> NoReturn:
+    in_on_commit = _runs_commit_hooks(database.connection)
+    raise NotInTransaction(
+        topic, database.alias, in_on_commit=in_on_commit, atomic=database.atomic_name
+    )
+
+
+def _runs_commit_hooks(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the caller is an ``on_commit`` callback of this connection.
+
+    This inspects the stack, which is acceptable because it only runs before an error is raised.
+    Django has a flag for the same purpose, but the flag stays set after a callback has raised.
+    """
+    hooks = getattr(BaseDatabaseWrapper.run_and_clear_commit_hooks, "__code__", None)
+    return any(
+        frame.f_code is hooks and frame.f_locals.get("self") is connection
+        for frame, _ in traceback.walk_stack(None)
+    )
+
+
+def instance_of(
+    row: NewMessage, payload: Any, headers: dict[str, HeaderValue], alias: str
+) -> OutboxMessage:
+    """Build the model instance for a row, without the values that the database generates.
+
+    ``Model.__init__`` is bypassed, because it would take longer than everything else here. The
+    attributes are assigned one by one, so that Python shares their names between instances. That
+    needs a third of the memory of a separate dict for each instance.
+    """
+    message = OutboxMessage.__new__(OutboxMessage)
+    message._state = compat.loaded_state(alias)
+    message.message_id = row.message_id
+    message.topic = row.topic
+    message.schema_version = row.schema_version
+    message.aggregate_type = row.aggregate_type
+    message.aggregate_id = row.aggregate_id
+    message.sequence = row.sequence
+    message.payload = payload
+    message.headers = headers
+    message.correlation_id = row.correlation_id
+    message.causation_id = row.causation_id
+    message.size = row.size
+    message.status = _PUBLISHED if row.kind == _DEBEZIUM else _PENDING
+    message.attempts = 0
+    message.lease_token = None
+    message.lease_expires_at = None
+    message.leased_by = ""
+    message.published_at = None
+    message.last_error = message.last_cause = ""
+    message.requeued_at = message.replayed_at = None
+    message.unroutable_since = None
+    message.index_tag = row.index_tag
+    message.kind = row.kind
+    message.niceness = row.niceness
+    return message
+
+
+def insert(
+    database: Database,
+    row: NewMessage,
+    payload: Any,
+    headers: dict[str, HeaderValue],
+    key: Key | None = None,
+    expires_first: Callable[[OutboxMessage], bool] | None = None,
+) -> OutboxMessage:
+    """Write a row that is not an event, such as a Celery task, without validating it.
+
+    A transaction must be open. ``payload`` and ``headers`` are the decoded values of the row's JSON
+    texts, which receivers of ``message_enqueued`` need. If ``key`` is a ``Unique`` and a message
+    with that key is waiting, no row is written and the waiting message is returned. The waiting
+    message is replaced instead if ``expires_first`` returns True for it.
+    """
+    prepared = row, instance_of(row, payload, headers, database.alias)
+    return cast("OutboxMessage", store(database, prepared, "raise", key, expires_first))
+
+
+def store(
+    database: Database,
+    prepared: Prepared,
+    on_conflict: OnConflict,
+    key: Key | None,
+    expires_first: Callable[[OutboxMessage], bool] | None = None,
+) -> OutboxMessage | None:
+    """Write one message, send the ``message_enqueued`` signal, and return the saved message.
+
+    Nothing is written or sent in two cases. If a ``Unique`` key drops the message, return the
+    message that is waiting under that key. If ``on_conflict`` is ``"ignore"`` and the message id
+    exists, return None.
+    """
+    __traceback_hide__ = True
+    row, instance = prepared
+
+    def write(row: NewMessage) -> OutboxMessage | None:
+        return instance if store_many(database, [(row, instance)], on_conflict) else None
+
+    message = (
+        write(row) if key is None else write_with_key(database, row, key, write, expires_first)
+    )
+    if message is instance:
+        send_enqueued(database, [instance])
+    return message
+
+
+def store_many(
+    database: Database, prepared: Sequence[Prepared], on_conflict: OnConflict
+) -> list[OutboxMessage]:
+    """Write the messages without sending the signal, and return those that were not duplicates."""
+    inserted = database.insert_messages([row for row, _ in prepared])
+    written = []
+    captured = []
+    for row, message in prepared:
+        # If an id occurs twice, only its first event was written, so the id is removed here.
+        found = inserted.pop(row.message_id, None)
+        if found is not None:
+            message.id, message.available_at, message.created_at = found
+            written.append(message)
+            if row.kind == _DEBEZIUM:
+                message.published_at = message.created_at
+                captured.append(message.id)
+        elif on_conflict == "raise":
+            raise DuplicateMessageId(row.topic, row.message_id)
+    if captured:
+        database.capture(captured)
+    return written
+
+
+def send_enqueued(database: Database, written: list[OutboxMessage]) -> None:
+    """Send ``message_enqueued``, and raise ``EffectUndone`` if a receiver broke the transaction."""
+    # Most projects have no receivers, and checking the list is cheaper than sending the signal.
+    if not written or not message_enqueued.receivers:
+        return
+    answers = message_enqueued.send_robust(sender=OutboxMessage, messages=written)
+    # A failed statement in a receiver may have aborted the transaction. The commit would not raise.
+    database.refuse_undone(None)
+    failed = any(isinstance(answer, DatabaseError) for _receiver, answer in answers)
+    # After a deadlock, MySQL continues in a new transaction, which does not contain our rows.
+    if failed and not OutboxMessage.objects.using(database.alias).filter(pk=written[0].pk).exists():
+        raise EffectUndone(database.alias)
