@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from copy import deepcopy
 from functools import partial
 from typing import Any
@@ -49,12 +49,55 @@ from django_outbox.event_types.registry import UNSEALED_SECRETS, EventType, all_
 from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.exceptions import InvalidPayload
 from django_outbox.messages.routing import DJANGO_TASKS, DOCUMENT_PREFIXES
 
 #: The name of the payload field that holds the content of an e-mail or an incoming webhook.
 CONTENT = "content"
 
 _compact_json = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).encode
+
+
+def encrypt_payload(
+    event_type: EventType, payload: Any, message_id: UUID, using: str, *, fetches_key: bool
+) -> tuple[str, Subject | None]:
+    """Encrypt a new event's payload in place. Return its index tag and the person whose key it needs.
+
+    If ``fetches_key`` is false, a random key is used instead of that person's. The payload then has
+    its final size, but the caller must encrypt it again.
+    """
+    __traceback_hide__ = True
+    index_tag = tag_of(event_type, payload, using) if event_type.index_by else ""
+    subject = key = None
+    if event_type.subject is not None and (
+        index_tag or any(event_type.sensitive_fields.members(payload, Mark.SENSITIVE))
+    ):
+        if (subject := subject_in(event_type, payload)) is None:
+            reason = (
+                "has personal data, so the field that its event type names in subject= must hold an"
+                " integer or a text of at most 200 characters."
+            )
+            raise InvalidPayload(event_type.topic, "payload", reason)
+        if fetches_key:
+            [key] = keys_for([(subject, event_type.topic)], using)
+        else:
+            key = SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
+    if event_type.has_personal:
+        seal_members(event_type, payload, message_id, using, key)
+    return index_tag, subject
+
+
+def keys_for(events: Sequence[tuple[Subject, str]], using: str) -> Iterator[SubjectSecret]:
+    """Fetch the keys for these (person, topic) pairs at once, and yield them in the same order.
+
+    :raises SubjectErased: If the next person was erased.
+    """
+    __traceback_hide__ = True
+    keys = subject_keys.secrets_for_writing({subject for subject, _ in events}, using)
+    for subject, topic in events:
+        if (key := keys[subject]) is None:
+            raise subject_keys.erased_error(subject, topic)
+        yield key
 
 
 def seal_members(
@@ -86,11 +129,6 @@ def seal_members(
             pointer=member.pointer,
         )
         member.replace(wrap(token))
-
-
-def random_subject_key() -> SubjectSecret:
-    """Return a key of nobody, with which an encrypted payload has the same size as with a real one."""
-    return SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
 
 
 def subject_in(event_type: EventType, payload: Any) -> Subject | None:

@@ -267,9 +267,9 @@ def _batches(events: Iterable[Event], alias: str) -> Iterator[list[Prepared]]:
             raise
         size += prepared[0].size
         if batch and (len(batch) == ROWS_PER_STATEMENT or size > BYTES_PER_STATEMENT):
-            yield encrypt_again(batch, without_key)
+            yield encrypt_again(batch, without_key, alias)
             batch, without_key, size = [], {}, prepared[0].size
         if draft.subject is not None:
             without_key[len(batch)] = draft
         batch.append(prepared)
-    yield encrypt_again(batch, without_key)
+    yield encrypt_again(batch, without_key, alias)

@@ -8,9 +8,9 @@ every function that holds a payload sets ``__traceback_hide__``.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Mapping
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 from uuid import UUID
 
 from django_outbox.conf import outbox_settings
@@ -21,7 +21,6 @@ from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import EventType
-from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import (
     InvalidIdentifier,
     InvalidPayload,
@@ -62,9 +61,6 @@ from django_outbox.tenants import (
     sharing_tenant,
 )
 
-if TYPE_CHECKING:
-    from django_outbox.encryption.crypto import SubjectSecret
-
 try:
     from uuid import uuid7 as uuid7  # type: ignore[attr-defined,unused-ignore]
 except ImportError:
@@ -77,10 +73,6 @@ _PUBLISHED_AT_ONCE = (
     "Debezium publishes this topic immediately, so it cannot be delayed. Remove this argument, or set"
     " 'published_by': 'relay' in the topic's route."
 )
-_NO_SUBJECT = (
-    "has personal data, so the field that its event type names in subject= must hold an"
-    " integer or a text of at most 200 characters."
-)
 
 #: The JSON text of a payload contains this string if the payload has an encrypted field.
 _SEALED = f'"{WRAPPER}"'
@@ -92,15 +84,6 @@ class Draft:
     Call ``convert()``, ``validate()``, ``encrypt()`` and ``finish()``, in this order. The constructor
     and each of these steps raise a ``RefusedMessage`` for the first problem that they find.
     """
-
-    #: The payload as JSON text in plaintext, from ``convert()``.
-    text: str
-    #: A copy of the payload that is decoded from ``text``, from ``validate()``. Its dates are
-    #: strings, and encrypting it leaves the caller's data alone.
-    tree: Any = None
-    #: The results of ``encrypt()``. ``subject`` is the person whose key the event needs.
-    encrypted_text = index_tag = ""
-    subject: Subject | None = None
 
     def __init__(
         self,
@@ -162,6 +145,13 @@ class Draft:
         if causation_id:
             self.causation_id = identifier_of(topic, "causation_id", causation_id)
         self.event_type = event_type_of(topic, schema_version)
+        self.text = self.encrypted_text = self.index_tag = ""
+        self.tree: Any = None
+        """A copy of the payload that is decoded from ``text``, which is in plaintext. Its dates are
+        strings, and encrypting it leaves the caller's data alone.
+        """
+        self.subject: Subject | None = None
+        """The person whose key the event needs."""
 
     def convert(self) -> None:
         """Convert an instance of an event type to plain values, and the payload to JSON text."""
@@ -205,20 +195,12 @@ class Draft:
         kind = self.event_type
         if kind is None or not (kind.has_personal or kind.index_by or kind.subject):
             return
-        from django_outbox.event_types import sealing
+        from django_outbox.event_types.sealing import encrypt_payload
 
-        if kind.index_by:
-            self.index_tag = sealing.tag_of(kind, self.tree, self.alias)
-        key = None
-        if kind.subject is not None and (
-            self.index_tag or any(kind.sensitive_fields.members(self.tree, Mark.SENSITIVE))
-        ):
-            self.subject = sealing.subject_in(kind, self.tree)
-            if self.subject is None:
-                raise InvalidPayload(self.topic, "payload", _NO_SUBJECT)
-            [key] = keys_for([self]) if fetches_key else [sealing.random_subject_key()]
+        self.index_tag, self.subject = encrypt_payload(
+            kind, self.tree, self.message_id, self.alias, fetches_key=fetches_key
+        )
         if kind.has_personal:
-            sealing.seal_members(kind, self.tree, self.message_id, self.alias, key)
             # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
             self.payload, self.encrypted_text = self.tree, write_json(self.tree)
 
@@ -250,20 +232,7 @@ class Draft:
         return row, instance_of(row, self.payload, self.headers, self.alias)
 
 
-def keys_for(drafts: Collection[Draft]) -> Iterator[SubjectSecret]:
-    """Fetch the keys of the persons whom the events are about at once, and yield each event's key."""
-    __traceback_hide__ = True
-    from django_outbox.encryption.subjects import keys as subject_keys
-
-    wanted = [(each.subject, each.topic) for each in drafts if each.subject is not None]
-    keys = subject_keys.secrets_for_writing({each for each, _ in wanted}, next(iter(drafts)).alias)
-    for subject, topic in wanted:
-        if (key := keys[subject]) is None:
-            raise subject_keys.erased_error(subject, topic)
-        yield key
-
-
-def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft]) -> list[Prepared]:
+def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft], alias: str) -> list[Prepared]:
     """Encrypt the events of a batch that have a random key with their real keys, and return the batch.
 
     ``drafts`` has these events by their position in the batch.
@@ -271,12 +240,13 @@ def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft]) -> list[Pr
     __traceback_hide__ = True
     if not drafts:
         return batch
-    from django_outbox.event_types.sealing import seal_members
+    from django_outbox.event_types.sealing import keys_for, seal_members
 
-    for (position, draft), key in zip(drafts.items(), keys_for(drafts.values()), strict=True):
+    wanted = [(each.subject, each.topic) for each in drafts.values() if each.subject is not None]
+    for (position, draft), key in zip(drafts.items(), keys_for(wanted, alias), strict=True):
         row, message = batch[position]
         message.payload, event_type = json.loads(draft.text), cast("EventType", draft.event_type)
-        seal_members(event_type, message.payload, row.message_id, draft.alias, key)
+        seal_members(event_type, message.payload, row.message_id, alias, key)
         batch[position] = row._replace(payload=write_json(message.payload)), message
     return batch
 
