@@ -3,11 +3,10 @@
 ::
 
     enqueue -> scheduled -> ready -> in flight -> published -> ready (replay)
-                            ^  ^        |-------> retrying -> in flight
-                            |  |        |-------> dead -> ready (requeue)
-                            |  |--------|-------> discarded (expired)
-                            v   release
-                           paused
+                         ^ |        |-------> ready (release)
+                         | v        |-------> retrying -> in flight
+                        paused      |-------> dead -> ready (requeue)
+                                    '-------> discarded (expired)
 
 All states except published, dead and discarded have the status ``pending``. They differ in their
 due time, attempts and lease, and ``OutboxMessageQuerySet`` has a filter for each. These changes are
@@ -289,8 +288,8 @@ def requeue(rows: Any) -> int:
     # Relays claim the messages with the earliest due time first. Setting the due time to the
     # creation time puts a message ahead of the later messages of its aggregate.
     due = Case(When(aggregate_id="", then=DatabaseNow()), default=F("created_at"))
-    changed += rows.dead().update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
-    return changed
+    dead: QuerySet[Any] = rows.dead()
+    return changed + dead.update(**_PENDING_AGAIN, available_at=due, requeued_at=DatabaseNow())
 
 
 def discard(rows: Any, line: str) -> int:
