@@ -64,6 +64,8 @@ class Cause(StrEnum):
     """The handler was interrupted because it ran for too long."""
     STOPPED = auto()
     """An operator stopped the handler."""
+    EXPIRED = auto()
+    """A Django task had not started by its deadline."""
     MALFORMED = auto()
     """The message cannot be parsed."""
     INVALID = auto()

@@ -302,6 +302,10 @@ class HandlerStopped(OutboxError):
     message_ids: frozenset[object] = frozenset()
 
 
+class TaskExpired(OutboxError):
+    """The error in the result of a Django task that had not started by its deadline. It is not raised."""
+
+
 class StopRefused(OutboxError):
     """``stop()`` has changed nothing, for example because the message is not on the database transport."""
 

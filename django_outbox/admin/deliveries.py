@@ -56,7 +56,9 @@ _MEANINGS: Final = {
     "paused": _("These messages wait until a pause ends."),
     "dead": _("These messages will not be tried again unless you retry them. Fix the cause first."),
     "handled": _("These are the messages that were handled most recently."),
-    "discarded": _("These messages were discarded, stopped or cancelled, and will not be handled."),
+    "discarded": _(
+        "These messages were discarded, stopped or cancelled, or have expired. They will not be handled."
+    ),
 }
 #: The heading of the column with times, and the column of ``Delivery`` that it shows.
 _TIMES: Final = {

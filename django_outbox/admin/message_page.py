@@ -184,6 +184,8 @@ _OF_A_TASK = {
     Progress.DEAD: gettext_lazy("The task has failed, and will not be retried automatically."),
     Progress.REQUEUED: gettext_lazy("The task has failed, and an operator has requeued it."),
     Progress.STOPPED: gettext_lazy("An operator has stopped the task."),
+    Progress.EXPIRED: gettext_lazy("The task has expired, because it did not start in time."),
+    Progress.BLOCKED: gettext_lazy("The task waits for another task with the same lock."),
     Progress.DISCARDED: gettext_lazy("The task will not run again."),
 }
 

@@ -46,6 +46,8 @@ class Processed(Enum):
     """The handler tried to store data for an erased person. The message is recorded as processed,
     and the handler's changes were rolled back unless the consumer has ``mode="seen"``.
     """
+    EXPIRED = auto()
+    """A Django task was not run, because it had not started by its deadline."""
 
 
 class Failure(Enum):

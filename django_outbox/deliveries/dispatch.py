@@ -388,7 +388,8 @@ class Dispatcher:
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += SLICE / 100
         heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
-        if heads and len(claimed) < rows:
+        # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
+        if heads and len(claimed) < rows and lane.name != TASK_CONSUMER:
             size -= sum(len(each.message.body) for each in claimed if each.message)
             if size > 0:
                 more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)

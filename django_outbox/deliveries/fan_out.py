@@ -60,7 +60,8 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
     routes = outbox_settings().routes
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
-        route = routes.route_for(message.topic)
+        # The aggregate of a task is its lock, to which the route's options do not apply.
+        route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
         columns = (
             message.id,

@@ -4,7 +4,7 @@
 
     blocked -> due -> claimed -> started -> done
                 ^        |          |-----> retrying or postponed -> due
-                |        |          |-----> discarded (stop)
+                |        |          |-----> discarded (stop, deadline)
                 |--------'          '-----> dead -> due (requeue)
 
 Workers, relays that forward and webhook senders choose what to claim next, but only this module
@@ -525,6 +525,14 @@ class Lifecycle(DeliveryTable):
         return self._settle(
             _END, delivery, attempts, storable_text(reason), str(cause), status.value
         )
+
+    def expire(self, delivery: ClaimedDelivery, reason: str) -> None:
+        """Discard a started delivery whose task was not run, because it had missed its deadline.
+
+        The mark of the start is removed, and no attempt is counted.
+        """
+        params = (False, False, 0, reason, Cause.EXPIRED.value, DeliveryStatus.DISCARDED.value)
+        self.database.retrying(lambda: self._change(_END, [delivery], *params))
 
     def _settle(self, sql: str, delivery: ClaimedDelivery, *params: Any) -> bool:
         params = (*_keeps_mark(delivery), *params)

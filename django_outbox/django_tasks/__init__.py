@@ -16,7 +16,7 @@ from django_outbox.django_tasks.compat import (
     framework_of,
     framework_of_backend,
 )
-from django_outbox.django_tasks.options import marks_of, task_options
+from django_outbox.django_tasks.options import marks_of, task_options, with_expiry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, fitting_topic
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 else:
     BaseTaskBackend = default_framework().backend_class
 
-__all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic", "task_options"]
+__all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic", "task_options", "with_expiry"]
 
 #: The publishers that use no broker, including the one that replaces them in tests.
 _NO_BROKER = (
@@ -67,6 +67,7 @@ class OutboxBackend(BaseTaskBackend):
     Use it with ``TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}``.
     The option ``SEAL`` encrypts arguments and return values in the database and on the broker.
     ``TASK_OPTIONS`` sets the arguments of ``task_options()`` for tasks that other apps declare.
+    ``LOCK_SECRET`` is the key with which the names of locks are hashed.
     """
 
     supports_defer = True

@@ -3,13 +3,15 @@
 from __future__ import annotations
 
 from contextlib import nullcontext
+from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.django_tasks.compat import (
     framework_of,
 )
-from django_outbox.django_tasks.options import options_for
+from django_outbox.django_tasks.locks import lock_aggregate
+from django_outbox.django_tasks.options import options_for, start_options
 from django_outbox.django_tasks.results import build_result, import_task, sealed
 from django_outbox.exceptions import (
     InvalidKey,
@@ -55,6 +57,10 @@ def enqueue_task(
     refuse_oversized(topic, [args, kwargs])
     framework = framework_of(task)
     arguments = framework.normalize_json({"args": args, "kwargs": kwargs})
+    options, aggregate = start_options(task, backend.alias), None
+    if lock := options.get("lock"):
+        given = arguments["args"], arguments["kwargs"]
+        aggregate = lock_aggregate(lock, task, backend, topic, *given)
     database = database_for(outbox_alias())
     with nullcontext() if database.is_in_transaction else database.atomic():
         if seal:
@@ -69,10 +75,14 @@ def enqueue_task(
         }
         if attempts := options_for(task, task.module_path, backend.alias).attempts:
             payload["max_attempts"] = attempts
+        if expires := options.get("expires"):
+            is_relative = isinstance(expires, timedelta)
+            payload["expires"] = expires.total_seconds() if is_relative else expires.isoformat()
         import_task(payload)  # Fail now if a worker would be unable to import the task.
         message = enqueue(
             topic,
             payload,
+            aggregate=aggregate,
             message_id=given_id,
             available_at=task.run_after,
             key=key,

@@ -1,6 +1,7 @@
-"""The attempts, retry delays and time limit of one task, from its decorator and from the settings.
+"""The options of one task, from its decorator and from the settings.
 
-Workers read them from their own code and settings, so a change also applies to waiting tasks.
+Workers read the options for attempts from their own code and settings, so a change also applies to
+waiting tasks. The lock and the deadline are read when a task is enqueued.
 """
 
 from __future__ import annotations
@@ -8,7 +9,8 @@ from __future__ import annotations
 import difflib
 import sys
 from collections.abc import Callable, Iterator, Mapping
-from datetime import timedelta
+from dataclasses import field, fields, make_dataclass
+from datetime import UTC, datetime, timedelta
 from functools import cache
 from typing import Any, Final, TypeVar
 
@@ -20,13 +22,16 @@ from django_outbox.conf import OPTIONS_BY_TASK, task_backends
 from django_outbox.consumers.options import AttemptOptions, Exceptions
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.django_tasks.compat import is_task
+from django_outbox.django_tasks.locks import Lock, check_lock
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
 
 T = TypeVar("T")
 
 _ATTRIBUTE: Final = "django_outbox_options"
-_NAMES: Final = ("max_attempts", "retry", "timeout", "retry_on", "fail_on")
+_START_NAMES: Final = ("lock", "expires")
+_NAMES: Final = ("max_attempts", "retry", "timeout", "retry_on", "fail_on", *_START_NAMES)
+_START_ATTRIBUTE: Final = "django_outbox_start_options"
 _NONE: Final = AttemptOptions()
 _EXAMPLE: Final = 'For example: {"shop.tasks.charge": {"max_attempts": 3, "timeout": 30}}.'
 
@@ -38,10 +43,12 @@ def task_options(
     timeout: float | timedelta | None = None,
     retry_on: Exceptions | None = None,
     fail_on: Exceptions | None = None,
+    lock: Lock | None = None,
+    expires: float | timedelta | None = None,
 ) -> Callable[[T], T]:
-    """Give a Django task its own attempts, retry delays and time limit.
+    """Give a Django task its own attempts, retry delays, time limit, lock or deadline.
 
-    Put this decorator below ``@task``. The options mean the same as those of ``@consumer``. Backends
+    Put this decorator below ``@task``. The options that ``@consumer`` has too mean the same. Backends
     other than ``OutboxBackend`` ignore them.
 
     :param max_attempts: How many times the task is tried before it fails, from 1 to 32,000. The
@@ -54,20 +61,105 @@ def task_options(
         the task fail at once. Outages, crashes and time limits are still retried.
     :param fail_on: The exceptions that make the task fail at once. If both options name a base class
         of an exception, the nearer one decides.
+    :param lock: A name. Tasks whose locks have the same name run one at a time, even if they are
+        different functions. The name can contain parameters of the task, as in
+        ``"account:{account_id}"``. You can also pass a function that takes the task's arguments, and
+        returns a name, or None for no lock. A lock needs the database transport.
+    :param expires: How long the task may wait once it is due, in seconds or as a ``timedelta``. If it
+        has not started by then, it is not run. Use ``with_expiry()`` for a single call.
     :returns: A decorator that returns the same function.
     :raises ImproperlyConfiguredOutbox: An option is invalid.
     """
     try:
         options = AttemptOptions.read(max_attempts, retry, timeout, retry_on, fail_on)
+        start = _read_start({"lock": lock, "expires": expires})
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@task_options: {error}") from None
 
     def decorate(function: T) -> T:
         marks = marks_of(function)
         marks[_ATTRIBUTE] = options.over(marks.get(_ATTRIBUTE, _NONE))
+        marks[_START_ATTRIBUTE] = marks.get(_START_ATTRIBUTE, {}) | start
+        if problem := _lock_problem(lock, function):
+            raise ImproperlyConfiguredOutbox(f"@task_options: {problem}")
         return function
 
     return decorate
+
+
+def with_expiry(task: T, expires: float | timedelta | datetime) -> T:
+    """Return a copy of a Django task that is not run unless it starts by a deadline.
+
+    Use the copy like the result of ``task.using(…)``. Its deadline replaces the task's option
+    ``expires``. Backends other than ``OutboxBackend`` ignore it.
+
+    :param task: The task.
+    :param expires: An aware datetime, or how long the task may wait once it is due, in seconds or
+        as a ``timedelta``.
+    :returns: The copy.
+    :raises TypeError: ``task`` is not a task.
+    :raises ValueError: ``expires`` is invalid.
+    """
+    if not is_task(task):
+        raise TypeError(f"with_expiry() takes a task, not {type(task).__name__}.")
+    if not isinstance(expires, datetime):
+        expires = _lifetime(expires)
+    elif expires.utcoffset() is None:
+        raise ValueError("expires is a datetime without a time zone. Pass an aware datetime.")
+    else:
+        expires = expires.astimezone(UTC)
+    values = {each.name: getattr(task, each.name) for each in fields(task) if each.init}
+    copy: T = _expiring(type(task))(**values | {"outbox_expires": expires})
+    return copy
+
+
+@cache
+def _expiring(task_class: Any) -> Any:
+    """Return a subclass with a field for the deadline, which ``using()`` therefore preserves."""
+    if hasattr(task_class, "outbox_expires"):
+        return task_class
+    added = [("outbox_expires", Any, field(default=None, kw_only=True))]
+    is_frozen = task_class.__dataclass_params__.frozen
+    return make_dataclass(task_class.__name__, added, bases=(task_class,), frozen=is_frozen)
+
+
+def start_options(task: Any, backend: str) -> dict[str, Any]:
+    """Return the ``lock`` and ``expires`` of a task that is being enqueued, if it has them."""
+    _, configured = _configured().get((backend, task.module_path), (None, {}))
+    options: dict[str, Any] = marks_of(task).get(_START_ATTRIBUTE, {}) | configured
+    if expires := getattr(task, "outbox_expires", None):
+        options["expires"] = expires
+    return options
+
+
+def _read_start(written: Mapping[str, Any]) -> dict[str, Any]:
+    options = {name: written[name] for name in _START_NAMES if written.get(name) is not None}
+    check_lock(options.get("lock"))
+    if "expires" in options:
+        options["expires"] = _lifetime(options["expires"])
+    return options
+
+
+def _lifetime(value: object) -> timedelta:
+    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    if (
+        isinstance(seconds, bool)
+        or not isinstance(seconds, int | float)
+        or not 1e-6 <= seconds < 1e9
+    ):
+        raise ValueError(
+            f"expires must be a number of seconds above 0 or a timedelta, but it is {value!r}. For"
+            " a fixed time, pass a datetime to with_expiry()."
+        )
+    return timedelta(seconds=seconds)
+
+
+def _lock_problem(lock: object, task: Any) -> str:
+    try:
+        check_lock(lock, task.func if is_task(task) else task)
+    except ValueError as error:
+        return str(error)
+    return ""
 
 
 def marks_of(function: object) -> dict[str, Any]:
@@ -99,12 +191,12 @@ def options_of_message(message: Message) -> AttemptOptions:
 
 
 def _overridden(declared: AttemptOptions, path: str, backend: str) -> AttemptOptions:
-    configured = _configured().get((backend, path))
+    configured, _ = _configured().get((backend, path), (None, None))
     return configured.over(declared) if configured else declared
 
 
 @cache
-def _configured() -> dict[tuple[str, str], AttemptOptions]:
+def _configured() -> dict[tuple[str, str], tuple[AttemptOptions, dict[str, Any]]]:
     """Return the valid options in the settings, by backend alias and import path."""
     found = {}
     for alias, path, written in _entries():
@@ -125,8 +217,9 @@ def setting_problems() -> Iterator[tuple[str, str]]:
     """Yield a (problem, hint) pair for each invalid entry of ``TASK_OPTIONS``. This imports the tasks."""
     for alias, path, written in _entries():
         where = f"TASKS[{alias!r}]['OPTIONS'][{OPTIONS_BY_TASK!r}][{path!r}]"
+        lock = None
         try:
-            _read(written)
+            lock = _read(written)[1].get("lock")
         except ValueError as error:
             yield f"{where}: {error}", _EXAMPLE
         try:
@@ -138,6 +231,8 @@ def setting_problems() -> Iterator[tuple[str, str]]:
             yield f"{where} is not a task.", "Name a function that is decorated with @task."
         elif task.module_path != path:
             yield f"{where} is not where the task is defined.", f"Use {task.module_path!r}."
+        elif problem := _lock_problem(lock, task):
+            yield f"{where}: {problem}", 'For example: {"lock": "account:{account_id}"}.'
 
 
 def _entries() -> Iterator[tuple[str, str, object]]:
@@ -147,11 +242,12 @@ def _entries() -> Iterator[tuple[str, str, object]]:
             yield from ((alias, path, written) for path, written in by_task.items())
 
 
-def _read(written: object) -> AttemptOptions:
+def _read(written: object) -> tuple[AttemptOptions, dict[str, Any]]:
     if not isinstance(written, Mapping):
         raise ValueError(f"the options must be a dict, but their type is {type(written).__name__}.")
     for name in written:
         if name not in _NAMES:
             known = difflib.get_close_matches(str(name).lower(), _NAMES, n=1) or _NAMES
             raise ValueError(f"{name!r} is not an option. Use {' or '.join(map(repr, known))}.")
-    return AttemptOptions.read(**written)
+    attempts = {name: value for name, value in written.items() if name not in _START_NAMES}
+    return AttemptOptions.read(**attempts), _read_start(written)

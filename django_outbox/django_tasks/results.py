@@ -115,13 +115,14 @@ def build_result(
     arguments = opened(payload["arguments"], topic, message_id, "arguments")
     task = import_task(payload)
     framework = framework_of(task)
+    attempted = None if run and run.expired_at and run.status == FAILED else run
     result = framework.result(
         task=task,
         id=str(message_id),
         status=status,
         enqueued_at=enqueued_at,
-        started_at=run.started_at if run else None,
-        last_attempted_at=run.last_attempted_at if run else None,
+        started_at=attempted.started_at if attempted else None,
+        last_attempted_at=attempted.last_attempted_at if attempted else None,
         finished_at=run.finished_at if run else None,
         args=arguments["args"],
         kwargs=arguments["kwargs"],
@@ -179,7 +180,7 @@ def opened(value: Any, topic: str, message_id: UUID, name: str) -> Any:
     )
 
 
-def error_entry(reason: str) -> dict[str, str]:
+def error_entry(reason: str, kind: type[Exception] = OutboxError) -> dict[str, str]:
     """Return an ``errors`` entry for a task that failed without raising an exception."""
-    path = f"{OutboxError.__module__}.{OutboxError.__qualname__}"
+    path = f"{kind.__module__}.{kind.__qualname__}"
     return {"exception_class_path": path, "traceback": f"{path}: {reason}\n"}

@@ -67,6 +67,7 @@ from django_outbox.django_tasks.deliveries import (
     first_run,
     store_success,
 )
+from django_outbox.django_tasks.expiring import expire_if_late
 from django_outbox.django_tasks.options import options_of_message
 from django_outbox.django_tasks.results import build_result, error_entry, runs_alias, sealed
 from django_outbox.encryption.conf import keyring
@@ -131,11 +132,14 @@ def run_task(message: Message) -> Processed:
     """Run the Django task that the message names, and store its result in its ``TaskRun`` row.
 
     Return ``HANDLED``, or ``DUPLICATE`` if the task has already been processed, or ``ERASED`` if it
-    tried to store data for an erased person. Any other exception from the task is stored and
+    tried to store data for an erased person, or ``EXPIRED`` if it has missed its deadline.
+    Any other exception from the task is stored and
     re-raised.
     """
     __traceback_hide__ = True
     delivery, call = running_delivery(message), None
+    if expire_if_late(message, delivery):
+        return Processed.EXPIRED
     if delivery is not None:
         # A call is used only once, because the task may change its arguments.
         call, delivery.prepared = delivery.prepared, None

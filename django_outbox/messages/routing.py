@@ -327,8 +327,14 @@ class Routes:
         return self._select([route.ordering is ordering for route in self.routes])
 
     def topics_blocked_by_dead(self) -> TopicSelection:
-        """Return the topics whose dead messages block the later messages of their aggregate."""
-        return self._select([route.on_dead is OnDead.BLOCK for route in self.routes])
+        """Return the topics whose dead messages block the later messages of their aggregate.
+
+        Django tasks are never among them, because the aggregate of a task is its lock.
+        """
+        blocking = self._select([route.on_dead is OnDead.BLOCK for route in self.routes])
+        if blocking.is_nothing:
+            return blocking
+        return TopicSelection(((f"{DJANGO_TASKS}.#", False), *blocking.rules), default=False)
 
     def topics_of(self, publishers: Sequence[str]) -> TopicSelection:
         """Return the topics that are routed to one of these publishers."""

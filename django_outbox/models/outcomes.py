@@ -77,6 +77,8 @@ class TaskRun(models.Model):
     started_at = models.DateTimeField(_("started at"))
     last_attempted_at = models.DateTimeField(_("last attempted at"), db_index=True)
     finished_at = models.DateTimeField(_("finished at"), null=True)
+    # Set if the task was not run because of its deadline. The other times then have the same value.
+    expired_at = models.DateTimeField(_("expired at"), null=True)
     worker_ids = models.JSONField(_("workers"), default=list)
     errors = models.JSONField(_("errors"), default=list)
     return_value = ExactJSONField(_("return value"), null=True)

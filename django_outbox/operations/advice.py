@@ -85,6 +85,10 @@ _ADVICE: dict[str, Promise] = {
         " raise its time limit, then requeue any dead messages."
     ),
     Cause.STOPPED: _("An operator stopped the handler. The audit log says who did it, and why."),
+    Cause.EXPIRED: _(
+        "The task had not started by its deadline, so it was not run. If it is still needed, enqueue it"
+        " again."
+    ),
     Cause.MALFORMED: _(
         "The message is not a valid event, so no consumer can read it. Fix the program that sent it, and"
         " discard the message."

@@ -27,7 +27,7 @@ from django.utils.crypto import salted_hmac
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, lifecycle, outbox_alias
 from django_outbox.databases.base import NewMessage
-from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.databases.parking import is_parked, is_parked_time
 from django_outbox.deliveries.destinations import misses_a_subscriber
 from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED
@@ -41,7 +41,8 @@ from django_outbox.keys import (
     Unique,
     check_key_name,
 )
-from django_outbox.messages.routing import Kind, Ordering
+from django_outbox.messages.deadlines import expires_before
+from django_outbox.messages.routing import DJANGO_TASKS, Kind, Ordering
 from django_outbox.models import MessageKey, OutboxMessage, Status
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
@@ -194,7 +195,7 @@ def write_with_key(
         waiting = _messages(database).select_for_update().get(pk=waiting.pk)
         if _is_of_other_tenant(waiting):
             outcome, waiting = KeyOutcome.NEW, None
-        elif expires_first and expires_first(waiting):
+        elif expires_first(waiting) if expires_first else _task_expires_first(waiting, row, stored):
             outcome, row = KeyOutcome.REPLACED, _due_no_later(database, row, stored, waiting)
         elif misses_a_subscriber(waiting, database.alias):
             # That subscriber would otherwise get neither message.
@@ -212,6 +213,14 @@ def write_with_key(
         stored.save(using=database.alias, update_fields=["message_id", "waiting_since"])
     message.key_outcome = outcome
     return message
+
+
+def _task_expires_first(waiting: OutboxMessage, row: NewMessage, stored: MessageKey) -> bool:
+    """Return whether ``waiting`` is a Django task whose deadline is earlier than that of ``row``."""
+    if not waiting.topic.startswith(f"{DJANGO_TASKS}."):
+        return False
+    enqueued_at, now = as_utc(waiting.created_at), as_utc(stored.used_at)
+    return expires_before(waiting.payload, enqueued_at, json.loads(row.payload), now)
 
 
 def _is_of_other_tenant(message: OutboxMessage) -> bool:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import fields
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 from uuid import UUID
@@ -28,16 +28,19 @@ from django_outbox.producer import Event, enqueue
 from django_outbox.schedules.registry import DeclaredSchedule
 
 
-def prepare(declared: DeclaredSchedule, scheduled_for: datetime) -> Callable[[], UUID | None]:
+def prepare(
+    declared: DeclaredSchedule, scheduled_for: datetime, *, may_be_late: bool = True
+) -> Callable[[], UUID | None]:
     """Build an occurrence for the active tenant, and return a function that enqueues it.
 
     That function needs a transaction, and returns the message id. The project's code that builds an
-    event runs before, so that it holds no lock.
+    event runs before, so that it holds no lock. A task's relative deadline counts from
+    ``scheduled_for``, or from now if ``may_be_late`` is false.
     """
     __traceback_hide__ = True
     headers = {SCHEDULE_HEADER: declared.name, SCHEDULED_FOR_HEADER: scheduled_for.isoformat()}
     if declared.task is not None:
-        return partial(_enqueue_task, declared, scheduled_for, headers)
+        return partial(_enqueue_task, declared, scheduled_for, headers, may_be_late)
     event = as_event(declared.event(scheduled_for) if is_built(declared) else declared.event)
     arguments = {each.name: getattr(event, each.name) for each in fields(event)}
     arguments["headers"] = {**(event.headers or {}), **headers}
@@ -61,13 +64,18 @@ def as_event(given: Any) -> Event:
 
 
 def _enqueue_task(
-    declared: DeclaredSchedule, scheduled_for: datetime, headers: dict[str, str]
+    declared: DeclaredSchedule, scheduled_for: datetime, headers: dict[str, str], may_be_late: bool
 ) -> UUID | None:
     __traceback_hide__ = True
-    from django_outbox.django_tasks import OutboxBackend  # Only some projects can import it.
+    # Only some projects can import these.
+    from django_outbox.django_tasks import OutboxBackend
+    from django_outbox.django_tasks.options import start_options, with_expiry
 
     task, backend = declared.task, declared.task.get_backend()
     if isinstance(backend, OutboxBackend):
+        expires = start_options(task, backend.alias).get("expires")
+        if may_be_late and isinstance(expires, timedelta):
+            task = with_expiry(task, scheduled_for + expires)
         keyed: Any = backend._enqueue(task, declared.args, dict(declared.kwargs), None, headers)
         return UUID(keyed.result.id)
     # Django's immediate and dummy backends, which tests use, write no message.

@@ -275,7 +275,8 @@ class Outbox:
     def run_schedule(self, name: str, scheduled_for: datetime | None = None) -> list[Message]:
         """Enqueue one occurrence of a schedule for the active tenant, and then call ``drain()``.
 
-        The schedule's timing, its pause and ``skip_if_unfinished`` are ignored.
+        The schedule's timing, its pause and ``skip_if_unfinished`` are ignored, and a task's
+        deadline counts from now.
 
         :param name: The name of the schedule.
         :param scheduled_for: The aware datetime that the task or handler sees. The default is
@@ -292,7 +293,9 @@ class Outbox:
         ):
             raise ValueError("scheduled_for must be a datetime with a time zone.")
         alias = self._rows().db
-        write = prepare(declared, (scheduled_for or timezone.now()).astimezone(UTC))
+        write = prepare(
+            declared, (scheduled_for or timezone.now()).astimezone(UTC), may_be_late=False
+        )
         with database_for(alias).atomic():
             write()
         return self.drain()

@@ -77,6 +77,7 @@ class Progress(TextChoices):
     REQUEUED = "requeued", _("requeued")
     DISCARDED = "discarded", _("discarded")
     STOPPED = "stopped", _("stopped")
+    EXPIRED = "expired", _("expired")
     UNSENT = "unsent", _("not sent")
     UNKNOWN = "unknown", _("unknown")
 
@@ -187,8 +188,8 @@ def _of_delivery(delivery: Any) -> Receiver:
             progress = done.get(destination.kind, Progress.DELIVERED)
         case State.STARTED:
             progress = Progress.RUNNING
-        case State.DISCARDED if delivery.last_cause == Cause.STOPPED:
-            progress = Progress.STOPPED
+        case State.DISCARDED if delivery.last_cause in (Cause.STOPPED, Cause.EXPIRED):
+            progress = Progress(delivery.last_cause)
         case State.BLOCKED | State.PAUSED | State.DEAD | State.DISCARDED as state:
             progress = Progress(state)
         case _:
@@ -327,6 +328,8 @@ def _with_run(found: Receiver, run: TaskRun) -> Receiver:
         found = replace(found, running_time=_between(run.last_attempted_at, run.finished_at))
     if run.status == "SUCCESSFUL":
         return replace(found, progress=Progress.HANDLED, at=run.finished_at, due_at=None)
+    if run.status == "FAILED" and run.expired_at:
+        return replace(found, progress=Progress.EXPIRED, at=run.expired_at, due_at=None)
     if run.status == "FAILED" and found.progress in (Progress.HANDLED, Progress.UNKNOWN):
         reason = run.errors[-1].get("exception_class_path", "") if run.errors else ""
         return replace(found, progress=Progress.DEAD, at=run.finished_at, reason=reason)
