@@ -17,22 +17,19 @@ jobs:
   all:
     runs-on: ubuntu-latest
     timeout-minutes: 120
-    # .ci/services installs and starts its servers on Debian, as root.
+    # .ci/run installs its programs and starts its servers on Debian, as root.
     container:
-      image: python:3.13-bookworm
+      image: debian:bookworm-slim
       options: --init --shm-size=1g
     steps:
+      # Without git, the checkout would have no history.
+      - name: Install Python, pip and git
+        run: |
+          apt-get update -qq
+          apt-get install -qqy --no-install-recommends python3 python3-pip git
+          git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@v5
         with:
           fetch-depth: 0 # The upgrade test needs the previous release.
           persist-credentials: false
-      - uses: mamba-org/setup-micromamba@v2
-        with:
-          micromamba-binary-path: /usr/local/bin/micromamba
-          init-shell: none
-      - name: Install uv and the other versions of Python
-        run: |
-          git config --global --add safe.directory "$GITHUB_WORKSPACE"
-          pip install uv
-          uv python install 3.11 3.12
       - run: .ci/run
