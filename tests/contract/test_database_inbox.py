@@ -6,6 +6,7 @@ import threading
 from collections.abc import Sequence
 from concurrent.futures import Future
 from contextlib import suppress
+from functools import partial
 from uuid import UUID, uuid4
 
 import pytest
@@ -131,10 +132,18 @@ class First:
                 raise LookupError
 
 
+def insert_patiently(database: Database, message_id: UUID, tries: list[None]) -> set[UUID]:
+    """Insert with a lock timeout that a busy machine does not reach, and note each try."""
+
+    def work() -> set[UUID]:
+        tries.append(None)
+        with database.atomic():
+            return database.insert_new("ledger", [row(message_id)], max_wait=LONG)
+
+    return database.retrying(work)
+
+
 def somebody_waits(vendor: str, many: int) -> bool:
-    if vendor == "mongodb":  # it refuses them, and they try again
-        status = connection.database.client.admin.command("serverStatus")
-        return int(status["transactions"]["totalAborted"]) >= 10 * many
     with connection.cursor() as cursor:
         if vendor == "postgresql":
             cursor.execute(
@@ -169,9 +178,13 @@ def test_concurrent_duplicates_wait_for_the_first(
         running.result(LONG)
         others = [elsewhere(lambda: insert(database, message_id)) for _ in range(waiting)]
     else:
-        others = [elsewhere(lambda: insert(database, message_id)) for _ in range(waiting)]
-        # InnoDB renews what it shows only when nobody has asked for a tenth of a second.
-        wait_until(lambda: somebody_waits(database.vendor, waiting), "they wait", every=0.2)
+        tries: list[list[None]] = [[] for _ in range(waiting)]
+        others = [elsewhere(partial(insert_patiently, database, message_id, t)) for t in tries]
+        if database.vendor == "mongodb":  # It refuses them instead of letting them wait.
+            wait_until(lambda: all(len(each) > 1 for each in tries), "each has tried again")
+        else:
+            # InnoDB renews what it shows only when nobody has asked for a tenth of a second.
+            wait_until(lambda: somebody_waits(database.vendor, waiting), "they wait", every=0.2)
         assert not any(other.done() for other in others)
         first.commit = commits
         first.end.set()

@@ -87,7 +87,10 @@ def test_an_event_takes_effect_once_and_a_stopped_worker_leaves_nothing_behind(
 def test_a_task_that_raises_is_tried_again_and_in_the_end_dead_lettered(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
-    passing, failing = order(do="raise", until=3, name="Ada"), order(do="raise", name="Ada")
+    passing, failing = (
+        order(do="raise", until=3, name="Lovelace"),
+        order(do="raise", name="Lovelace"),
+    )
     good = order()
     worker = start(workers, plant)
     for message in (failing, passing, good):
@@ -98,12 +101,12 @@ def test_a_task_that_raises_is_tried_again_and_in_the_end_dead_lettered(
     assert attempts(workers, passing) == attempts(workers, failing) == [1, 2, 3]
     [(dead, body)] = plant.dead_letters()
     assert dead.headers["id"] == str(failing.id)
-    assert json.loads(body)[0][0]["data"]["name"] == "Ada"
+    assert json.loads(body)[0][0]["data"]["name"] == "Lovelace"
     assert reason_of(dead) == "ValueError, attempt 3 of 3"
     assert dead.headers["argsrepr"] == ARGS_REPR
     assert dead.headers["x-outbox-queue"] == plant.queue
     worker.wait_for_line(f"'{failing.id}' will not be retried: ValueError, attempt 3 of 3")
-    assert "Ada" not in worker.text
+    assert "Lovelace" not in worker.text
     assert booked(passing) == booked(good) == 1
     assert booked(failing) == 0
     assert ProcessedMessage.objects.count() == 2
@@ -175,13 +178,13 @@ def test_a_retry_that_the_broker_does_not_take_is_put_back_and_tells_no_values(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
     plant.broker.channel.queue_delete(f"{plant.queue}.retry.1s")
-    failing = order(do="raise", name="Ada")
+    failing = order(do="raise", name="Lovelace")
     worker = start(workers, plant)
     plant.call(failing, "ledger.autoretry")
     worker.wait_for_line("sent again: amqp.exceptions.ChannelError")
     workers.diary.wait_for("handling", failing.id, times=2)
     worker.stop()
-    assert "Ada" not in worker.text
+    assert "Lovelace" not in worker.text
 
 
 def test_a_message_that_waits_shows_nothing_of_its_payload_in_its_headers(
@@ -193,13 +196,13 @@ def test_a_message_that_waits_shows_nothing_of_its_payload_in_its_headers(
         outbox = {**plant.outbox, "CONSUMERS": {"BACKOFF_BASE": 60, "BACKOFF_CAP": 60}}
         workers.celery(outbox, rabbitmq.url, plant.queue)
         for _ in range(5):
-            plant.call(order(do="raise", name="Ada"), BOOK)
+            plant.call(order(do="raise", name="Lovelace"), BOOK)
         waiting = f"{plant.queue}.retry.60s"
         # The wait is random from nothing: one or two of them may be back already.
         wait_until(lambda: rabbitmq.count(waiting) >= 3, "they wait")
         for properties, body in rabbitmq.take(waiting):
-            assert b"Ada" in body
-            assert "Ada" not in str(properties)
+            assert b"Lovelace" in body
+            assert "Lovelace" not in str(properties)
             assert properties.headers["argsrepr"] == ARGS_REPR
     finally:
         plant.remove()
@@ -209,8 +212,8 @@ def test_celerys_own_ways_to_retry_end_where_they_say(
     database: Database, plant: Plant, workers: Workers
 ) -> None:
     by_autoretry, by_retry, passing = (
-        order(do="raise", name="Ada"),
-        order(name="Ada"),
+        order(do="raise", name="Lovelace"),
+        order(name="Lovelace"),
         order(until=1),
     )
     worker = start(workers, plant)
@@ -229,7 +232,7 @@ def test_celerys_own_ways_to_retry_end_where_they_say(
     # Celery's own error for the end of retries has the arguments in its text.
     assert "no retries" in worker.text
     assert "retry: Retry in" in worker.text
-    assert "Ada" not in worker.text, "nor the text of the error for which it was retried"
+    assert "Lovelace" not in worker.text, "nor the text of the error for which it was retried"
 
 
 def test_a_message_that_was_only_fetched_has_all_its_attempts(

@@ -45,7 +45,7 @@ def broken(tmp_path):
 
 
 def failing(broken, do, task="fragile"):
-    body = json.dumps({"do": do, "broken": str(broken), "name": "Ada"})
+    body = json.dumps({"do": do, "broken": str(broken), "name": "Lovelace"})
     return received(topic=f"{task}.event", body=body)
 
 
@@ -98,7 +98,7 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     assert (causes["raise"], causes["reject"]) == ("raised", "handler_rejected")
     assert causes["die"] == "crashed"
     assert settings or (causes["renamed"], causes["hook"]) == ("unhandled", "raised")
-    assert "Ada" not in str(list(dead.values())) + worker.text
+    assert "Lovelace" not in str(list(dead.values())) + worker.text
     assert all("parts" not in row.content for row in dead.all()), "the content is encrypted"
     client = browse("view", "requeue")
     assert f"{queue}.dead&#x27; has 8 dead letters" in client.get(f"{LIST}dashboard/panel/").text

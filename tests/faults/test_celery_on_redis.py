@@ -48,7 +48,7 @@ def test_an_event_takes_effect_once_and_a_task_that_raises_is_tried_again(
     worker = workers.celery(outbox, redis_url, queue)
     good, failing = (
         received(body='{"amount": 5}'),
-        received(body=json.dumps({"amount": 7, "do": "raise", "until": 3, "name": "Ada"})),
+        received(body=json.dumps({"amount": 7, "do": "raise", "until": 3, "name": "Lovelace"})),
     )
     publisher = CeleryPublisher(
         "tasks", {"APP": f"{__name__}:app", "QUEUE": queue, "TASKS": {"#": "ledger.book"}}
@@ -64,7 +64,7 @@ def test_an_event_takes_effect_once_and_a_task_that_raises_is_tried_again(
     ]
     assert LedgerEntry.objects.count() == 2
     assert Balance.objects.get().amount == 12
-    assert "Ada" not in worker.text
+    assert "Lovelace" not in worker.text
     assert worker.stop() == 0
 
 
@@ -89,15 +89,15 @@ def send(url: str, queue: str, *calls: tuple[dict[str, Any], Any]) -> None:
 
 
 #: What no worker can make a task of: the headers, and the body.
-_BODY = [[{"name": "Ada"}], {}, {}]
+_BODY = [[{"name": "Lovelace"}], {}, {}]
 BAD_MESSAGES: list[tuple[dict[str, Any], Any]] = [
     ({"task": "ledger.book"}, _BODY),  # without an id
     ({"task": "django_outbox.tasks.prune"}, _BODY),
     ({"task": "nobody.knows"}, _BODY),
     ({"task": ["ledger.book"], "id": "1"}, _BODY),
-    ({"task": "django_outbox.tasks.prune", "id": "1"}, ["Ada"]),
+    ({"task": "django_outbox.tasks.prune", "id": "1"}, ["Lovelace"]),
     ({}, _BODY),
-    ({}, {"name": "Ada"}),
+    ({}, {"name": "Lovelace"}),
 ]
 
 
@@ -113,7 +113,7 @@ def test_a_message_that_is_no_task_is_rejected_once_and_the_next_one_is_handled(
     assert worker.stop() == 0
     assert redis.Redis.from_url(redis_url).keys("unacked*") == []
     assert worker.text.count("Connected to redis") == 1
-    assert "Ada" not in worker.text
+    assert "Lovelace" not in worker.text
 
 
 @pytest.mark.parametrize("how", ["full", "read-only"])

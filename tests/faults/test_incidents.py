@@ -247,7 +247,7 @@ def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
 @everywhere()
 def test_a_poison_message_fails_until_it_is_dead(stage: Stage):
     stage.running()
-    stage.send({"do": "raise", "name": "Jane Doe"})
+    stage.send({"do": "raise", "name": "Jeannette Doe"})
     wait_until(
         lambda: ConsumerProcess.objects.get().failed == 3, "every attempt is counted", every=0.1
     )
@@ -256,7 +256,7 @@ def test_a_poison_message_fails_until_it_is_dead(stage: Stage):
     failing = diagnosed("consumer_failing", "error")
     assert failing.subject == stage.consumer
     assert "ValueError" in failing.details
-    assert "Jane" not in str(ConsumerProcess.objects.values().get())
+    assert "Jeannette" not in str(ConsumerProcess.objects.values().get())
     assert_told_everywhere("consumer_failing")
     assert stage.row().failed_per_minute > 0
 
@@ -400,7 +400,7 @@ def test_a_consumer_lacks_the_key_that_the_producer_uses(stage: Stage, settings:
     newer = "2027a:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**keyrings, "default": newer}}
     stage.running()
-    stage.send({"to": "Jane Doe"}, topic=SENT)
+    stage.send({"to": "Jeannette Doe"}, topic=SENT)
     # While it is retried, the problem comes from the delivery, and afterwards from the next heartbeat.
     diagnosed("dead_letters")
     found = diagnosed("missing_key", "error")

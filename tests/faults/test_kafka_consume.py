@@ -124,7 +124,7 @@ def test_a_message_that_fails_waits_in_its_place_and_other_partitions_go_on(
 def test_what_is_given_up_is_a_dead_letter_with_its_reason_and_lets_those_behind_it_pass(
     database: Database, group: Group, workers: Workers
 ) -> None:
-    failing, rejected, good = order(1, do="raise", name="Ada"), order(1, do="reject"), order(1)
+    failing, rejected, good = order(1, do="raise", name="Lovelace"), order(1, do="reject"), order(1)
     consumer = start(workers, group)
     group.publish(failing, rejected, good, tenant=b"7")
     workers.diary.wait_for("handled", good.id)
@@ -142,7 +142,7 @@ def test_what_is_given_up_is_a_dead_letter_with_its_reason_and_lets_those_behind
         "invoice.issued",
     ]
     assert header(first, "x-outbox-dead-at")
-    assert "Ada" not in consumer.text
+    assert "Lovelace" not in consumer.text
 
 
 def test_order_and_effects_survive_a_new_member_and_the_death_of_the_old_one(

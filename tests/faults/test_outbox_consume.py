@@ -161,7 +161,7 @@ def test_a_message_that_fails_comes_again_and_holds_nobody_back(database, plant,
 def test_what_is_given_up_is_dead_lettered_with_its_reason_and_nothing_of_the_error(
     database, plant, workers
 ):
-    failing, rejected = order(do="raise", name="Ada"), order(do="reject")
+    failing, rejected = order(do="raise", name="Lovelace"), order(do="reject")
     consumer = start(workers, plant)
     plant.publish(failing, correlation_id="chain-1", user_id="guest")
     plant.publish(rejected)
@@ -177,7 +177,7 @@ def test_what_is_given_up_is_dead_lettered_with_its_reason_and_nothing_of_the_er
     assert properties.headers["x-outbox-exchange"] == plant.exchange
     assert "x-death" not in properties.headers
     assert reason_of(by_id[str(rejected.id)][0]) == "its account is closed"
-    assert "Ada" not in consumer.text
+    assert "Lovelace" not in consumer.text
     assert not LedgerEntry.objects.exists()
     assert not ProcessedMessage.objects.exists()
 

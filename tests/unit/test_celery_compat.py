@@ -96,9 +96,9 @@ def test_a_redis_channel_has_a_pool_and_a_key_prefix():
 
 
 def test_a_retry_forgets_its_cause():
-    retry = Retry(exc=ValueError("Ada"), when=1)
+    retry = Retry(exc=ValueError("Lovelace"), when=1)
     compat.replace_retry_cause(retry, "ValueError")
-    assert "Ada" not in f"{retry} {retry!r} {retry.__reduce__()}", changed("Retry")
+    assert "Lovelace" not in f"{retry} {retry!r} {retry.__reduce__()}", changed("Retry")
 
 
 def test_a_pool_process_is_recognised(monkeypatch):

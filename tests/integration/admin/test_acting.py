@@ -210,18 +210,18 @@ def test_everything_that_matches_is_what_the_filter_shows(browse, monkeypatch):
 
 def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(browse, caplog):
     caplog.set_level("INFO", "django_outbox")
-    make(aggregate_type="customer", aggregate_id="jane@example.com", last_error="n" * 250)
+    make(aggregate_type="customer", aggregate_id="jeannette@example.com", last_error="n" * 250)
     client = browse("view", "requeue")
-    query = f"?state=dead&error={'n' * 220}&aggregate=customer:jane@example.com"
+    query = f"?state=dead&error={'n' * 220}&aggregate=customer:jeannette@example.com"
     done = confirm(client, "requeue", everything(client, "requeue", query))
     assert "1 message requeued." in done.content.decode()
     [entry] = LogEntry.objects.all()
     assert (
-        f"aggregate customer:jane@example.com, error containing '{'n' * 220}'"
+        f"aggregate customer:jeannette@example.com, error containing '{'n' * 220}'"
         in entry.change_message
     )
     assert entry.pk in [getattr(record, "log_entry", None) for record in caplog.records]
-    assert "jane" not in caplog.text
+    assert "jeannette" not in caplog.text
 
 
 @everywhere

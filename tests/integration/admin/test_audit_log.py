@@ -20,16 +20,16 @@ LOG = "/admin/django_outbox/auditentry/"
 @pytest.mark.slow
 def test_an_entry_has_no_typed_values_and_no_error_text(browse):
     selection = Selection(
-        topics=("order.#",), aggregate_type="customer", aggregate_id="jane", error="jane"
+        topics=("order.#",), aggregate_type="customer", aggregate_id="jeannette", error="jeannette"
     )
 
     def act():
         with audited("messages.discard", selection, reason="<b>\0") as entry:
             assert AuditEntry.objects.get().outcome == "unfinished"
             entry.count = 7
-            raise ValueError("jane")
+            raise ValueError("jeannette")
 
-    with pytest.raises(ValueError, match="jane"):
+    with pytest.raises(ValueError, match="jeannette"):
         act()
 
     entry = AuditEntry.objects.get()
@@ -37,7 +37,7 @@ def test_an_entry_has_no_typed_values_and_no_error_text(browse):
     for address in (LOG, f"{LOG}{entry.pk}/change/", f"{LOG}?what=messages.discard"):
         page = browse("view").get(address).text
         assert "order.#" in page
-        assert "jane" not in page
+        assert "jeannette" not in page
         assert "&lt;b&gt;" in page
     assert browse().get(LOG).status_code == 403
 

@@ -33,9 +33,9 @@ def two_messages_per_step(monkeypatch):
 def started(browse):
     """A replay of five messages after its first step."""
     for _ in range(5):
-        make(Status.PUBLISHED, aggregate_type="customer", aggregate_id="jane")
+        make(Status.PUBLISHED, aggregate_type="customer", aggregate_id="jeannette")
     client = browse("view", "replay", name="starter")
-    page = everything(client, "replay", "?state=published&aggregate=customer:jane")
+    page = everything(client, "replay", "?state=published&aggregate=customer:jeannette")
     answer = confirm(client, "replay", page, key=page.context["key"])
     assert answer.context["progress"]["percent"] == 40
     return client, answer.redirect_chain[-1][0], page
@@ -76,7 +76,7 @@ def step(client, address):
 def test_a_double_click_and_later_steps_replay_each_message_once(started):
     client, address, page = started
     assert publish_again() == 2
-    make(Status.PUBLISHED, aggregate_type="customer", aggregate_id="jane")
+    make(Status.PUBLISHED, aggregate_type="customer", aggregate_id="jeannette")
     answer = confirm(client, "replay", page, key=page.context["key"])
     assert publish_again() == 2
     to_the_end(client, answer)
@@ -87,7 +87,7 @@ def test_a_double_click_and_later_steps_replay_each_message_once(started):
     assert publish_again() == 0
     entry = AuditEntry.objects.get()
     assert (entry.actor, entry.count, entry.outcome) == ("starter", 5, "done")
-    assert "jane" not in str(AuditEntry.objects.values().get())
+    assert "jeannette" not in str(AuditEntry.objects.values().get())
     assert LogEntry.objects.count() == 1
 
 
@@ -182,9 +182,9 @@ def test_pruning_cancels_an_abandoned_action_and_removes_its_filter(started):
     prune()
     AuditEntry.objects.update(updated_at=timezone.now() - hours(25))
     prune(dry_run=True)
-    assert "jane" in str(AuditEntry.objects.get(outcome="unfinished").plan)
+    assert "jeannette" in str(AuditEntry.objects.get(outcome="unfinished").plan)
     prune()
-    assert "jane" not in str(AuditEntry.objects.values().get(outcome="cancelled", count=2))
+    assert "jeannette" not in str(AuditEntry.objects.values().get(outcome="cancelled", count=2))
 
 
 def test_a_selection_is_stored_whole():

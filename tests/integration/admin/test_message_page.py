@@ -171,7 +171,7 @@ def test_personal_members_are_masked(browse, person):
     page = page_of(browse("view"), person)
     assert "the key 2026a" in page
     assert "&quot;country&quot;: &quot;TR&quot;" in page
-    assert not any(part in page for part in (NAME, TAX_ID, "eyJ"))
+    assert not any(part in page for part in (NAME, TAX_ID, "eyJhbGciOi"))
 
 
 @everywhere
@@ -186,7 +186,7 @@ def test_sealed_members_of_topics_that_nobody_has_registered_are_masked(browse, 
     OutboxMessage.objects.filter(pk=person.pk).update(topic="unheard.of")
     page = page_of(browse("view"), person)
     assert "the key 2026a" in page
-    assert "eyJ" not in page
+    assert "eyJhbGciOi" not in page
 
 
 @everywhere

@@ -244,8 +244,8 @@ def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
 def test_what_is_not_found_is_not_repeated_in_an_address(browse):
     make()
     client = browse("view")
-    answer = search(client, "Jane Doe")
-    assert "Jane" not in answer["Location"]
+    answer = search(client, "Jeannette Doe")
+    assert "Jeannette" not in answer["Location"]
     assert shown(client, answer["Location"].removeprefix(LIST)) == set()
 
 
@@ -284,7 +284,7 @@ def test_a_search_that_the_database_breaks_off_repeats_the_value_nowhere(browse,
     try:
         with connection.cursor() as cursor:
             cursor.execute("SET lock_timeout = '100ms'")
-        answer = search(client, "Jane Doe")
+        answer = search(client, "Jeannette Doe")
     finally:
         got_request_exception.disconnect(report)
         done.set()
@@ -293,7 +293,7 @@ def test_a_search_that_the_database_breaks_off_repeats_the_value_nowhere(browse,
     told = client.get(answer["Location"]).content.decode()
     assert "OperationalError" in told
     assert "OperationalError" in caplog.text
-    assert not any("Jane Doe" in text for text in [told, caplog.text, *reports])
+    assert not any("Jeannette Doe" in text for text in [told, caplog.text, *reports])
 
 
 def test_without_indexed_members_no_value_of_a_person_is_asked_for(browse):

@@ -239,7 +239,7 @@ def test_a_letter_whose_queue_is_gone_stays_and_the_person_is_told(plant):
 def test_one_letter_is_shown_with_its_personal_members_masked(plant):
     schema = {"properties": {"name": {"type": "string", "x-gdpr-sensitive": True}}}
     event_type("person.seen")(type("PersonSeen", (), {"schema": schema}))
-    message = make_message(topic="person.seen", body='{"name": "Erika", "number": 17}')
+    message = make_message(topic="person.seen", body='{"name": "Friederike", "number": 17}')
     give_up(plant, message, make_message())
     try:
         text = run("--id", str(message.id))
@@ -247,27 +247,27 @@ def test_one_letter_is_shown_with_its_personal_members_masked(plant):
         forget_event_type("person.seen", 1)
     assert "because   ValueError" in text
     assert '"number": 17' in text
-    assert "Erika" not in text
+    assert "Friederike" not in text
     assert text.count("  died  ") == 1
 
 
 def test_the_arguments_of_a_django_task_are_not_shown(plant):
-    body = '{"task": "people.tasks.greet", "arguments": {"args": ["Erika"], "kwargs": {}}}'
+    body = '{"task": "people.tasks.greet", "arguments": {"args": ["Friederike"], "kwargs": {}}}'
     message = make_message(topic="django-task.default.people.tasks.greet", body=body)
     give_up(plant, message)
     text = run("--id", str(message.id))
     assert '"task": "people.tasks.greet"' in text
-    assert "Erika" not in text
+    assert "Friederike" not in text
 
 
 @pytest.mark.slow
 def test_what_is_no_event_is_listed_and_its_content_not_shown(plant):
-    plant.send_to_queue(b"Erika \xff", pika.BasicProperties(), plant.dead_letter_queue)
+    plant.send_to_queue(b"Friederike \xff", pika.BasicProperties(), plant.dead_letter_queue)
     plant.wait_for_dead(1)
     text = run("-v", "2")
     assert "no reason" in text
     letter = text.splitlines()[2].split()[0]
-    assert "Erika" not in run("--id", letter)
+    assert "Friederike" not in run("--id", letter)
     assert "not shown" in run("--id", letter)
 
 

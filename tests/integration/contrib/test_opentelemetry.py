@@ -185,7 +185,7 @@ def test_a_handler_that_raises_fails_its_span_without_its_words(database, traces
     processed = traces.only("process")
     assert processed.attributes["error.type"] == "ValueError"
     assert processed.status.description == "ValueError"
-    assert "Ada" not in processed.to_json()
+    assert "Lovelace" not in processed.to_json()
 
 
 def test_a_batch_is_one_process_span_linked_to_every_message(database, traces):

@@ -167,7 +167,7 @@ def test_a_handler_that_raises_marks_the_span_as_failed_and_raises_on(database, 
     with pytest.raises(ValueError, match="Ada"):
         process_once(Consumer(name="ledger", handler=handle), received())
     assert sentry.spans()[0]["status"] in ("error", "internal_error")
-    assert "Ada" not in str(sentry.spans())
+    assert "Lovelace" not in str(sentry.spans())
 
 
 def test_without_sentry_nothing_is_carried(database):

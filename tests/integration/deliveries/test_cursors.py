@@ -61,4 +61,4 @@ def test_the_parameters_of_a_prepared_statement_are_masked_in_errors():
         cursor.execute("PREPARE django_outbox_test (int) AS SELECT $1")
         with pytest.raises(DataError) as raised:
             cursor.execute("EXECUTE django_outbox_test (%s)", ["Ada Lovelace"])
-    assert "Ada" not in f"{raised.value} {raised.value.__cause__}"
+    assert "Lovelace" not in f"{raised.value} {raised.value.__cause__}"

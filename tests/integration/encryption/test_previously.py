@@ -155,7 +155,7 @@ def test_plaintext_may_be_allowed_beside_the_old_values(row, rings):
 
 @pytest.mark.parametrize("allowed", [[], [SURNAME]])
 @pytest.mark.parametrize(
-    ("text", "clear"), [(VECTOR["stored"], VECTOR["clear"]), ("rev:adA", "Ada")]
+    ("text", "clear"), [(VECTOR["stored"], VECTOR["clear"]), ("rev:ecalevoL", "Lovelace")]
 )
 def test_a_dump_has_no_plaintext_and_can_be_loaded(row, rings, allowed, text, clear):
     rings(ALLOW_PLAINTEXT=allowed)

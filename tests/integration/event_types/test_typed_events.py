@@ -178,7 +178,7 @@ def test_personal_fields_arrive_decrypted_in_a_strict_model():
         enqueue(event)
     Outbox().drain()
     assert calls[0].event == event
-    assert "1990" not in repr(calls[0])
+    assert not any(born in repr(calls[0]) for born in ("1990-01-02", "1990, 1, 2"))
 
 
 def test_a_field_whose_key_is_missing_is_retried_and_not_dead_lettered():

@@ -269,14 +269,14 @@ def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
                 )
                 assert collect_status().consumers[0].consumes == ["ledger", "mail"]
             first.count("", "ledger", Cause.RAISED, "NUL \x00 and \ud800")
-            raise LookupError("Jane Doe")
+            raise LookupError("Jeannette Doe")
 
     with pytest.raises(LookupError):
         work()
     (seen,) = collect_status().consumers
     assert (seen.state, seen.handled, seen.failed) == ("stopped", 1, 1)
     assert "LookupError" in seen.problem
-    assert "Jane" not in seen.problem
+    assert "Jeannette" not in seen.problem
     ConsumerProcess.objects.update(seen_at=timezone.now() - hours(25))
     prune()
     assert not ConsumerProcess.objects.exists()

@@ -98,7 +98,7 @@ def printed(*arguments):
 
 
 def book(message):
-    raise KeyError("Jane Doe")
+    raise KeyError("Jeannette Doe")
 
 
 # What is stuck.
@@ -209,7 +209,7 @@ def test_a_consumer_is_failing_without_any_heartbeat_until_it_succeeds(outbox_se
     found = problem("consumer_failing")
     assert (found.level, found.state, found.message) == ("error", "retrying", first.message_id)
     assert "KeyError" in found.details
-    assert "Jane" not in printed()
+    assert "Jeannette" not in printed()
     assert not re.search("broker|Debezium|TOPOLOGY", printed())
 
     send(0)

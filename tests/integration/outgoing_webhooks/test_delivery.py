@@ -247,10 +247,10 @@ def test_both_secrets_sign_during_the_overlap(endpoint, receiver, monkeypatch):
 
 
 def test_the_start_of_an_answer_can_be_kept_encrypted(endpoint, receiver, configure):
-    configure(RESPONSE_BYTES=8)
-    receiver.answers["/"] = (500, {}, b"echo\x00\xff: personal")
+    configure(RESPONSE_BYTES=14)
+    receiver.answers["/"] = (500, {}, b"echo-reply\x00\xff: personal")
     endpoint(), place(), send()
-    assert Attempt.objects.get().response == "echo\ufffd\ufffd: "
+    assert Attempt.objects.get().response == "echo-reply\ufffd\ufffd: "
     with connection.cursor() as cursor:
         cursor.execute(f"SELECT response FROM {Attempt._meta.db_table}")
-        assert "echo" not in json.dumps(cursor.fetchall())
+        assert "echo-reply" not in json.dumps(cursor.fetchall())

@@ -237,11 +237,11 @@ def test_an_event_shows_neither_payload_nor_ids():
     shown = repr(
         Event(
             "customer.moved",
-            {"name": "Jane Doe"},
-            aggregate=("customer", "jane@example.com"),
-            headers={"user": "jane"},
-            correlation_id="jane",
+            {"name": "Jeannette Doe"},
+            aggregate=("customer", "jeannette@example.com"),
+            headers={"user": "jeannette"},
+            correlation_id="jeannette",
         )
     )
     assert "customer.moved" in shown
-    assert "jane" not in shown.lower()
+    assert "jeannette" not in shown.lower()

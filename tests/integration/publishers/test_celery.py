@@ -86,13 +86,15 @@ def test_a_call_has_the_message_id_as_task_id_and_shows_nothing_of_the_payload(
     rabbitmq: Broker, publisher: Publish
 ) -> None:
     queue = task_queue(rabbitmq)
-    sent = make_message(body='{"name":"Ada"}', correlation_id="chain-1", causation_id="cause-1")
+    sent = make_message(
+        body='{"name":"Lovelace"}', correlation_id="chain-1", causation_id="cause-1"
+    )
     publisher(URL=rabbitmq.url, QUEUE=queue).publish([sent])
     ((properties, body),) = rabbitmq.take(queue)
     headers = properties.headers
     assert (headers["task"], headers["id"]) == ("ledger.book", str(sent.id))
     assert headers["argsrepr"] == ARGS_REPR
-    assert "Ada" not in str(properties)
+    assert "Lovelace" not in str(properties)
     assert properties.delivery_mode == 2
     (argument,), keywords, _ = json.loads(body)
     assert keywords == {}

@@ -189,16 +189,16 @@ def test_bypassing_calls_are_counted_and_the_first_of_each_task_is_logged(
     mail, report = make_task(app), make_task(app, "shop.report")
     with caplog.at_level(logging.INFO, "django_outbox"), transaction.atomic():
         mail.delay("stored")
-        report.delay_on_commit("Ada")
+        report.delay_on_commit("Lovelace")
         for _ in range(3):
-            transaction.on_commit(lambda: mail.delay("Ada"))
+            transaction.on_commit(lambda: mail.delay("Lovelace"))
     assert bypassed() == {("shop.mail", "outside_transaction"): 3, ("shop.report", "excluded"): 1}
     logged = [each for each in caplog.records if getattr(each, "event", "") == "task_bypassed"]
     assert [(each.task, each.levelname) for each in logged] == [
         ("shop.report", "INFO"),
         ("shop.mail", "WARNING"),
     ]
-    assert "Ada" not in caplog.text
+    assert "Lovelace" not in caplog.text
 
 
 def test_the_number_of_task_labels_is_bounded(bypassed, monkeypatch):

@@ -242,8 +242,8 @@ def test_a_failing_schedule_is_retried_and_does_not_stop_the_others(fault, caplo
         if not is_broken:
             return Event("clock.ticked", {})
         if fault in ("raises", "exits"):
-            raise {"raises": KeyError, "exits": SystemExit}[fault]("jane@example.com")
-        return None if fault == "nothing" else Event("a.b", {"jane@example.com": object()})
+            raise {"raises": KeyError, "exits": SystemExit}[fault]("jeannette@example.com")
+        return None if fault == "nothing" else Event("a.b", {"jeannette@example.com": object()})
 
     tick(event=build)
     schedule("zebra", event=Event("zebra.fed", {}), every=timedelta(hours=1))
@@ -251,7 +251,7 @@ def test_a_failing_schedule_is_retried_and_does_not_stop_the_others(fault, caplo
     assert [each.topic for each in OutboxMessage.objects.all()] == ["zebra.fed"]
     error = Schedule.objects.get(name="tick").last_error
     assert error
-    assert "jane" not in error + caplog.text
+    assert "jeannette" not in error + caplog.text
     assert "schedule_failed" in [getattr(each, "event", "") for each in caplog.records]
     is_broken = False
     relay.check("10:00:30")

@@ -49,24 +49,24 @@ def test_tasks_and_handlers_see_the_scheduled_time(outbox_settings, options):
     def handle(message):
         seen.extend([message.scheduled_for, current_context().scheduled_for, message.payload])
 
-    tick(task=tasks.report, args=["jane@example.com"])
+    tick(task=tasks.report, args=["jeannette@example.com"])
     schedule("day", event=lambda time: Event("day.ended", {"hour": time.hour}), every=3600)
     Process().check("09:30", "10:20")
     stored = [list(each.objects.values()) for each in (Schedule, ScheduleTiming, OutboxMessage)]
-    assert "jane" not in str(stored)
+    assert "jeannette" not in str(stored)
     Outbox().drain()
-    assert tasks.seen == [("jane@example.com", at("10:00"))]
+    assert tasks.seen == [("jeannette@example.com", at("10:00"))]
     assert seen == [at("10:00"), at("10:00"), {"hour": 10}]
 
 
 def test_each_occurrence_encrypts_the_personal_fields_of_the_same_event(person_registered):
     seen = []
     consumer(TOPIC, name="diary")(lambda message: seen.append(message.payload))
-    tick(event=Event(TOPIC, {"person": {"name": "Jane"}}))
+    tick(event=Event(TOPIC, {"person": {"name": "Jeannette"}}))
     Process().check("09:30", "10:00", "11:00")
-    assert "Jane" not in str(list(OutboxMessage.objects.values()))
+    assert "Jeannette" not in str(list(OutboxMessage.objects.values()))
     Outbox().drain()
-    assert seen == [{"person": {"name": "Jane"}}] * 2
+    assert seen == [{"person": {"name": "Jeannette"}}] * 2
 
 
 @pytest.mark.parametrize("value", ["soon", "2024-06-03T10:00:00", 7, None])

@@ -91,24 +91,24 @@ def visit_finished():
 def test_a_personal_member_is_compared_by_what_it_holds_and_shown_by_no_failure(
     seen, visit_finished
 ):
-    visit = {"n": 1, "patient": {"name": "Ada Secret"}}
+    visit = {"n": 1, "patient": {"name": "Lovelace Secret"}}
     message = commit("visit.finished", visit)
-    assert "Ada" not in str(message.payload)
+    assert "Lovelace" not in str(message.payload)
     assert seen.assert_enqueued("visit.finished", payload=visit) == message
-    for other in ({**visit, "n": 2}, {"patient": {"name": "Ada Other"}}):
+    for other in ({**visit, "n": 2}, {"patient": {"name": "Lovelace Other"}}):
         with pytest.raises(AssertionError, match=r"'visit\.finished'") as failed:
             seen.assert_enqueued("visit.finished", payload=other)
-        assert "Ada" not in str(failed.value)
+        assert "Lovelace" not in str(failed.value)
 
 
 def test_without_keys_a_test_is_told_which_setting_lacks_them(seen, visit_finished, settings):
-    commit("visit.finished", {"patient": {"name": "Ada Secret"}})
+    commit("visit.finished", {"patient": {"name": "Lovelace Secret"}})
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": ""}}
     empty = r'OUTBOX_ENCRYPTION\["KEYRINGS"\]\["default"\] is empty'
     with pytest.raises(EncryptionError, match=empty):
-        seen.assert_enqueued("visit.finished", {"patient": {"name": "Ada Secret"}})
+        seen.assert_enqueued("visit.finished", {"patient": {"name": "Lovelace Secret"}})
     with pytest.raises(EncryptionError, match=empty):
-        commit("visit.finished", {"patient": {"name": "Ada Secret"}})
+        commit("visit.finished", {"patient": {"name": "Lovelace Secret"}})
 
 
 def test_the_last_of_several_is_returned(seen):
@@ -216,11 +216,11 @@ def test_a_handler_that_raises_fails_the_drain_and_is_shown(seen):
     def fail(message):
         raise LookupError("the handler's own words")
 
-    commit("a.b", {"secret": "Jane"})
+    commit("a.b", {"secret": "Jeannette"})
     with pytest.raises(AssertionError, match="consumer 'broken'") as failed:
         seen.drain()
     assert isinstance(failed.value.__cause__, LookupError)
-    assert "Jane" not in str(failed.value)
+    assert "Jeannette" not in str(failed.value)
 
 
 @everywhere

@@ -55,13 +55,13 @@ def made(**attributes: Any) -> Message:
 
 
 def test_the_task_id_is_the_message_id_and_the_payload_is_in_no_header() -> None:
-    message = made(body='{"name": "Ada"}')
+    message = made(body='{"name": "Lovelace"}')
     sent = to_celery(message, TASK)
     assert sent.headers["id"] == sent.headers["root_id"] == str(message.id)
     assert sent.headers["task"] == TASK
     assert sent.headers["argsrepr"] == ARGS_REPR
-    assert "Ada" not in repr(sent.headers)
-    assert "Ada" not in repr(sent)
+    assert "Lovelace" not in repr(sent.headers)
+    assert "Lovelace" not in repr(sent)
 
 
 def test_headers_have_the_attributes_of_an_event_as_well() -> None:
