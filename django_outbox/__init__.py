@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from django_outbox.producer import Event, enqueue, enqueue_many
     from django_outbox.producer.cancelling import cancel
 
-__version__ = "0.2.0"
+__version__ = "0.3.0"
 
 _HOMES = {
     "Cancellation": "django_outbox.keys",

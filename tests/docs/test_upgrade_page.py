@@ -88,7 +88,7 @@ def release(tmp_path):
         ["git", "archive", RELEASE, "django_outbox"], cwd=ROOT, capture_output=True
     )
     if archive.returncode:
-        services.do_without(f"this checkout does not have the commit {RELEASE}")
+        services.do_without(f"this clone lacks the commit {RELEASE}: run git fetch --unshallow")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(tmp_path / "release")
