@@ -1,48 +1,47 @@
-"""Run a consumer for a received message, and decide what the broker should do with the message.
+"""Make one attempt to process a message, and decide what the broker should do with the message.
 
-That decision is called the disposition: acknowledge, retry, postpone or dead-letter. The worker
-(transports/) reads messages from its source, passes them to ``deliver``, and applies the returned
-dispositions. A Celery task (brokers/celery/task.py) must also handle Celery's retries and time limits, so
-it calls ``process_once``, ``failure_of`` and ``disposition_of`` itself.
+``apply_once`` is the attempt itself: the inbox row and the handler's changes in one transaction.
+Single messages, batches (batches.py) and Django tasks (django_tasks/running.py) all go through it.
+
+The decision is called the disposition: acknowledge, retry, postpone or dead-letter. The worker
+(transports/) passes its messages to ``deliver``, and applies the returned dispositions. The local
+publisher calls ``attempt``. A Celery task (brokers/celery/task.py) must also handle Celery's retries
+and time limits, so it calls ``process_once``, ``failure_of`` and ``disposition_of`` itself.
 """
 
 from __future__ import annotations
 
 import logging
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, nullcontext, suppress
+from contextlib import contextmanager
 from contextvars import ContextVar
-from dataclasses import dataclass, field
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from itertools import groupby
-from operator import attrgetter
 from time import monotonic
 from types import MappingProxyType
-from typing import Any, Final, TypeAlias
+from typing import Any
 from uuid import UUID
-
-from django.db import Error as DatabaseError
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.failures import NO_CONSUMER, store_failure
+from django_outbox.consumers.guard import RefusingUndoneErasure, guarded
 from django_outbox.consumers.inbox import (
-    InboxTable,
-    RefusingUndoneErasure,
-    advance_all,
-    call,
     failure_of,
-    handling,
     inbox_alias,
     inbox_for,
     inbox_name,
     inbox_row,
-    process_once,
     processed_unbound,
+    record,
+    refuse_unrecordable,
 )
-from django_outbox.consumers.lost_connections import count_lost_connection
+from django_outbox.consumers.lost_connections import (
+    CountingLosses,
+    record_success,
+)
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
     Ack,
@@ -55,27 +54,27 @@ from django_outbox.consumers.policy import (
     disposition_of,
     wait_for_new_code,
 )
-from django_outbox.consumers.registry import Consumer, Mode
-from django_outbox.consumers.timing import Timing
-from django_outbox.context import context
+from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
+from django_outbox.context import HandlingContext, InContext, context
 from django_outbox.databases import database_for
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
-from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.errors import lost_connection
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
-from django_outbox.exceptions import HandlerStopped, MessageInProgress, is_interrupt
+from django_outbox.exceptions import (
+    PostponeMessage,
+    UnknownTask,
+    is_interrupt,
+)
+from django_outbox.history.recorder import count_running_time
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
-from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
 from django_outbox.observers import Consuming, consuming
 from django_outbox.signals import consumer_failed, notify
 from django_outbox.tenants import (
     in_tenant_of,
-    scoped_id,
-    tenant_of,
+    keeping_tenant,
     unscoped,
 )
 
@@ -97,29 +96,6 @@ def deliver(consumer: Consumer, message: Message) -> Disposition:
     return dispose(consumer, message, attempt(consumer, message))
 
 
-def deliver_batch(
-    consumer: Consumer,
-    messages: Sequence[Message],
-    *,
-    in_order: bool = False,
-    stop_at_dead: bool = False,
-) -> list[Disposition]:
-    """Process the messages with a batch consumer, and return their dispositions in the same order.
-
-    With ``in_order``, processing stops at the first message that must be redelivered, so the result
-    can be shorter than ``messages``. With ``stop_at_dead`` too, processing also stops at the first
-    message that must be dead-lettered.
-    """
-    report = partial(report_failure, consumer)
-    results = process_batch(
-        consumer, messages, report, in_order=in_order, stop_at_dead=stop_at_dead
-    )
-    return [
-        dispose(consumer, message, result)
-        for message, result in zip(messages, results, strict=not in_order)
-    ]
-
-
 def attempt(consumer: Consumer, message: Message) -> Result:
     """Process the message with ``process_once``, and return its ``Processed`` result.
 
@@ -134,6 +110,204 @@ def attempt(consumer: Consumer, message: Message) -> Result:
         failed = failure_of(error, inbox_alias(consumer))
         report_failure(consumer, message, error, failed)
         return failed
+
+
+def process_once(
+    consumer: Consumer | str, message: Message, handler: Handler | None = None
+) -> Processed:
+    """Run a consumer's handler for a message, unless the consumer has already processed it.
+
+    The handler runs in ``atomic()`` on the consumer's database. If the handler raises, its changes
+    are rolled back and the exception is re-raised. A transaction that the caller has open remains
+    usable.
+
+    If another worker is processing the same message, this function waits. It returns ``DUPLICATE``
+    if the other worker commits, and runs the handler if that worker rolls back.
+
+    If the database aborts the transaction, for example because of a deadlock, the handler is
+    retried a few times, unless the caller has a transaction open. An error in an ``on_commit``
+    callback is logged instead of raised, because the handler's changes are already committed.
+
+    For a consumer with ``mode="seen"``, this function opens no transaction around the handler, does
+    not wait for other workers and does not retry. It records the message after the handler returns.
+
+    :param consumer: The consumer, or its name.
+    :param message: The received message.
+    :param handler: A function to call instead of the consumer's own handler. If you pass one,
+        ``consumer`` can be any name, even one that was not declared with ``@consumer``.
+    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE``, ``Processed.STALE`` or
+        ``Processed.ERASED``.
+    :raises MessageInProgress: Another worker is still processing the message after a few seconds of
+        waiting. Try again later.
+    :raises UnknownConsumer: No consumer has this name, and no ``handler`` was given.
+    :raises MalformedMessage: The message has no usable id, or its topic or aggregate is too long.
+    :raises UnknownTenant: The message's tenant does not exist.
+    """
+    declared = _resolve(consumer, handler)
+    message = unscoped(message.identified())
+    work = Consuming(declared.name, (message,))
+    with consuming(work), Timing(work), in_tenant_of(message):
+        refuse_unrecordable(message)
+        if declared.keeps_inbox:  # This is how Django tasks are run.
+            returned = declared.handler(message)
+            processed = returned if isinstance(returned, Processed) else Processed.HANDLED
+        elif declared.mode is Mode.SEEN:
+            processed = _apply_unless_seen(declared, message)
+        else:
+            [processed] = apply_once(declared, [message], Effect())
+        work.processed = (processed,)
+    return processed
+
+
+def apply_once(
+    consumer: Consumer,
+    messages: Sequence[Message],
+    effect: Effect | None,
+    max_wait: float = INBOX_LOCK_TIMEOUT,
+) -> list[Processed]:
+    """Record the messages in the inbox and handle the new ones, in one transaction.
+
+    Return the outcome of each message. If ``effect`` is None, the messages are about an erased
+    person and are only recorded. ``max_wait`` is the seconds to wait for another worker.
+    """
+    __traceback_hide__ = True
+    database = database_for(inbox_alias(consumer))
+    database.notice_lost_client()
+    known = processed_unbound(database.alias, inbox_name(consumer), messages)
+    if len(known) == len(messages):
+        return [Processed.DUPLICATE] * len(messages)
+    retries = database.retries()
+    try:
+        with RefusingUndoneErasure():
+            while True:  # The transaction is repeated after a deadlock.
+                with retries, effect_transaction(database, consumer, messages) as handled:
+                    outcomes = record(database, consumer, messages, known, max_wait)
+                    new = [messages[n] for n, it in enumerate(outcomes) if it is Processed.HANDLED]
+                    if effect is None or not new:
+                        return [
+                            Processed.ERASED if it is Processed.HANDLED else it for it in outcomes
+                        ]
+                    savepoint = database.begin_effect()
+                    with (
+                        effect.prepared(consumer, new) as handler,
+                        CountingLosses(consumer.name, database.alias, new),
+                    ):
+                        with keeping_tenant():
+                            returned = guarded(consumer, new, handler, on_abandon=effect.on_abandon)
+                        effect.store(returned)
+                    handled += new
+                    database.refuse_undone(savepoint)
+                    return outcomes
+    except Exception as error:
+        # A batch is split first, to find the message about the erased person.
+        if effect is None or len(messages) > 1 or not is_about_erased(error):
+            raise
+    return apply_once(consumer, messages, None, max_wait)
+
+
+def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
+    """Handle the message outside any transaction, and return what the handler has returned."""
+    __traceback_hide__ = True
+    with (
+        RefusingUndoneErasure(),
+        effect.prepared(consumer, [message]) as handler,
+        CountingLosses(consumer.name, inbox_alias(consumer), [message]),
+        keeping_tenant(),
+    ):
+        return guarded(consumer, [message], handler, on_abandon=effect.on_abandon)
+
+
+def _apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
+    alias, name, processed = inbox_alias(consumer), inbox_name(consumer), Processed.HANDLED
+    seen = inbox_for(alias, Mode.SEEN)
+    if seen.contains(name, message):
+        return Processed.DUPLICATE
+    try:
+        apply_without_transaction(consumer, message, Effect())
+    except Exception as error:
+        if not is_about_erased(error):
+            raise
+        processed = Processed.ERASED
+    record_success(alias, partial(seen.add, name, inbox_row(message)))
+    return processed
+
+
+class Effect:
+    """What an attempt does with new messages: call the consumer's handler.
+
+    A Django task has a subclass, which calls the task and stores its result.
+    """
+
+    on_abandon: Callable[[Exception], None] | None = None
+    """Stores the error of a handler that ignores its interruption. Another thread calls it."""
+
+    def __init__(self, *, is_read: bool = False) -> None:
+        """``is_read`` says that the payloads are already validated and decrypted."""
+        self._is_read = is_read
+
+    @contextmanager
+    def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
+        """Yield the function to call. The messages are the cause of what is enqueued in the block.
+
+        The handler gets its own copy of each payload, so its changes do not affect other handlers.
+        """
+        if not self._is_read:
+            new = [read_message(each, open_sealed=consumer.open) for each in new]
+        own, name = [each.unread() for each in new], consumer.name
+        # A batch has no single causation id. The handler can choose one with handling().
+        with caused_by(name, own[0]) if len(own) == 1 else context(consumer=name):
+            yield partial(consumer.call, own if consumer.batch else own[0])
+
+    def store(self, returned: object) -> None:
+        """Store the handler's return value in its transaction. That of a consumer is ignored."""
+
+
+def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
+    if isinstance(consumer, str):
+        if handler is not None and not is_registered(consumer):
+            return Consumer(name=consumer, handler=handler)
+        consumer = consumer_named(consumer)
+    return consumer if handler is None else replace(consumer, handler=handler, keeps_inbox=False)
+
+
+@contextmanager
+def handling(consumer: str, message: Message) -> Iterator[HandlingContext]:
+    """Return a context manager that marks the message as the cause of events enqueued inside it.
+
+    These events inherit the message's ``correlation_id``, and their ``causation_id`` is the
+    message's id. If the message has no correlation id, its own id is used instead. You only need
+    this in a batch handler, because it is applied automatically around other handlers.
+
+    :param consumer: The name of the consumer.
+    :param message: The message that is being handled.
+    :returns: A context manager that yields the ``HandlingContext``.
+    """
+    with caused_by(consumer, message) as entered:
+        yield entered
+
+
+def caused_by(consumer: str, message: Message) -> InContext:
+    """Do the same as ``handling()``, but faster. The result cannot be used as a decorator."""
+    event_id = message.canonical_event_id
+    return InContext(message.correlation_id or event_id, event_id, consumer, message.scheduled_for)
+
+
+class Timing:
+    """A context manager that records its block, unless the messages were skipped or postponed."""
+
+    __slots__ = ("_began", "_work")
+
+    def __init__(self, work: Consuming) -> None:
+        self._work = work
+
+    def __enter__(self) -> None:
+        self._began = monotonic()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        work = self._work
+        has_failed = error is not None and not isinstance(error, PostponeMessage | UnknownTask)
+        if has_failed or Processed.HANDLED in work.processed:
+            count_running_time(work.consumer, work.messages[0], monotonic() - self._began)
 
 
 def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition:
@@ -152,7 +326,7 @@ def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition
                 extra=_extra("delivery_done", consumer, message),
             )
         return Ack(result)
-    disposition = _decide(result, message, retry_policy(consumer, message))
+    disposition = decide(result, message, retry_policy(consumer, message))
     store_failure(consumer.name, message, result, disposition)
     # Dead-lettering is logged by the worker, because another consumer of the same message may
     # still ask for a retry.
@@ -180,7 +354,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
     disposition: Disposition = GiveUp(reason, Cause.UNHANDLED.value)
     if not is_ordered:
-        disposition = _decide(failed, message, outbox_settings().consumers.retry)
+        disposition = decide(failed, message, outbox_settings().consumers.retry)
     store_failure(NO_CONSUMER, message, failed, disposition)
     if not isinstance(disposition, Ack | GiveUp):
         logger.warning(
@@ -199,7 +373,8 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     return disposition
 
 
-def _decide(result: Result, message: Message, policy: RetryPolicy) -> Disposition:
+def decide(result: Result, message: Message, policy: RetryPolicy) -> Disposition:
+    """Return what happens to the message after this result, without storing or logging it."""
     waiting = waiting_for_new_code.get()
     if isinstance(result, Failed) and result.cause in UNKNOWN_CAUSES and message.id in waiting:
         waited, timeout = waiting[message.id] or timedelta(0), outbox_settings().unroutable_timeout
@@ -248,451 +423,3 @@ def _extra(event: str, consumer: Consumer, message: Message, **more: str) -> dic
         "attempt": message.attempt,
         **more,
     }
-
-
-# Poison messages. A message that crashes its worker must run out of attempts like any other failing
-# message.
-#
-# The broker's redelivery count is not enough, because restarts, crashes caused by other messages
-# and lost connections increase it too. So each attempt on a redelivered message is recorded as a
-# row in the inbox table. The row is committed before the handler is called, and deleted when the
-# attempt has a result. If such a row already exists, either that attempt crashed its process, or it
-# is still running in a worker that lost its broker connection.
-
-#: How long to postpone a message that another worker may still be processing.
-_ASK_AGAIN: Final = timedelta(seconds=5)
-#: The result of an attempt that killed its worker.
-PROCESS_ENDED: Final = Failed(
-    Failure.RAISED, "its worker's process ended", specific_cause=Cause.CRASHED
-)
-
-
-@dataclass(frozen=True, slots=True)
-class AttemptRecord:
-    """A database row that marks an attempt as started, so that a crash can be detected later.
-
-    Database errors are ignored here, because the attempt itself will report the outage.
-    """
-
-    message: Message = field(repr=False)
-    consumers: Sequence[Consumer]
-    name: str
-    """The name of the queue or task on which the attempt was made.
-
-    It is stored in the ``consumer`` column of the inbox row that records the attempt.
-    """
-    is_kept: bool = False
-    """Whether the record of a crashed attempt is kept until the next attempt or until pruning.
-
-    Workers that cannot flush their acknowledgements need this. Otherwise, a message whose
-    acknowledgement was lost would repeat the same attempt.
-    """
-
-    def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
-        """Look for an earlier attempt that started but did not finish.
-
-        Return None if there is none, in which case the message can be handled. Otherwise return
-        that attempt's number, and a result to use instead of calling the handlers: ``DUPLICATE`` if
-        all consumers have processed the message, a postponement if another worker may still be
-        processing it, or else the failure ``PROCESS_ENDED``, which means that the worker died.
-
-        ``max_attempts`` is the number of the last allowed attempt. If that attempt is unfinished, a
-        consumer with ``mode="seen"``, which holds no lock, is assumed to be running until
-        ``CONSUMER_TIMEOUT`` has passed.
-        """
-        with self._in_tenant() as is_active:
-            return self._unfinished(max_attempts) if is_active else None
-
-    def _unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
-        attempt = self._recorded_attempt()
-        if not attempt or (self.is_kept and attempt < self.message.attempt):
-            return None
-        # Check the locks first. If another worker commits between the two checks, the second one
-        # sees it.
-        at_work = any(self._is_locked(each) for each in self.consumers)
-        missing = [each for each in self.consumers if not self._is_processed(each)]
-        if missing and (at_work or (attempt >= max_attempts and self._may_be_at_work(missing))):
-            reason = "another worker may still be processing the message"
-            return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
-        if not missing:
-            self._delete()
-            return attempt, Processed.DUPLICATE
-        if not self.is_kept:
-            self._delete()
-        return attempt, PROCESS_ENDED
-
-    @contextmanager
-    def recorded(self, attempt: int) -> Iterator[None]:
-        """Record the attempt while the block runs. If the process crashes, the record remains."""
-        with (
-            self._in_tenant() as is_active,
-            self._recorded(attempt) if is_active else nullcontext(),
-        ):
-            yield
-
-    def leave(self, attempt: int | None) -> None:
-        """Leave a record of this unfinished attempt for the next worker, or with None, leave none."""
-        with self._in_tenant() as is_active:
-            if is_active:
-                self._delete() if attempt is None else self._add(attempt)
-
-    @contextmanager
-    def _in_tenant(self) -> Iterator[bool]:
-        """Activate the message's tenant inside the block, and yield whether that succeeded.
-
-        An error is ignored here, because it occurs again and is reported when the message is
-        processed.
-        """
-        with ExitStack() as stack:
-            is_active = False
-            with suppress(Exception):
-                stack.enter_context(in_tenant_of(self.message))
-                is_active = True
-            yield is_active
-
-    def _add(self, attempt: int) -> None:
-        row = {
-            "message_id": self._record_id,
-            "topic": self.message.topic[:255],
-            "sequence": attempt,
-        }
-        with suppress(DatabaseError, MessageInProgress):
-            InboxTable(self._alias).add(self.name[:100], row)
-            if self.is_kept:
-                earlier = self._rows.filter(sequence__lt=attempt)
-                earlier.update(sequence=attempt, processed_at=DatabaseNow())
-
-    @contextmanager
-    def _recorded(self, attempt: int) -> Iterator[None]:
-        self._add(attempt)
-        try:
-            yield
-        except Exception:
-            self._delete()
-            raise
-        self._delete()
-
-    def _recorded_attempt(self) -> int:
-        with suppress(DatabaseError):
-            return self._rows.values_list("sequence", flat=True).first() or 0
-        return 0
-
-    def _is_locked(self, consumer: Consumer) -> bool:
-        """Return whether another open transaction has inserted the consumer's inbox row."""
-        database = database_for(inbox_alias(consumer))
-        row = {"message_id": self._message_id}
-        try:
-            with database.rolled_back():
-                database.insert_new(inbox_name(consumer), [row])
-        except (DatabaseError, MessageInProgress):
-            # Also assume a lock if the database is down or the SQLite file is locked.
-            return True
-        return False
-
-    def _is_processed(self, consumer: Consumer) -> bool:
-        try:
-            processed = inbox_for(inbox_alias(consumer), consumer.mode)
-            return processed.contains(inbox_name(consumer), self.message)
-        except Exception:  # Each cache backend raises its own errors when it is down.
-            return False
-
-    def _may_be_at_work(self, consumers: Sequence[Consumer]) -> bool:
-        """Return whether another worker may still be running the handler of a ``mode="seen"``
-        consumer.
-
-        Such a consumer holds no lock, so it counts as running until the consumer timeout has
-        passed.
-        """
-        if all(each.mode is not Mode.SEEN for each in consumers):
-            return False
-        timeout = outbox_settings().consumers.consumer_timeout
-        return not self._rows.older_than(timeout).exists()
-
-    def _delete(self) -> None:
-        with suppress(DatabaseError):
-            self._rows.delete()
-
-    @property
-    def _message_id(self) -> UUID:
-        return self.message.identified().id
-
-    @property
-    def _record_id(self) -> UUID:
-        return scoped_id(self._message_id, tenant_of(self.message))
-
-    @property
-    def _alias(self) -> str:
-        return inbox_alias(self.consumers[0])
-
-    @property
-    def _rows(self) -> ProcessedMessageQuerySet:
-        rows = ProcessedMessage.objects.using(self._alias)
-        return rows.filter(consumer=self.name[:100], message_id=self._record_id)
-
-
-# Batches: many messages are processed in one transaction.
-#
-# The handler receives a list, and all inbox rows are inserted with one statement. If the handler
-# raises, the transaction is rolled back and each half of the batch is tried separately, until the
-# failing message is found. The other messages are processed, and an attempt is counted only for the
-# failing one.
-
-#: The lock timeout, in seconds, for the parts of a batch that has already timed out on a lock.
-_SHORT_LOCK_TIMEOUT = 0.1
-
-#: A callback that receives each failing message, its exception and the classified failure.
-OnFailure: TypeAlias = Callable[[Message, BaseException, Failed], object]
-
-
-def process_batch(
-    declared: Consumer,
-    messages: Sequence[Message],
-    on_failure: OnFailure,
-    *,
-    in_order: bool = False,
-    stop_at_dead: bool = False,
-) -> list[Result]:
-    """Process the messages with a batch consumer, and return their results in the same order.
-
-    The handler receives the messages that are neither duplicates nor stale, in their original order
-    and at most ``declared.batch`` at a time. One call never contains messages of two tenants.
-
-    If the handler raises, the batch is split until the failing message is found. That message is
-    passed to ``on_failure``, and its result is a ``Failed``. If the database is down, the
-    unprocessed messages get a ``Failed`` for which no attempt is counted.
-
-    With ``in_order``, processing stops at the first message that must be redelivered, so there can
-    be fewer results than messages. With ``stop_at_dead`` too, processing also stops at the first
-    message that must be dead-lettered.
-    """
-    results: dict[int, Result] = {}
-    for group in _by_tenant(messages, in_order=in_order):
-        with ExitStack() as stack:
-            problem = None
-            try:
-                stack.enter_context(in_tenant_of(group[0][1]))
-            except Exception as error:
-                problem = error
-            batch = _Batch(declared, on_failure, in_order=in_order, stop_at_dead=stop_at_dead)
-            if problem is None:
-                _read_and_process(batch, group, in_order=in_order)
-            else:
-                batch.fail_all(group, problem)
-        results |= batch.results
-        if batch.is_over or (in_order and batch.has_outage):
-            break
-    return [results[position] for position in sorted(results)]
-
-
-#: A list of messages, each with its position in the received batch.
-_Group: TypeAlias = list[tuple[int, Message]]
-
-
-def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:
-    """Split the messages by tenant. With ``in_order``, only consecutive messages are grouped."""
-    if in_order:
-        runs = groupby(enumerate(messages), key=lambda each: tenant_of(each[1]))
-        return [list(run) for _, run in runs]
-    groups: dict[str | None, _Group] = {}
-    for position, message in enumerate(messages):
-        groups.setdefault(tenant_of(message), []).append((position, message))
-    return list(groups.values())
-
-
-def _read_and_process(batch: _Batch, group: _Group, *, in_order: bool) -> None:
-    readable: list[_BatchItem] = []
-    for position, message in group:
-        try:
-            readable.append(_BatchItem(position, message, batch.declared))
-        except BaseException as error:
-            if is_interrupt(error):
-                raise
-            if in_order:
-                batch.process_all(readable)
-                readable = []
-            if batch.is_over:
-                break
-            batch.fail(position, message, error)
-    batch.process_all(readable)
-
-
-class _BatchItem:
-    """One message of a batch, with its position in the batch and its inbox row."""
-
-    __slots__ = ("message", "position", "row")
-
-    def __init__(self, position: int, message: Message, declared: Consumer) -> None:
-        self.position = position
-        self.message = read_message(unscoped(message.identified()), open_sealed=declared.open)
-        self.row = inbox_row(self.message)
-
-
-class _Batch:
-    """The state of a batch that is being processed, including the result of each message so far."""
-
-    def __init__(
-        self, declared: Consumer, on_failure: OnFailure, *, in_order: bool, stop_at_dead: bool
-    ) -> None:
-        self.is_over = False
-        """Whether processing has stopped, because later messages must wait for a failed one."""
-        self._in_order, self._stop_at_dead = in_order, stop_at_dead
-        self.declared = declared
-        self.alias = inbox_alias(declared)
-        self.database = database_for(self.alias)
-        self._inbox_name = inbox_name(declared)
-        self.results: dict[int, Result] = {}
-        self._on_failure = on_failure
-        self._outage: Failed | None = None
-        self._lock_timeout = INBOX_LOCK_TIMEOUT
-
-    def fail(self, position: int, message: Message, error: BaseException) -> None:
-        """Store the failure as the result at ``position`` in the batch, and call ``on_failure``.
-
-        If the batch is processed in order, also decide whether this failure ends it.
-        """
-        self.results[position] = failed = failure_of(error, self.alias)
-        self._on_failure(message, error, failed)
-        if self._in_order:
-            disposition = _decide(failed, message, retry_policy(self.declared))
-            self.is_over = self._stop_at_dead or not isinstance(disposition, GiveUp)
-
-    def fail_all(self, group: _Group, error: Exception) -> None:
-        """Record the same error for each message.
-
-        If order matters, stop after the first message that must be redelivered.
-        """
-        for position, message in group:
-            if not self.is_over:
-                self.fail(position, message, error)
-
-    @property
-    def has_outage(self) -> bool:
-        """Whether messages were left unprocessed because a database or a key provider is down."""
-        return self._outage is not None
-
-    def process_all(self, received: Sequence[_BatchItem]) -> None:
-        """Process the messages in groups no larger than the consumer's batch size."""
-        size = self.declared.batch or 1
-        for start in range(0, len(received), size):
-            self.process(received[start : start + size])
-
-    def process(self, received: Sequence[_BatchItem]) -> None:
-        """Process the messages in one transaction, and add their results to ``results``.
-
-        If that fails, process each half separately, until the failing message is found. If a
-        database or a key provider is down, all the messages get that failure as their result
-        instead.
-        """
-        if self.is_over:
-            return
-        if self._outage:
-            self.results |= {each.position: self._outage for each in received}
-            return
-        work = Consuming(self.declared.name, [each.message for each in received])
-        try:
-            with consuming(work), Timing(work):
-                self.database.notice_lost_client()
-                results = self._commit(received)
-                work.processed = [results[each.position] for each in received]
-            self.results |= results
-        except BaseException as error:
-            if is_interrupt(error):
-                raise
-            failed = failure_of(error, self.alias)
-            if failed.failure is Failure.UNAVAILABLE:
-                self._outage = failed
-                self.process(received)
-            elif len(received) == 1:
-                self.fail(received[0].position, received[0].message, error)
-            elif isinstance(error, HandlerStopped) and any(
-                each.message.id in error.message_ids for each in received
-            ):
-                self._process_around(received, error)
-            else:
-                if isinstance(error, MessageInProgress):
-                    self._lock_timeout = _SHORT_LOCK_TIMEOUT
-                middle = len(received) // 2
-                self.process(received[:middle])
-                self.process(received[middle:])
-
-    def _process_around(self, received: Sequence[_BatchItem], error: HandlerStopped) -> None:
-        """Fail the messages that an operator has stopped, and process the others again."""
-        for is_stopped, run in groupby(received, lambda it: it.message.id in error.message_ids):
-            if is_stopped:
-                self.fail_all([(each.position, each.message) for each in run], error)
-            else:
-                self.process(list(run))
-
-    def _commit(self, received: Sequence[_BatchItem]) -> dict[int, Processed]:
-        run = partial(self._in_one_transaction, received)
-        try:
-            with RefusingUndoneErasure():
-                return self.database.retrying(run)
-        except Exception as error:
-            # A larger batch is split first, to find the message about the erased person.
-            if len(received) > 1 or not is_about_erased(error):
-                raise
-        return self.database.retrying(partial(run, is_erased=True))
-
-    def _in_one_transaction(
-        self, received: Sequence[_BatchItem], *, is_erased: bool = False
-    ) -> dict[int, Processed]:
-        handled: list[Message] = []
-        began = monotonic()
-        messages = [each.message for each in received]
-        try:
-            with effect_transaction(self.database, self.declared, messages):
-                new = self._insert(received)
-                fresh = self._advance(new)
-                if fresh and not is_erased:
-                    effect = self.database.begin_effect()
-                    self._handle([each.message for each in fresh])
-                    handled = [each.message for each in fresh]
-                    self.database.refuse_undone(effect)
-        except Exception as error:
-            # call() has not counted this lost connection, because it was only detected at the
-            # commit or the handler caught the error.
-            if handled and lost_connection(error):
-                seconds = monotonic() - began
-                count_lost_connection(self.declared.name, self.alias, handled, error, seconds)
-            raise
-        return {
-            **{each.position: Processed.DUPLICATE for each in received},
-            **{each.position: Processed.STALE for each in new},
-            **{
-                each.position: Processed.ERASED if is_erased else Processed.HANDLED
-                for each in fresh
-            },
-        }
-
-    def _insert(self, received: Sequence[_BatchItem]) -> list[_BatchItem]:
-        """Insert the inbox rows, and return the messages that are not duplicates."""
-        # Use the ids as integers, which are faster to hash and compare than UUID objects.
-        first = {each.message.id.int: each for each in reversed(received)}
-        messages = [each.message for each in first.values()]
-        for known in processed_unbound(self.alias, self._inbox_name, messages):
-            del first[known.int]
-        # Always insert in sorted order, so that two batches with common messages cannot deadlock.
-        rows = [first[number].row for number in sorted(first)]
-        inserted = self.database.insert_new(self._inbox_name, rows, self._lock_timeout)
-        return sorted((first[each.int] for each in inserted), key=attrgetter("position"))
-
-    def _advance(self, new: list[_BatchItem]) -> list[_BatchItem]:
-        """Return the messages to handle, leaving out stale ones if the consumer has ``drop_stale``.
-
-        A message is stale if its sequence is not higher than the highest that the consumer has seen
-        for its aggregate. With ``drop_stale``, the new highest sequences are also stored.
-        """
-        if not self.declared.drop_stale or not new:
-            return new
-        messages = [each.message for each in new]
-        with self.database.lock_timeout(self._lock_timeout):
-            passed = advance_all(self.alias, self._inbox_name, messages)
-        return [each for each, is_fresh in zip(new, passed, strict=True) if is_fresh]
-
-    def _handle(self, messages: list[Message]) -> None:
-        name = self.declared.name
-        # A batch has no single causation id. The handler can choose one with handling().
-        around = handling(name, messages[0]) if len(messages) == 1 else context(consumer=name)
-        with around:
-            call(self.declared, [message.unread() for message in messages], messages)

@@ -9,11 +9,14 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from functools import partial, update_wrapper
+from time import monotonic
 from typing import TypeAlias
 
 from django_outbox.consumers.guard import guarded
+from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import Database, compat
+from django_outbox.databases.errors import lost_connection
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.logs.safety import get_logger
@@ -49,7 +52,7 @@ class BeforeCommit:
 @contextmanager
 def effect_transaction(
     database: Database, declared: Consumer, messages: Sequence[Message]
-) -> Iterator[None]:
+) -> Iterator[list[Message]]:
     """Open the transaction in which a consumer's handler runs.
 
     This works like ``atomic()``, except that an error in an ``on_commit`` callback is logged
@@ -58,8 +61,12 @@ def effect_transaction(
     When the callbacks run, the messages are already recorded as processed, so a retry would skip
     them as duplicates. If the caller has a transaction open, the callbacks run when that
     transaction commits, and their errors are not caught here.
+
+    When the handler has returned, add its messages to the list that is yielded. A connection that
+    turns out to be lost after that, for example at the commit, is counted against them.
     """
-    consumer = declared.name
+    consumer, began = declared.name, monotonic()
+    handled: list[Message] = []
     is_outermost = not database.is_in_transaction
     is_committed = False
 
@@ -79,12 +86,14 @@ def effect_transaction(
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
                 database.connection.on_commit(note_commit)
-            yield
+            yield handled
             if is_outermost and compat.commit_callbacks(database.connection) > 1:
                 compat.wrap_commit_callbacks(database.connection, 1, guard)
             if hook and hook[0] == consumer:
                 hook[1](messages, database.alias)
     except BaseException as error:
+        if handled and not is_committed and isinstance(error, Exception) and lost_connection(error):
+            count_lost_connection(consumer, database.alias, handled, error, monotonic() - began)
         if not is_committed or is_interrupt(error):
             raise
         logger.error(

@@ -32,6 +32,7 @@ from django_outbox.databases.interrupting import (
     is_autocommit_off,
     labelled_statements,
 )
+from django_outbox.encryption.exceptions import erasures_made, is_about_erased
 from django_outbox.exceptions import (
     HandlerInterrupted,
     PostponeMessage,
@@ -66,12 +67,14 @@ def time_limit(consumer: Consumer, messages: Sequence[Message] = ()) -> float | 
 def guarded(
     consumer: Consumer,
     messages: Sequence[Message],
-    handler: Callable[..., T],
-    *arguments: Any,
+    handler: Callable[[], T],
+    *,
+    on_abandon: Callable[[Exception], None] | None = None,
     is_committed: bool = False,
 ) -> T:
-    """Return ``handler(*arguments)``, which handles the messages for the consumer, and clean up.
+    """Return ``handler()``, which handles the messages for the consumer, and clean up.
 
+    ``on_abandon`` is called in another thread if the handler ignores its interruption.
     ``is_committed`` says that the function is an ``on_commit`` callback of the real handler.
 
     :raises TimeLimitExceeded: The handler was interrupted.
@@ -83,10 +86,12 @@ def guarded(
     depths = {each: compat.transaction_depth(each) for each in known}
     call = Call(consumer.name, messages, time_limit(consumer, messages), known)
     call.is_committed = is_committed
+    if on_abandon:  # Of nested calls, only the outer one can be interrupted.
+        (running_in(call.thread) or call).on_abandon = on_abandon
     signals = _stop_handlers()
     try:
         with labelled_statements() if call.limit else nullcontext():
-            returned = call.run(handler, *arguments)
+            returned = call.run(handler)
     except BaseException as error:
         if os.getpid() != pid:
             _exit_child(error)
@@ -110,6 +115,32 @@ def guarded(
     if left_open:
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
     return returned
+
+
+class RefusingUndoneErasure:
+    """Replaces a ``SubjectErased`` that has rolled back an erasure with ``TransactionMisused``.
+
+    The message would otherwise be skipped as erased, although the person's data is still readable.
+    The block must contain the handler's whole transaction.
+    """
+
+    __slots__ = ("_made", "_token")
+
+    def __enter__(self) -> None:
+        self._made: list[Callable[[], bool]] = []
+        self._token = erasures_made.set(self._made)
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        erasures_made.reset(self._token)
+        if not self._made:
+            return
+        if (outer := erasures_made.get()) is not None:  # A handler may process messages itself.
+            outer += self._made
+        if error is not None and is_about_erased(error) and not all(each() for each in self._made):
+            raise TransactionMisused(
+                "the handler called erase() and then raised SubjectErased, which rolled the erasure"
+                " back. Save the person's rows before erase(), or use save(update_fields=[...])"
+            ).with_traceback(error.__traceback__)
 
 
 def _stop_handlers() -> dict[signal.Signals, Any]:

@@ -1,21 +1,18 @@
 """The inbox, which records processed messages so that duplicates can be skipped.
 
-By default, ``process_once`` inserts the inbox row, runs the handler, and commits both in one
-transaction. Its caller acknowledges the message after that commit. With ``mode="seen"``, the
-message is recorded after the handler has returned.
+By default, an attempt (see attempt.py) calls ``record()`` in the handler's transaction. With
+``mode="seen"``, the message is recorded after the handler has returned.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Collection, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from functools import partial, reduce
+from functools import reduce
 from operator import or_
-from time import monotonic
-from typing import Any, TypeVar
 from uuid import NAMESPACE_URL, UUID, uuid5
 
 from django.core.cache import BaseCache, caches
@@ -25,28 +22,18 @@ from django.db.models import F, Q, QuerySet
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.commit import effect_transaction
 from django_outbox.consumers.failures import report_of
-from django_outbox.consumers.guard import guarded
 from django_outbox.consumers.lost_connections import (
     IDLED_OUT,
-    count_lost_connection,
-    record_success,
-    refuse_lost_connections,
-    store_earlier_losses,
 )
 from django_outbox.consumers.policy import MAX_REASON, Failed, Failure, Processed
 from django_outbox.consumers.registry import (
     MAX_NAME,
     Consumer,
-    Handler,
     Mode,
-    consumer_named,
-    is_registered,
 )
 from django_outbox.consumers.stale import log_stale
-from django_outbox.consumers.timing import Timing
-from django_outbox.context import HandlingContext, InContext, fitted
+from django_outbox.context import fitted
 from django_outbox.databases import Database, alias_for, compat, database_for
 from django_outbox.databases.errors import (
     idled_out,
@@ -62,11 +49,8 @@ from django_outbox.encryption.exceptions import (
     KeyringError,
     UnknownKey,
     WrongKey,
-    erasures_made,
-    is_about_erased,
     provider_outage,
 )
-from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
     HandlerStopped,
     InvalidReceivedPayload,
@@ -88,13 +72,11 @@ from django_outbox.logs.error_details import error_message
 from django_outbox.logs.text import printable, shortened
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
-from django_outbox.observers import Consuming, consuming
 from django_outbox.tenants import (
     TenantRefused,
     UnknownTenant,
     current_tenant,
     in_tenant_of,
-    keeping_tenant,
     scope_of,
     scoped_id,
     scoped_name,
@@ -103,203 +85,43 @@ from django_outbox.tenants import (
     unscoped,
 )
 
-T = TypeVar("T")
-
 #: The lengths of the inbox's text columns. A message with a longer value is refused, because the
 #: value could not be stored in full.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
 
 
-def process_once(
-    consumer: Consumer | str, message: Message, handler: Handler | None = None
-) -> Processed:
-    """Run a consumer's handler for a message, unless the consumer has already processed it.
-
-    The handler runs in ``atomic()`` on the consumer's database. If the handler raises, its changes
-    are rolled back and the exception is re-raised. A transaction that the caller has open remains
-    usable.
-
-    If another worker is processing the same message, this function waits. It returns ``DUPLICATE``
-    if the other worker commits, and runs the handler if that worker rolls back.
-
-    If the database aborts the transaction, for example because of a deadlock, the handler is
-    retried a few times, unless the caller has a transaction open. An error in an ``on_commit``
-    callback is logged instead of raised, because the handler's changes are already committed.
-
-    For a consumer with ``mode="seen"``, this function opens no transaction around the handler, does
-    not wait for other workers and does not retry. It records the message after the handler returns.
-
-    :param consumer: The consumer, or its name.
-    :param message: The received message.
-    :param handler: A function to call instead of the consumer's own handler. If you pass one,
-        ``consumer`` can be any name, even one that was not declared with ``@consumer``.
-    :returns: ``Processed.HANDLED``, ``Processed.DUPLICATE``, ``Processed.STALE`` or
-        ``Processed.ERASED``.
-    :raises MessageInProgress: Another worker is still processing the message after a few seconds of
-        waiting. Try again later.
-    :raises UnknownConsumer: No consumer has this name, and no ``handler`` was given.
-    :raises MalformedMessage: The message has no usable id, or its topic or aggregate is too long.
-    :raises UnknownTenant: The message's tenant does not exist.
-    """
-    declared = _resolve(consumer, handler)
-    message = unscoped(message.identified())
-    work = Consuming(declared.name, (message,))
-    with consuming(work), Timing(work), in_tenant_of(message):
-        processed = process(declared, message)
-        work.processed = (processed,)
-    return processed
-
-
-def process(declared: Consumer, message: Message) -> Processed:
-    """Process a message like ``process_once``, but without notifying metrics and tracing.
-
-    ``declared`` is the consumer. The message must come from ``Message.identified()``, and its
-    tenant must be active.
-    """
-    if declared.keeps_inbox:
-        inbox_row(message)  # Refuse a message that the handler could not record.
-        returned = declared.handler(message)
-        return returned if isinstance(returned, Processed) else Processed.HANDLED
-    if declared.mode is Mode.SEEN:
-        return _process_seen(declared, message, inbox_row(message))
-    return apply_once(declared, message, partial(handle, declared, message))
-
-
-def apply_once(declared: Consumer, message: Message, effect: Callable[[], object]) -> Processed:
-    """Call ``effect`` in the transaction that records the message in the consumer's inbox.
-
-    It is not called if the message is a duplicate or is stale. The consumer's own handler is not used.
-    """
-    row = inbox_row(message)
-    database, name = database_for(inbox_alias(declared)), inbox_name(declared)
-    database.notice_lost_client()
-    if message.unbound_id and processed_unbound(database.alias, name, [message]):
-        return Processed.DUPLICATE
-    run = partial(_process_in_transaction, declared, message, row, database)
-    try:
-        with RefusingUndoneErasure():
-            return database.retrying(partial(run, effect))
-    except Exception as error:
-        if not is_about_erased(error):
-            raise
-    return database.retrying(partial(run, None))
-
-
-class RefusingUndoneErasure:
-    """Replaces a ``SubjectErased`` that has rolled back an erasure with ``TransactionMisused``.
-
-    The message would otherwise be skipped as erased, although the person's data is still readable.
-    The block must contain the handler's whole transaction.
-    """
-
-    __slots__ = ("_made", "_token")
-
-    def __enter__(self) -> None:
-        self._made: list[Callable[[], bool]] = []
-        self._token = erasures_made.set(self._made)
-
-    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
-        erasures_made.reset(self._token)
-        if not self._made:
-            return
-        if (outer := erasures_made.get()) is not None:  # A handler may process messages itself.
-            outer += self._made
-        if error is not None and is_about_erased(error) and not all(each() for each in self._made):
-            raise TransactionMisused(
-                "the handler called erase() and then raised SubjectErased, which rolled the erasure"
-                " back. Save the person's rows before erase(), or use save(update_fields=[...])"
-            ).with_traceback(error.__traceback__)
-
-
-def _process_in_transaction(
-    declared: Consumer,
-    message: Message,
-    row: Mapping[str, object],
+def record(
     database: Database,
-    effect: Callable[[], object] | None,
-) -> Processed:
-    """Record the message and call ``effect``, which is None if the message is about an erased person."""
-    has_returned, began = False, monotonic()
-    try:
-        with effect_transaction(database, declared, [message]):
-            if not database.insert_new(inbox_name(declared), (row,)):
-                return Processed.DUPLICATE
-            if declared.drop_stale:
-                with database.lock_timeout():
-                    is_fresh = advance(database.alias, inbox_name(declared), message)
-                if not is_fresh:
-                    return Processed.STALE
-            if effect is None:
-                return Processed.ERASED
-            savepoint = database.begin_effect()
-            effect()
-            has_returned = True
-            database.refuse_undone(savepoint)
-    except Exception as error:
-        # call() has not counted this lost connection, because it was only detected at the commit or
-        # the handler caught the error.
-        if has_returned and lost_connection(error):
-            seconds = monotonic() - began
-            count_lost_connection(declared.name, database.alias, [message], error, seconds)
-        raise
-    return Processed.HANDLED
+    declared: Consumer,
+    messages: Sequence[Message],
+    known: Collection[UUID],
+    max_wait: float,
+) -> list[Processed]:
+    """Insert the messages' inbox rows in the caller's transaction, and return an outcome for each.
 
+    It is ``DUPLICATE`` or ``STALE`` for a message to skip, and ``HANDLED`` for one to handle.
+    ``known`` is the result of ``processed_unbound()``.
 
-def handle(declared: Consumer, message: Message) -> None:
-    """Validate the payload, decrypt it unless the consumer has ``open=False``, and call the handler.
-
-    The handler runs inside ``handling()`` and gets its own copy of the payload, so its changes to
-    the payload do not affect other handlers. No exception is caught here.
+    :raises MessageInProgress: Another worker has held a row for more than ``max_wait`` seconds.
     """
-    message = read_message(message, open_sealed=declared.open).unread()
-    with caused_by(declared.name, message):
-        call(declared, [message] if declared.batch else message, [message])
-
-
-def call(declared: Consumer, argument: object, messages: Sequence[Message]) -> None:
-    """Call the consumer's handler with ``argument``, which is one message or a list of them."""
-    call_for(declared, messages, declared.call, argument)
-
-
-def call_for(
-    declared: Consumer, messages: Sequence[Message], function: Callable[[Any], T], argument: object
-) -> T:
-    """Return ``function(argument)``, which is the project's code that handles the messages.
-
-    Its exception is re-raised, unless ``guarded()`` or ``refuse_lost_connections()`` replaces it.
-    """
-    __traceback_hide__ = True
-    store_earlier_losses(declared.name, messages)
-    began = monotonic()
-    try:
-        with keeping_tenant():
-            return guarded(declared, messages, function, argument)
-    except Exception as error:
-        seconds = monotonic() - began
-        refuse_lost_connections(declared.name, inbox_alias(declared), messages, error, seconds)
-        raise
-
-
-@contextmanager
-def handling(consumer: str, message: Message) -> Iterator[HandlingContext]:
-    """Return a context manager that marks the message as the cause of events enqueued inside it.
-
-    These events inherit the message's ``correlation_id``, and their ``causation_id`` is the
-    message's id. If the message has no correlation id, its own id is used instead. You only need
-    this in a batch handler, because it is applied automatically around other handlers.
-
-    :param consumer: The name of the consumer.
-    :param message: The message that is being handled.
-    :returns: A context manager that yields the ``HandlingContext``.
-    """
-    with caused_by(consumer, message) as entered:
-        yield entered
-
-
-def caused_by(consumer: str, message: Message) -> InContext:
-    """Do the same as ``handling()``, but faster. The result cannot be used as a decorator."""
-    event_id = message.canonical_event_id
-    return InContext(message.correlation_id or event_id, event_id, consumer, message.scheduled_for)
+    name, outcomes = inbox_name(declared), [Processed.DUPLICATE] * len(messages)
+    first: dict[int, int] = {}  # The keys are the ids as integers, which are faster than UUIDs.
+    for position, message in enumerate(messages):
+        if not known or message.id not in known:
+            first.setdefault(message.id.int, position)
+    # Always insert in sorted order, so that two batches with common messages cannot deadlock.
+    rows = [inbox_row(messages[first[number]]) for number in sorted(first)]
+    new = sorted([first[each.int] for each in database.insert_new(name, rows, max_wait)])
+    passed = [True] * len(new)
+    if declared.drop_stale and new:
+        with database.lock_timeout(max_wait):
+            if len(messages) == 1:
+                passed = [advance(database.alias, name, messages[0])]
+            else:
+                passed = advance_all(database.alias, name, [messages[each] for each in new])
+    for position, is_fresh in zip(new, passed, strict=True):
+        outcomes[position] = Processed.HANDLED if is_fresh else Processed.STALE
+    return outcomes
 
 
 def inbox_alias(declared: Consumer) -> str:
@@ -322,11 +144,8 @@ def inbox_name_in(declared: Consumer, tenant: str | None) -> str:
     return declared.name if tenant is None else fitted(scoped_name(declared.name, tenant), MAX_NAME)
 
 
-def inbox_row(message: Message) -> Mapping[str, object]:
-    """Return the column values of the message's inbox row.
-
-    Raise ``MalformedMessage`` if the id is the nil UUID or a value is too long for its column.
-    """
+def refuse_unrecordable(message: Message) -> None:
+    """Raise ``MalformedMessage`` if the id is the nil UUID or a value is too long for the inbox."""
     if message.id.int == 0:
         raise MalformedMessage(
             "message id", "is the nil UUID, which cannot be used to detect duplicates"
@@ -334,6 +153,10 @@ def inbox_row(message: Message) -> Mapping[str, object]:
     for name, bound in _BOUNDS.items():
         if len(getattr(message, name)) > bound:
             raise MalformedMessage(name, f"is longer than {bound} characters")
+
+
+def inbox_row(message: Message) -> Mapping[str, object]:
+    """Return the column values of the message's inbox row."""
     return {
         "message_id": message.id,
         "topic": message.topic,
@@ -341,30 +164,6 @@ def inbox_row(message: Message) -> Mapping[str, object]:
         "aggregate_id": message.aggregate_id,
         "sequence": message.sequence,
     }
-
-
-def _process_seen(declared: Consumer, message: Message, row: Mapping[str, object]) -> Processed:
-    seen = inbox_for(inbox_alias(declared), Mode.SEEN)
-    if seen.contains(inbox_name(declared), message):
-        return Processed.DUPLICATE
-    processed = Processed.HANDLED
-    try:
-        with RefusingUndoneErasure():
-            handle(declared, message)
-    except Exception as error:
-        if not is_about_erased(error):
-            raise
-        processed = Processed.ERASED
-    record_success(inbox_alias(declared), partial(seen.add, inbox_name(declared), row))
-    return processed
-
-
-def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
-    if isinstance(consumer, str):
-        if handler is not None and not is_registered(consumer):
-            return Consumer(name=consumer, handler=handler)
-        consumer = consumer_named(consumer)
-    return consumer if handler is None else replace(consumer, handler=handler, keeps_inbox=False)
 
 
 # Stale messages: a message is stale if the consumer has already applied the same or a higher

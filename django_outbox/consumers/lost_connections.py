@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Sequence
 from contextlib import closing, nullcontext, suppress
 from contextvars import copy_context
+from time import monotonic
 from typing import Final
 from uuid import UUID
 
@@ -46,28 +47,37 @@ _MAX_COUNTED: Final = 10_000
 _PATIENCE: Final = 5.0
 #: Only a handler that has run for this many seconds is suspected of having idled out.
 _SLOW: Final = 1.0
+#: The exceptions that already say what happens to the message.
+_DECIDED: Final = (RejectMessage, PostponeMessage, TimeLimitExceeded, TransactionMisused)
 
 #: The losses that could not be stored yet, because the database was down.
 _unstored: Counter[tuple[str, UUID]] = Counter()
 
 
-def refuse_lost_connections(
-    consumer: str, alias: str, messages: Sequence[Message], error: Exception, seconds: float
-) -> None:
-    """Call ``count_lost_connection()`` if the connection to the database ``alias`` has been lost.
+class CountingLosses:
+    """A context manager for calling a handler, which counts a connection that is lost meanwhile.
 
-    Call this when the handler has raised ``error``. If that is not the connection error itself,
-    ``error.__cause__`` is set to the connection error. Nothing is done if ``error`` already says
-    what happens to the message.
+    If the handler's exception is not the connection error itself, its ``__cause__`` is set to the
+    connection error. Nothing is counted if the exception already says what happens to the message.
     """
-    if isinstance(error, RejectMessage | PostponeMessage | TimeLimitExceeded | TransactionMisused):
-        return
-    loss = database_for(alias).loss
-    if loss is None:
-        return
-    if not lost_connection(error):
-        error.__cause__ = loss
-    count_lost_connection(consumer, alias, messages, error, seconds)
+
+    def __init__(self, consumer: str, alias: str, messages: Sequence[Message]) -> None:
+        self._consumer, self._alias, self._messages = consumer, alias, messages
+
+    def __enter__(self) -> None:
+        name = self._consumer  # First store the losses that an outage has kept in memory.
+        if _unstored and (own := [each for each in self._messages if (name, each.id) in _unstored]):
+            _store(name, own)
+        self._began = monotonic()
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if not isinstance(error, Exception) or isinstance(error, _DECIDED):
+            return
+        seconds = monotonic() - self._began
+        if (loss := database_for(self._alias).loss) is not None:
+            if not lost_connection(error):
+                error.__cause__ = loss
+            count_lost_connection(self._consumer, self._alias, self._messages, error, seconds)
 
 
 def count_lost_connection(
@@ -111,12 +121,6 @@ def record_success(alias: str, record: Callable[[], object]) -> None:
         return
     # This is outside the except block, because the context of an error is examined too.
     raise OperationalError("The disk is full, so the handler's success could not be recorded.")
-
-
-def store_earlier_losses(consumer: str, messages: Sequence[Message]) -> None:
-    """Before a handler is called again, store the losses that an outage has kept in memory."""
-    if _unstored and (own := [each for each in messages if (consumer, each.id) in _unstored]):
-        _store(consumer, own)
 
 
 def _store(consumer: str, messages: Sequence[Message]) -> int:

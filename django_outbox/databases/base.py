@@ -192,6 +192,33 @@ class _RolledBack(Exception):
     """Raised internally to roll back a transaction."""
 
 
+class Retries:
+    """A context manager for a loop that repeats a transaction after a deadlock or a similar conflict.
+
+    If the transaction may be repeated, it waits for a moment and suppresses the error.
+    """
+
+    def __init__(self, database: Database) -> None:
+        self._database, self._conflicts = database, 0
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> bool:
+        longest = None if error is None else self._longest_pause(error)
+        if longest is not None:
+            sleep(random.uniform(0, longest))  # noqa: S311 - spreads load, hides nothing
+        return longest is not None
+
+    def _longest_pause(self, error: BaseException) -> float | None:
+        """Return the most seconds to wait before the next try, or None if there is no next try."""
+        if not isinstance(error, DatabaseError) or not is_retryable(error):
+            return None
+        self._conflicts += 1
+        is_last = self._conflicts == TRANSACTION_ATTEMPTS or self._database.is_in_transaction
+        return None if is_last else 0.01 * 2.0**self._conflicts
+
+
 class Database(ABC):
     """The operations of the outbox and the inbox on one alias of ``DATABASES``.
 
@@ -690,14 +717,14 @@ class Database(ABC):
         and the last error is raised. If the caller has a transaction open, ``work`` runs only once,
         because the caller's earlier statements cannot be repeated here.
         """
-        for attempt in range(1, TRANSACTION_ATTEMPTS):
-            try:
+        retries = self.retries()
+        while True:
+            with retries:
                 return work()
-            except DatabaseError as error:
-                if not is_retryable(error) or self.is_in_transaction:
-                    raise
-                sleep(random.uniform(0, 0.01 * 2**attempt))  # noqa: S311 - spreads load, hides nothing
-        return work()
+
+    def retries(self) -> Retries:
+        """Return the context manager behind ``retrying()``, for callers that write the loop."""
+        return Retries(self)
 
     def warn_of_stuck_claim(self) -> None:
         """Log a warning that a claim timed out while it was waiting for a lock."""

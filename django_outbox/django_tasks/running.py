@@ -10,14 +10,11 @@ import json
 import os
 import socket
 import sys
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from importlib import import_module
-from threading import get_ident
-from time import monotonic
 from typing import TYPE_CHECKING, Any, Final
 
 from django.db import Error as DatabaseError
@@ -26,23 +23,13 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.inbox import (
-    InboxCache,
-    RefusingUndoneErasure,
-    apply_once,
-    call_for,
-    caused_by,
-    failure_of,
-    inbox_for,
-    inbox_name,
-    inbox_row,
-)
-from django_outbox.consumers.lost_connections import record_success, refuse_lost_connections
+from django_outbox.consumers.attempt import Effect, apply_once, apply_without_transaction, caused_by
+from django_outbox.consumers.inbox import InboxCache, failure_of, inbox_for, inbox_name, inbox_row
+from django_outbox.consumers.lost_connections import record_success
 from django_outbox.consumers.policy import Failed, Failure, Processed, may_be_retried
 from django_outbox.consumers.registry import (
     Consumer,
     Mode,
-    consumer_named,
     is_registered,
     register_declared,
 )
@@ -92,7 +79,6 @@ from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import OutboxMessage, TaskRun
 from django_outbox.producer.packed import refuse_unstorable
 from django_outbox.producer.validation import json_text
-from django_outbox.runtime.limits import running_in
 from django_outbox.signals import notify
 from django_outbox.tenants import (
     UnknownTenant,
@@ -101,11 +87,11 @@ from django_outbox.tenants import (
 )
 
 if TYPE_CHECKING:
-    from django.tasks.backends.base import BaseTaskBackend
     from django.tasks.base import TaskResult
 
 #: The name of the consumer that runs tasks.
 CONSUMER: Final = TASK_CONSUMER
+_RETURNED_NOTHING: Final = json.dumps({"return_value": None})
 
 
 def register_consumer() -> None:
@@ -149,16 +135,119 @@ def run_task(message: Message) -> Processed:
             raise UnknownTask(missing)
         _require_key_provider(message)
     with caused_by(CONSUMER, message):
-        if _may_record_attempt(delivery, message) and (call or is_atomic(message)):
-            return _run(message, None, call)
-        name, inbox = inbox_name(consumer_named(CONSUMER)), inbox_for(runs_alias(), Mode.SEEN)
-        if inbox.contains(name, message):
-            return Processed.DUPLICATE
-        run = _begin(message)
-        processed = Processed.DUPLICATE if run is None else _run(message, run)
-        if run is None or not is_atomic(message) or isinstance(inbox, InboxCache):
+        run, inbox, error = None, None, None
+        if not (_may_record_attempt(delivery, message) and (call or is_atomic(message))):
+            name, inbox = inbox_name(_EFFECTS), inbox_for(runs_alias(), Mode.SEEN)
+            if inbox.contains(name, message):
+                return Processed.DUPLICATE
+            call, run = None, _begin(message)
+            if run is None:
+                inbox.add(name, inbox_row(message))
+                return Processed.DUPLICATE
+        try:
+            call = call or _Call(message, run)
+            call.announce_start()
+            if run and not is_atomic(message):
+                processed = _run_without_transaction(message, run, call)
+            else:
+                [processed] = apply_once(_EFFECTS, [message], call)
+            if processed is Processed.ERASED:
+                raise SubjectErased("the task tried to store data for an erased person.")
+            if processed is Processed.HANDLED:
+                call.announce_success()
+        except BaseException as raised:
+            if is_interrupt(raised):
+                raise
+            error, processed = raised, Processed.ERASED
+            finished = _store_error(message, run, error)
+        if error is not None:
+            # Send the signal outside the except block. Otherwise, Django's signal receiver would
+            # log the exception's text, which may contain personal data.
+            if finished:
+                _send_task_finished(message, finished)
+            if not is_about_erased(error):
+                raise error
+        if inbox and (isinstance(inbox, InboxCache) or not is_atomic(message)):
             inbox.add(name, inbox_row(message))
         return processed
+
+
+#: The consumer whose inbox row and options apply to a task's call. Its handler is not used.
+_EFFECTS: Final = Consumer(
+    name=CONSUMER, handler=run_task, open=False, options_of=options_of_message
+)
+
+
+class _Call(Effect):
+    """A decoded task message, for one attempt.
+
+    ``run`` is the task's ``TaskRun`` row, or None if only its delivery records this attempt.
+    """
+
+    def __init__(self, message: Message, run: TaskRun | None) -> None:
+        __traceback_hide__ = True
+        self._message, self._run, self._returned = message, run, None
+        self._result = _result_of(message, run)
+        """What the task and the signal ``task_started`` receive."""
+        self._finished = self._result if run else _result_of(message, None)
+        """What ``task_finished`` receives if there is no ``TaskRun`` yet.
+
+        It has its own copy of the arguments, because the task may change those of ``_result``.
+        """
+        self._framework = framework_of(self._result.task)
+        self._backend = type(self._result.task.get_backend())
+        self.on_abandon = partial(_note_abandoned, message)
+
+    def announce_start(self) -> None:
+        if self._run is None:
+            now, worker = timezone.now(), _worker_id()
+            for result in (self._result, self._finished):
+                self._framework.update(
+                    result, started_at=now, last_attempted_at=now, worker_ids=[worker]
+                )
+        if self._framework.task_started:
+            notify(self._framework.task_started, self._backend, task_result=self._result)
+
+    @contextmanager
+    def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
+        yield partial(self._framework.call, self._result)
+
+    def store(self, returned: object) -> None:
+        __traceback_hide__ = True
+        self._returned = _succeed(self._message, self._run, returned)
+
+    def announce_success(self) -> None:
+        if self._run:
+            _send_task_finished(self._message, self._run)
+            return
+        result, now = self._finished, timezone.now()
+        self._framework.update(
+            result, status=SUCCESSFUL, finished_at=now, _return_value=self._returned
+        )
+        notify(self._framework.signals.task_finished, self._backend, task_result=result)
+
+
+def _run_without_transaction(message: Message, run: TaskRun, call: _Call) -> Processed:
+    __traceback_hide__ = True
+    with bound_to_tenant():
+        returned = apply_without_transaction(_EFFECTS, message, call)
+    try:
+        record_success(runs_alias(), partial(call.store, returned))
+    except DatabaseError:
+        raise
+    except Exception as error:  # A retry or a requeue would repeat work that is committed.
+        _note_error(run, error, failure_of(error, runs_alias()), is_final=True)
+    return Processed.HANDLED
+
+
+def _store_error(message: Message, run: TaskRun | None, error: BaseException) -> TaskRun | None:
+    """Store the error of an attempt. Return the task's ``TaskRun`` if there will be no retry."""
+    failed = failure_of(error, runs_alias())
+    is_final = is_about_erased(error) or _is_given_up(message, failed)
+    with suppress(DatabaseError):  # Do not hide the attempt's own error.
+        if run := run or _stored_run(message, _worker_id()):
+            _note_error(run, error, failed, is_final=is_final)
+    return run if is_final else None
 
 
 def _missing_from_code(message: Message) -> str:
@@ -202,27 +291,6 @@ def _may_record_attempt(delivery: ClaimedDelivery | None, message: Message) -> b
     return kept is None or (created is not None and datetime.now(UTC) - created < kept)
 
 
-@dataclass(slots=True)
-class _Call:
-    """A decoded task message."""
-
-    result: TaskResult[..., Any]
-    """What the task and the signal ``task_started`` receive."""
-    finished: TaskResult[..., Any]
-    """What ``task_finished`` receives after ``_successful()``, if there is no ``TaskRun`` yet.
-
-    It has its own copy of the arguments, because the task may change those of ``result``.
-    """
-    backend: type[BaseTaskBackend]
-
-
-def _decode(message: Message, run: TaskRun | None) -> _Call:
-    __traceback_hide__ = True
-    result = _result_of(message, run)
-    finished = result if run else _result_of(message, None)
-    return _Call(result, finished, type(result.task.get_backend()))
-
-
 def _decode_ahead(message: Message) -> _Call | None:
     """Decode the first attempt of an atomic task before its turn, or return None.
 
@@ -233,7 +301,7 @@ def _decode_ahead(message: Message) -> _Call | None:
         payload = message.payload
         is_imported = payload["task"].rpartition(".")[0] in sys.modules
         if is_imported and not is_wrapper(payload["arguments"]) and is_atomic(message):
-            return _decode(message, None)
+            return _Call(message, None)
     return None
 
 
@@ -268,36 +336,6 @@ def _worker_id() -> str:
 @lru_cache(maxsize=1)
 def _name_of_process(pid: int) -> str:
     return f"{socket.gethostname()}:{pid}"
-
-
-def _run(message: Message, run: TaskRun | None, call: _Call | None = None) -> Processed:
-    """Run the task once, and store its result or its error.
-
-    ``run`` is the task's ``TaskRun`` row, or None if only its delivery records this attempt.
-    ``call`` is the decoded message, if it has been decoded already.
-
-    If the task raises an exception, it is raised again after it has been stored, except that an
-    attempt to store data for an erased person returns ``ERASED``. Otherwise return ``HANDLED``, or
-    ``DUPLICATE`` if another worker has already run the task.
-    """
-    __traceback_hide__ = True
-    try:
-        return _attempt(message, run, call or _decode(message, run))
-    except BaseException as raised:
-        if is_interrupt(raised):
-            raise
-        error, failed = raised, failure_of(raised, runs_alias())
-        is_finished = is_about_erased(raised) or _is_given_up(message, failed)
-        with suppress(DatabaseError):  # Do not hide the attempt's own error.
-            if run := run or _stored_run(message, _worker_id()):
-                _note_error(run, raised, failed, is_final=is_finished)
-    # Send the signal outside the except block. Otherwise, Django's signal receiver would log the
-    # exception's text, which may contain personal data.
-    if is_finished and run:
-        _send_task_finished(message, run)
-    if is_about_erased(error):
-        return Processed.ERASED
-    raise error
 
 
 def _require_key_provider(message: Message) -> None:
@@ -370,72 +408,6 @@ def _begin(message: Message) -> TaskRun | None:
     return run if is_new_attempt else None
 
 
-#: The consumer under whose name a task commits together with its inbox row. Its handler is not used.
-_IN_TRANSACTION: Final = Consumer(
-    name=CONSUMER, handler=run_task, open=False, options_of=options_of_message
-)
-_RETURNED_NOTHING: Final = json.dumps({"return_value": None})
-
-
-def _attempt(message: Message, run: TaskRun | None, call: _Call) -> Processed:
-    """Run the task, store its return value and send Django's signals.
-
-    Return ``HANDLED``, or ``DUPLICATE`` if another worker has already run the task.
-    """
-    __traceback_hide__ = True
-    result = call.result
-    framework = framework_of(result.task)
-    if run is None:
-        _start(call)
-    if framework.task_started:
-        notify(framework.task_started, call.backend, task_result=result)
-    if run and getattr(result.task.func, "django_outbox_non_atomic", False):
-        _run_without_transaction(message, run, result)
-        _send_task_finished(message, run)
-        return Processed.HANDLED
-    returned = None
-
-    def effect() -> None:
-        __traceback_hide__ = True
-        nonlocal returned
-        began = monotonic()
-        value = call_for(_IN_TRANSACTION, [message], partial(_call, message), result)
-        try:
-            returned = _succeed(message, run, value)
-        except Exception as error:
-            refuse_lost_connections(CONSUMER, runs_alias(), [message], error, monotonic() - began)
-            raise
-
-    processed = apply_once(_IN_TRANSACTION, message, effect)
-    if processed is Processed.ERASED:
-        raise SubjectErased("the task tried to store data for an erased person.")
-    if processed is Processed.HANDLED and run:
-        _send_task_finished(message, run)
-    elif processed is Processed.HANDLED:
-        finished = _successful(call, returned)
-        notify(framework.signals.task_finished, call.backend, task_result=finished)
-    return processed
-
-
-def _run_without_transaction(message: Message, run: TaskRun, result: TaskResult[..., Any]) -> None:
-    __traceback_hide__ = True
-    with RefusingUndoneErasure(), bound_to_tenant():
-        returned = call_for(_IN_TRANSACTION, [message], partial(_call, message), result)
-    try:
-        record_success(runs_alias(), lambda: _succeed(message, run, returned))
-    except DatabaseError:
-        raise
-    except Exception as error:  # A retry or a requeue would repeat work that is committed.
-        _note_error(run, error, failure_of(error, runs_alias()), is_final=True)
-
-
-def _call(message: Message, result: TaskResult[..., Any]) -> Any:
-    __traceback_hide__ = True
-    if call := running_in(get_ident()):
-        call.on_abandon = partial(_note_abandoned, message)
-    return framework_of(result.task).call(result)
-
-
 def _note_abandoned(message: Message, error: Exception) -> None:
     """Add the error to the result of a task that has ignored its interruption."""
     with in_tenant_of(message):
@@ -479,23 +451,6 @@ def _refusing_return_value() -> Iterator[None]:
     except Exception as error:
         reason = f"the task's return value cannot be stored as JSON ({class_name(error)})"
         raise UnstorableReturnValue(reason) from error
-
-
-def _start(call: _Call) -> None:
-    """Make the call's results show that this process starts the task's first attempt now."""
-    now, worker = timezone.now(), _worker_id()
-    for result in (call.result, call.finished):
-        framework_of(result.task).update(
-            result, started_at=now, last_attempted_at=now, worker_ids=[worker]
-        )
-
-
-def _successful(call: _Call, returned: Any) -> TaskResult[..., Any]:
-    """Return a result that shows that the task has just succeeded."""
-    framework_of(call.finished.task).update(
-        call.finished, status=SUCCESSFUL, finished_at=timezone.now(), _return_value=returned
-    )
-    return call.finished
 
 
 def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:

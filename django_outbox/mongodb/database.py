@@ -9,10 +9,10 @@ from __future__ import annotations
 
 import random
 import threading
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, suppress
 from datetime import datetime, timedelta
-from time import monotonic, sleep
+from time import monotonic
 from typing import Any, TypeVar
 from uuid import UUID, uuid4
 
@@ -34,10 +34,10 @@ from django_outbox.databases.base import (
     CLAIM_LOCK_TIMEOUT,
     INBOX_LOCK_TIMEOUT,
     NEW_COLUMNS,
-    TRANSACTION_ATTEMPTS,
     Database,
     Inserted,
     NewMessage,
+    Retries,
     inserted,
     processed_row,
 )
@@ -86,6 +86,32 @@ class _Thread(threading.local):
     #: The ids of the outbox rows inserted inside ``savepoint()``, which deletes them if its block
     #: raises an exception. It is None outside such a block.
     inserted: list[int] | None = None
+
+
+class _ConflictRetries(Retries):
+    """Repeats a transaction that conflicts with another one, unless the caller has opened it.
+
+    A conflict for which a SQL database would wait is retried until the lock timeout has passed.
+    With other conflicts, there are at most ``TRANSACTION_ATTEMPTS`` tries, because each may have
+    run a consumer's handler.
+    """
+
+    def __init__(self, database: Database) -> None:
+        super().__init__(database)
+        self._is_nested, self._began, self._pause = database.is_in_transaction, monotonic(), 0.0025
+
+    def _longest_pause(self, error: BaseException) -> float | None:
+        if self._is_nested:
+            return None
+        if not isinstance(error, HeldElsewhere):
+            if super()._longest_pause(error) is None:
+                return None
+        elif monotonic() - self._began >= error.max_wait:
+            if isinstance(error, HeldByWorker):
+                raise MessageInProgress from error
+            return None
+        self._pause = min(2 * self._pause, 0.1)
+        return self._pause
 
 
 class MongoDB(Database):
@@ -162,33 +188,8 @@ class MongoDB(Database):
             self._take_turn()
             yield None
 
-    def retrying(self, work: Callable[[], T]) -> T:
-        """Call ``work`` and return its result, retrying if it conflicts with another transaction.
-
-        ``work`` must open its own transaction. If the caller has a transaction open, ``work`` runs
-        only once.
-
-        A conflict for which a SQL database would wait is retried until the lock timeout has passed.
-        With other conflicts, ``work`` is called at most ``TRANSACTION_ATTEMPTS`` times, because
-        each call may have run a consumer's handler.
-        """
-        if self.is_in_transaction:
-            return work()
-        began, pause, conflicts = monotonic(), 0.005, 0
-        while True:
-            try:
-                return work()
-            except HeldElsewhere as error:
-                if monotonic() - began >= error.max_wait:
-                    if isinstance(error, HeldByWorker):
-                        raise MessageInProgress from error
-                    raise
-            except DatabaseError as error:
-                conflicts += 1
-                if not is_retryable(error) or conflicts == TRANSACTION_ATTEMPTS:
-                    raise
-            sleep(random.uniform(0, pause))  # noqa: S311 - spreads load, hides nothing
-            pause = min(2 * pause, 0.1)
+    def retries(self) -> Retries:
+        return _ConflictRetries(self)
 
     @contextmanager
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:

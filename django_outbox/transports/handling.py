@@ -20,16 +20,15 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity, Subscriber, attempted
 from django_outbox.consumers.attempt import (
-    PROCESS_ENDED,
-    AttemptRecord,
     deliver,
-    deliver_batch,
     dispose,
     dispose_unknown,
     report_failure,
     retry_policy,
 )
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.commit import BeforeCommit
+from django_outbox.consumers.crashes import PROCESS_ENDED, AttemptRecord
 from django_outbox.consumers.inbox import database_answers, failure_of, inbox_alias
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,

@@ -35,7 +35,7 @@ from django.db.models import F
 from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox.consumers import Consumer, Processed, process_once
-from django_outbox.consumers.attempt import process_batch
+from django_outbox.consumers.batches import process_batch
 from django_outbox.messages import Message
 from tests.testapp.models import Balance
 

@@ -14,7 +14,7 @@ import pytest
 from django_outbox import Message
 from django_outbox.brokers.celery.format import ARGS_REPR
 from django_outbox.brokers.rabbitmq.subscription import Subscription
-from django_outbox.consumers.attempt import PROCESS_ENDED
+from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from tests.support.messages import received

@@ -21,7 +21,7 @@ import pytest
 from django_outbox import Message
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.attempt import PROCESS_ENDED
+from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import ProcessedMessage

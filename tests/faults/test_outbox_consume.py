@@ -16,7 +16,7 @@ from django_outbox.brokers.rabbitmq.connection import Connection
 from django_outbox.brokers.rabbitmq.source import ConsumerOptions, RabbitMQSource, create_worker
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.attempt import PROCESS_ENDED
+from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.transports.headers import POISON

@@ -12,7 +12,7 @@ from django.test import RequestFactory
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, idempotent_request, once_outside, process_once
-from django_outbox.consumers.attempt import process_batch
+from django_outbox.consumers.batches import process_batch
 from django_outbox.context import context
 from tests.support.children import Say, stand_still
 from tests.support.messages import received

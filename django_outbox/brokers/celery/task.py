@@ -357,8 +357,8 @@ class ConsumerMixin:
         :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
             eagerly, the handler's own exception is raised instead.
         """
+        from django_outbox.consumers.attempt import process_once
         from django_outbox.consumers.failures import store_failure
-        from django_outbox.consumers.inbox import process_once
 
         if isinstance(argument, Message):
             return process_once(self.declared, argument).name.lower()
@@ -563,7 +563,8 @@ class ConsumerMixin:
         store_failure(self.declared.name, message, failed, again)
 
     def _process(self, message: Message) -> Result:
-        from django_outbox.consumers.inbox import failure_of, inbox_alias, process_once
+        from django_outbox.consumers.attempt import process_once
+        from django_outbox.consumers.inbox import failure_of, inbox_alias
 
         began = time.monotonic()
         try:
@@ -610,7 +611,7 @@ class ConsumerMixin:
         a duplicate if the message was processed after all, a postponement if another worker may
         still be processing it, and otherwise a failure that reports the crash.
         """
-        from django_outbox.consumers.attempt import AttemptRecord
+        from django_outbox.consumers.crashes import AttemptRecord
 
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.

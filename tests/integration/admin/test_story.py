@@ -12,7 +12,8 @@ from django.db import connection, transaction
 
 from django_outbox import enqueue
 from django_outbox.consumers import consumer, failures, process_once
-from django_outbox.consumers.attempt import deliver, deliver_batch, dispose_unknown
+from django_outbox.consumers.attempt import deliver, dispose_unknown
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.policy import GiveUp, RetryLater
 from django_outbox.consumers.registry import consumer_named, isolated_registry

@@ -10,7 +10,7 @@ import pytest
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Mode, Processed, process_once
-from django_outbox.consumers.attempt import AttemptRecord
+from django_outbox.consumers.crashes import AttemptRecord
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow

@@ -9,7 +9,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Message, current_context
 from django_outbox.consumers import Consumer, Processed
-from django_outbox.consumers.attempt import process_batch
+from django_outbox.consumers.batches import process_batch
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.exceptions import RejectMessage
 from django_outbox.models import AggregateCursor, ProcessedMessage

@@ -9,7 +9,8 @@ from django.db import DatabaseError, IntegrityError, OperationalError, connectio
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed
-from django_outbox.consumers.attempt import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.inbox import database_answers, failure_of
 from django_outbox.consumers.lost_connections import MAX_LOST_CONNECTIONS
 from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, RetryLater

@@ -18,7 +18,8 @@ from django.db import close_old_connections, connection, transaction
 from django.utils import timezone, translation
 
 from django_outbox.consumers import Consumer, Processed, consumer, lost_connections
-from django_outbox.consumers.attempt import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode
 from django_outbox.exceptions import HandlerInterrupted, ImproperlyConfiguredOutbox

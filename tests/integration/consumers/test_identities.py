@@ -27,7 +27,7 @@ from django_outbox.consumers import (
     once_outside,
     process_once,
 )
-from django_outbox.consumers.attempt import process_batch
+from django_outbox.consumers.batches import process_batch
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.context import context
 from django_outbox.messages.amqp import from_amqp

@@ -13,7 +13,8 @@ from django.db import transaction
 
 from django_outbox.brokers.celery.format import to_celery
 from django_outbox.consumers import Consumer, Processed
-from django_outbox.consumers.attempt import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import Mode

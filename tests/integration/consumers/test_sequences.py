@@ -8,7 +8,7 @@ import pytest
 from django.core.management import CommandError, call_command
 
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.attempt import deliver_batch
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry

@@ -17,7 +17,7 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from django_outbox import Event, Message, enqueue, enqueue_many
 from django_outbox.consumers import Consumer, process_once
-from django_outbox.consumers.attempt import process_batch
+from django_outbox.consumers.batches import process_batch
 from django_outbox.contrib import opentelemetry as outbox_tracing
 from django_outbox.contrib.opentelemetry import LINKS_PER_SPAN, SENT_BY
 from django_outbox.contrib.opentelemetry.apps import OpenTelemetryConfig

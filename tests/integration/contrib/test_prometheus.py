@@ -17,7 +17,8 @@ from prometheus_client import REGISTRY, CollectorRegistry
 
 from django_outbox import Message, signals
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.attempt import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.contrib import prometheus as outbox_metrics
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.contrib.prometheus.apps import PrometheusConfig

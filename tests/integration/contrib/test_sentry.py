@@ -17,7 +17,7 @@ from sentry_sdk.transport import Transport
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, process_once
-from django_outbox.consumers.attempt import process_batch
+from django_outbox.consumers.batches import process_batch
 from django_outbox.contrib import sentry as outbox_sentry
 from django_outbox.contrib.sentry.apps import SentryConfig
 from django_outbox.observers import is_observed

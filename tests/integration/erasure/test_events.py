@@ -18,7 +18,8 @@ from typing_extensions import TypedDict
 
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.attempt import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.policy import Ack, Processed
 from django_outbox.consumers.registry import consumer_named
 from django_outbox.contrib import prometheus

@@ -5,7 +5,8 @@ from celery import Celery
 from django.db import transaction
 
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.attempt import deliver, deliver_batch
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.policy import Ack, Processed, RetryLater
 from django_outbox.consumers.registry import consumer_named

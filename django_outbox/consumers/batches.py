@@ -1,0 +1,230 @@
+"""Process many messages in one transaction, for a consumer with ``batch``.
+
+The handler receives a list, and all inbox rows are inserted with one statement. If the handler
+raises, the transaction is rolled back and each half of the batch is tried separately, until the
+failing message is found. The other messages are processed, and an attempt is counted only for the
+failing one.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import groupby
+from typing import TypeAlias
+
+from django_outbox.consumers.attempt import (
+    Effect,
+    Timing,
+    apply_once,
+    decide,
+    dispose,
+    report_failure,
+    retry_policy,
+)
+from django_outbox.consumers.inbox import (
+    failure_of,
+    inbox_alias,
+    refuse_unrecordable,
+)
+from django_outbox.consumers.policy import (
+    Disposition,
+    Failed,
+    Failure,
+    GiveUp,
+    Result,
+)
+from django_outbox.consumers.registry import Consumer
+from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
+from django_outbox.event_types.reading import read_message
+from django_outbox.exceptions import (
+    HandlerStopped,
+    MessageInProgress,
+    is_interrupt,
+)
+from django_outbox.messages import Message
+from django_outbox.observers import Consuming, consuming
+from django_outbox.tenants import (
+    in_tenant_of,
+    tenant_of,
+    unscoped,
+)
+
+#: The lock timeout, in seconds, for the parts of a batch that has already timed out on a lock.
+_SHORT_LOCK_TIMEOUT = 0.1
+
+#: A callback that receives each failing message, its exception and the classified failure.
+OnFailure: TypeAlias = Callable[[Message, BaseException, Failed], object]
+
+
+def deliver_batch(
+    consumer: Consumer,
+    messages: Sequence[Message],
+    *,
+    in_order: bool = False,
+    stop_at_dead: bool = False,
+) -> list[Disposition]:
+    """Process the messages with a batch consumer, and return their dispositions in the same order.
+
+    With ``in_order``, processing stops at the first message that must be redelivered, so the result
+    can be shorter than ``messages``. With ``stop_at_dead`` too, processing also stops at the first
+    message that must be dead-lettered.
+    """
+    report = partial(report_failure, consumer)
+    results = process_batch(
+        consumer, messages, report, in_order=in_order, stop_at_dead=stop_at_dead
+    )
+    return [
+        dispose(consumer, message, result)
+        for message, result in zip(messages, results, strict=not in_order)
+    ]
+
+
+def process_batch(
+    declared: Consumer,
+    messages: Sequence[Message],
+    on_failure: OnFailure,
+    *,
+    in_order: bool = False,
+    stop_at_dead: bool = False,
+) -> list[Result]:
+    """Process the messages with a batch consumer, and return their results in the same order.
+
+    The handler receives the messages that are neither duplicates nor stale, in their original order
+    and at most ``declared.batch`` at a time. One call never contains messages of two tenants.
+
+    If the handler raises, the batch is split until the failing message is found. That message is
+    passed to ``on_failure``, and its result is a ``Failed``. If the database is down, the
+    unprocessed messages get a ``Failed`` for which no attempt is counted.
+
+    With ``in_order``, processing stops at the first message that must be redelivered, so there can
+    be fewer results than messages. With ``stop_at_dead`` too, processing also stops at the first
+    message that must be dead-lettered.
+    """
+    results: dict[int, Result] = {}
+    for group in _by_tenant(messages, in_order=in_order):
+        batch = _Batch(declared, on_failure, in_order, stop_at_dead, INBOX_LOCK_TIMEOUT)
+        batch.process_in_tenant(group)
+        results |= batch.results
+        if batch.is_over or (in_order and batch.outage):
+            break
+    return [results[position] for position in sorted(results)]
+
+
+#: A list of messages, each with its position in the received batch.
+_Group: TypeAlias = list[tuple[int, Message]]
+
+
+def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:
+    """Split the messages by tenant. With ``in_order``, only consecutive messages are grouped."""
+    if in_order:
+        runs = groupby(enumerate(messages), key=lambda each: tenant_of(each[1]))
+        return [list(run) for _, run in runs]
+    groups: dict[str | None, _Group] = {}
+    for position, message in enumerate(messages):
+        groups.setdefault(tenant_of(message), []).append((position, message))
+    return list(groups.values())
+
+
+@dataclass
+class _Batch:
+    """The state of one tenant's part of a batch, including the result of each message so far."""
+
+    declared: Consumer
+    on_failure: OnFailure
+    in_order: bool
+    stop_at_dead: bool
+    lock_timeout: float
+    results: dict[int, Result] = field(default_factory=dict)
+    is_over: bool = False
+    """Whether processing has stopped, because later messages must wait for a failed one."""
+    outage: Failed | None = None
+    """The result of all remaining messages, once a database or a key provider is down."""
+
+    def process_in_tenant(self, group: _Group) -> None:
+        """Activate the messages' tenant, validate and decrypt them, and process those that are valid."""
+        with ExitStack() as stack:
+            try:
+                stack.enter_context(in_tenant_of(group[0][1]))
+            except Exception as error:
+                self._fail(group, error)
+                return
+            readable: _Group = []
+            for position, message in group:
+                try:
+                    read = read_message(
+                        unscoped(message.identified()), open_sealed=self.declared.open
+                    )
+                    refuse_unrecordable(read)
+                    readable.append((position, read))
+                except BaseException as error:
+                    if is_interrupt(error):
+                        raise
+                    if self.in_order:
+                        self._process_all(readable)
+                        readable = []
+                    if self.is_over:
+                        break
+                    self._fail([(position, message)], error)
+            self._process_all(readable)
+
+    def _fail(self, group: _Group, error: BaseException) -> None:
+        """Store the error as the result of each message, and call ``on_failure``.
+
+        If order matters, stop after the first message that must be redelivered.
+        """
+        for position, message in group:
+            if self.is_over:
+                return
+            self.results[position] = failed = failure_of(error, inbox_alias(self.declared))
+            self.on_failure(message, error, failed)
+            if self.in_order:
+                disposition = decide(failed, message, retry_policy(self.declared))
+                self.is_over = self.stop_at_dead or not isinstance(disposition, GiveUp)
+
+    def _process_all(self, group: _Group) -> None:
+        size = self.declared.batch or 1
+        for start in range(0, len(group), size):
+            self._process(group[start : start + size])
+
+    def _process(self, group: _Group) -> None:
+        """Process the messages in one transaction, and add their results to ``results``.
+
+        If that fails, process each half separately, until the failing message is found.
+        """
+        if self.is_over:
+            return
+        positions, messages = zip(*group, strict=True)
+        if self.outage:
+            self.results |= dict.fromkeys(positions, self.outage)
+            return
+        work, effect = Consuming(self.declared.name, list(messages)), Effect(is_read=True)
+        try:
+            with consuming(work), Timing(work):
+                outcomes = apply_once(self.declared, messages, effect, self.lock_timeout)
+                work.processed = list(outcomes)
+            self.results |= zip(positions, outcomes, strict=True)
+        except BaseException as error:
+            if is_interrupt(error):
+                raise
+            failed = failure_of(error, inbox_alias(self.declared))
+            stopped = error.message_ids if isinstance(error, HandlerStopped) else frozenset()
+            if failed.failure is Failure.UNAVAILABLE:
+                self.outage = failed
+                self._process(group)
+            elif len(group) == 1:
+                self._fail(group, error)
+            elif any(each.id in stopped for each in messages):
+                # Fail the messages that an operator has stopped, and process the others again.
+                for is_stopped, run in groupby(group, lambda each: each[1].id in stopped):
+                    if is_stopped:
+                        self._fail(list(run), error)
+                    else:
+                        self._process(list(run))
+            else:
+                if isinstance(error, MessageInProgress):
+                    self.lock_timeout = _SHORT_LOCK_TIMEOUT
+                self._process(group[: len(group) // 2])
+                self._process(group[len(group) // 2 :])

@@ -1,0 +1,213 @@
+"""Detect that a message has crashed its worker, so that it runs out of attempts like any other.
+
+The broker's redelivery count is not enough, because restarts, crashes caused by other messages
+and lost connections increase it too. So each attempt on a redelivered message is recorded as a
+row in the inbox table. The row is committed before the handler is called, and deleted when the
+attempt has a result. If such a row already exists, either that attempt crashed its process, or it
+is still running in a worker that lost its broker connection.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import timedelta
+from typing import Final
+from uuid import UUID
+
+from django.db import Error as DatabaseError
+
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.inbox import (
+    InboxTable,
+    inbox_alias,
+    inbox_for,
+    inbox_name,
+)
+from django_outbox.consumers.policy import (
+    Failed,
+    Failure,
+    Processed,
+    Result,
+)
+from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.databases import database_for
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.exceptions import (
+    MessageInProgress,
+)
+from django_outbox.messages import Message
+from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
+from django_outbox.tenants import (
+    in_tenant_of,
+    scoped_id,
+    tenant_of,
+)
+
+#: How long to postpone a message that another worker may still be processing.
+_ASK_AGAIN: Final = timedelta(seconds=5)
+#: The result of an attempt that killed its worker.
+PROCESS_ENDED: Final = Failed(
+    Failure.RAISED, "its worker's process ended", specific_cause=Cause.CRASHED
+)
+
+
+@dataclass(frozen=True, slots=True)
+class AttemptRecord:
+    """A database row that marks an attempt as started, so that a crash can be detected later.
+
+    Database errors are ignored here, because the attempt itself will report the outage.
+    """
+
+    message: Message = field(repr=False)
+    consumers: Sequence[Consumer]
+    name: str
+    """The name of the queue or task on which the attempt was made.
+
+    It is stored in the ``consumer`` column of the inbox row that records the attempt.
+    """
+    is_kept: bool = False
+    """Whether the record of a crashed attempt is kept until the next attempt or until pruning.
+
+    Workers that cannot flush their acknowledgements need this. Otherwise, a message whose
+    acknowledgement was lost would repeat the same attempt.
+    """
+
+    def unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
+        """Look for an earlier attempt that started but did not finish.
+
+        Return None if there is none, in which case the message can be handled. Otherwise return
+        that attempt's number, and a result to use instead of calling the handlers: ``DUPLICATE`` if
+        all consumers have processed the message, a postponement if another worker may still be
+        processing it, or else the failure ``PROCESS_ENDED``, which means that the worker died.
+
+        ``max_attempts`` is the number of the last allowed attempt. If that attempt is unfinished, a
+        consumer with ``mode="seen"``, which holds no lock, is assumed to be running until
+        ``CONSUMER_TIMEOUT`` has passed.
+        """
+        with self._in_tenant() as is_active:
+            return self._unfinished(max_attempts) if is_active else None
+
+    def _unfinished(self, max_attempts: int) -> tuple[int, Result] | None:
+        attempt = self._recorded_attempt()
+        if not attempt or (self.is_kept and attempt < self.message.attempt):
+            return None
+        # Check the locks first. If another worker commits between the two checks, the second one
+        # sees it.
+        at_work = any(self._is_locked(each) for each in self.consumers)
+        missing = [each for each in self.consumers if not self._is_processed(each)]
+        if missing and (at_work or (attempt >= max_attempts and self._may_be_at_work(missing))):
+            reason = "another worker may still be processing the message"
+            return attempt, Failed(Failure.POSTPONED, reason, _ASK_AGAIN)
+        if not missing:
+            self._delete()
+            return attempt, Processed.DUPLICATE
+        if not self.is_kept:
+            self._delete()
+        return attempt, PROCESS_ENDED
+
+    @contextmanager
+    def recorded(self, attempt: int) -> Iterator[None]:
+        """Record the attempt while the block runs. If the process crashes, the record remains."""
+        with self._in_tenant() as is_active:
+            if not is_active:
+                yield
+                return
+            self._add(attempt)
+            try:
+                yield
+            except Exception:
+                self._delete()
+                raise
+            self._delete()
+
+    def leave(self, attempt: int | None) -> None:
+        """Leave a record of this unfinished attempt for the next worker, or with None, leave none."""
+        with self._in_tenant() as is_active:
+            if is_active:
+                self._delete() if attempt is None else self._add(attempt)
+
+    @contextmanager
+    def _in_tenant(self) -> Iterator[bool]:
+        """Activate the message's tenant inside the block, and yield whether that succeeded.
+
+        An error is ignored here, because it occurs again and is reported when the message is
+        processed.
+        """
+        with ExitStack() as stack:
+            is_active = False
+            with suppress(Exception):
+                stack.enter_context(in_tenant_of(self.message))
+                is_active = True
+            yield is_active
+
+    def _add(self, attempt: int) -> None:
+        row = {
+            "message_id": self._record_id,
+            "topic": self.message.topic[:255],
+            "sequence": attempt,
+        }
+        with suppress(DatabaseError, MessageInProgress):
+            InboxTable(self._alias).add(self.name[:100], row)
+            if self.is_kept:
+                earlier = self._rows.filter(sequence__lt=attempt)
+                earlier.update(sequence=attempt, processed_at=DatabaseNow())
+
+    def _recorded_attempt(self) -> int:
+        with suppress(DatabaseError):
+            return self._rows.values_list("sequence", flat=True).first() or 0
+        return 0
+
+    def _is_locked(self, consumer: Consumer) -> bool:
+        """Return whether another open transaction has inserted the consumer's inbox row."""
+        database = database_for(inbox_alias(consumer))
+        row = {"message_id": self._message_id}
+        try:
+            with database.rolled_back():
+                database.insert_new(inbox_name(consumer), [row])
+        except (DatabaseError, MessageInProgress):
+            # Also assume a lock if the database is down or the SQLite file is locked.
+            return True
+        return False
+
+    def _is_processed(self, consumer: Consumer) -> bool:
+        try:
+            processed = inbox_for(inbox_alias(consumer), consumer.mode)
+            return processed.contains(inbox_name(consumer), self.message)
+        except Exception:  # Each cache backend raises its own errors when it is down.
+            return False
+
+    def _may_be_at_work(self, consumers: Sequence[Consumer]) -> bool:
+        """Return whether another worker may still be running the handler of a ``mode="seen"``
+        consumer.
+
+        Such a consumer holds no lock, so it counts as running until the consumer timeout has
+        passed.
+        """
+        if all(each.mode is not Mode.SEEN for each in consumers):
+            return False
+        timeout = outbox_settings().consumers.consumer_timeout
+        return not self._rows.older_than(timeout).exists()
+
+    def _delete(self) -> None:
+        with suppress(DatabaseError):
+            self._rows.delete()
+
+    @property
+    def _message_id(self) -> UUID:
+        return self.message.identified().id
+
+    @property
+    def _record_id(self) -> UUID:
+        return scoped_id(self._message_id, tenant_of(self.message))
+
+    @property
+    def _alias(self) -> str:
+        return inbox_alias(self.consumers[0])
+
+    @property
+    def _rows(self) -> ProcessedMessageQuerySet:
+        rows = ProcessedMessage.objects.using(self._alias)
+        return rows.filter(consumer=self.name[:100], message_id=self._record_id)
