@@ -1,5 +1,9 @@
 """A transactional outbox, an idempotent inbox and encrypted personal data for Django.
 
+The core is the way of a message. ``producer`` stores it in the outbox (``models``, ``databases``),
+and ``relay`` passes it to one of the ``publishers``. A worker from ``transports`` receives it, and
+``consumers`` handles it once. Everything else builds on these.
+
 The public names are imported on first use (PEP 562), so that Django can load this package as an app
 before its models are ready.
 """
