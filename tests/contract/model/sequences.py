@@ -4,6 +4,7 @@ Faults show when several things happen to one message. So each sequence keeps to
 process and a few messages, and operators prefer the entries that their action applies to.
 """
 
+import os
 from random import Random
 
 from django.db import connection
@@ -27,6 +28,8 @@ from tests.contract.model.reference import (
     TASKS,
 )
 
+SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "18"))
+SEED = int(os.environ.get("TEST_SEED", "0"))
 STEPS = 200
 #: New messages are rare while this many are open at the place in focus.
 FEW = 4

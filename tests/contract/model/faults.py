@@ -1,0 +1,114 @@
+"""Faults that the random sequences must catch. ``plant.py`` plants each of them in turn.
+
+A fault replaces a short text that occurs exactly once in the package, in whichever file.
+"""
+
+from functools import cache
+from pathlib import Path
+from typing import NamedTuple
+
+PACKAGE = Path(__file__).resolve().parents[3] / "django_outbox"
+
+
+class Fault(NamedTuple):
+    process: str
+    """The sequences about this kind of process run first, which only saves time."""
+    old: str
+    new: str
+
+
+FAULTS = {
+    # Claims.
+    "leased-messages-are-claimed": Fault(
+        "relay", "(lease_expires_at IS NULL OR lease_expires_at <=", "(TRUE OR lease_expires_at <="
+    ),
+    "crash-counts-as-a-publish-attempt": Fault("relay", "attempts -= uncounted", "uncounted = 0"),
+    "sender-starts-nothing": Fault(
+        "sender",
+        "started = self._store.start(deliveries, is_counted=is_counted)",
+        "started = self._store.start(deliveries) if is_counted else deliveries",
+    ),
+    # Settling and fencing.
+    "messages-are-settled-without-the-token": Fault(
+        "relay",
+        "WHERE {id_in_list} AND lease_token = %s\nRETURNING",
+        "WHERE {id_in_list} AND %s IS NOT NULL\nRETURNING",
+    ),
+    "failures-are-settled-without-the-token": Fault(
+        "relay", "id = row_id AND lease_token = token", "id = row_id"
+    ),
+    "deliveries-are-settled-without-the-token": Fault(
+        "worker",
+        "lease_expires_at = NULL\nWHERE {ids} AND lease_token = %s",
+        "lease_expires_at = NULL\nWHERE {ids} AND %s IS NOT NULL",
+    ),
+    "outage-counts-as-an-attempt": Fault(
+        "relay", "WHEN attempts > 0 THEN attempts - 1", "WHEN attempts > 0 THEN attempts"
+    ),
+    # Order.
+    "ordered-deliveries-are-inserted-as-pending": Fault(
+        "worker", '"pending" if row.ordering_key is None else "blocked"', '"pending"'
+    ),
+    "batch-goes-on-after-a-failure": Fault(
+        "relay", "if not self._is_blocked(each, blocked)", "if True"
+    ),
+    "dead-deliveries-do-not-block": Fault("worker", "dead_id IS NULL OR dead_id > next_id", "TRUE"),
+    # Pauses.
+    "relay-ignores-topic-pauses": Fault(
+        "relay", "{row.id for row in rows if row.topic in paused}", "set()"
+    ),
+    "deliveries-ignore-topic-pauses": Fault(
+        "worker", "(each.message and each.message.topic in topics)", "False"
+    ),
+    "consumer-pauses-are-ignored": Fault(
+        "worker", "for name in names if name not in paused.consumers", "for name in names"
+    ),
+    "paused-messages-are-overtaken": Fault("relay", "head and row.waits_for(head)", "False"),
+    # cancel(), Unique, Replace and stop().
+    "started-deliveries-are-cancellable": Fault("worker", "and each.started_at is None", ""),
+    "claimed-messages-are-cancellable": Fault(
+        "relay", "message.attempts == 0 and not message.leased_by", "message.attempts == 0"
+    ),
+    "replace-keeps-the-old-message": Fault(
+        "relay", '_discard(database, waiting, f"{REPLACED}{message.message_id}")', "pass"
+    ),
+    "unique-forgets-its-message": Fault("relay", "stored.message_id = message.message_id", "pass"),
+    "claims-ignore-a-stop": Fault("worker", "if each.delivery.is_stopped:", "if False:"),
+    # The inbox.
+    "inbox-lets-duplicates-through": Fault(
+        "worker",
+        "        return set()\n\n    def prepare_inbox",
+        "        return {values[0]}\n\n    def prepare_inbox",
+    ),
+    # Retries and dead letters.
+    "relay-retries-once-too-often": Fault(
+        "relay",
+        "FAILED if attempts >= policy.max_attempts",
+        "FAILED if attempts > policy.max_attempts",
+    ),
+    "worker-retries-at-once": Fault(
+        "worker", "min(max(delay, timedelta(0)), _LONGEST_DELAY)", "timedelta(0)"
+    ),
+    "requeued-deliveries-keep-their-attempts": Fault(
+        "worker", '"attempts": 0,\n    "was_interrupted"', '"was_interrupted"'
+    ),
+}
+
+
+@cache
+def _sources():
+    return {path: path.read_text(encoding="utf-8") for path in PACKAGE.rglob("*.py")}
+
+
+def planted(name):
+    """Return the path of the file that the fault changes, and its changed code."""
+    fault = FAULTS[name]
+    paths = [path for path, text in _sources().items() for _ in range(text.count(fault.old))]
+    if len(paths) != 1:
+        raise LookupError(
+            f"The fault {name} no longer applies: {fault.old!r} occurs {len(paths)} times in the"
+            " package instead of once. Update the fault in tests/contract/model/faults.py, and run"
+            f" python -m tests.contract.model.plant {name}"
+        )
+    [path] = paths
+    return path, compile(_sources()[path].replace(fault.old, fault.new), path, "exec")

@@ -1,0 +1,86 @@
+"""Plant each fault of ``faults.py``, and show that the random sequences catch it at CI's size.
+
+    python -m tests.contract.model.plant [FAULT ...]
+
+Without names, the unchanged code runs too, and must pass. Each fault gets a process of its own,
+which changes the module while it imports it, so no file is written. PostgreSQL must be running.
+"""
+
+import os
+import subprocess
+import sys
+from collections import Counter
+from importlib.machinery import SourceFileLoader
+from pathlib import Path
+
+import django
+import pytest
+from django.db import connections
+from django.test.utils import setup_databases, teardown_databases
+
+from tests.contract.model.faults import FAULTS, planted
+
+ALIAS, UNCHANGED = "postgresql", "unchanged"
+#: The exit status of a process in which the reference has objected. A crash has another.
+CAUGHT = 3
+
+
+def plant(name):
+    path, code = planted(name)
+    get_code = SourceFileLoader.get_code
+    SourceFileLoader.get_code = lambda self, module: (
+        code if Path(self.path).resolve() == path else get_code(self, module)
+    )
+
+
+def run_sequences(name, database):
+    if name != UNCHANGED:
+        plant(name)
+    django.setup()
+    connections["default"].settings_dict["NAME"] = database
+    from tests.contract.model.project import project
+    from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
+
+    first = name in FAULTS and FAULTS[name].process
+    with project(pytest.MonkeyPatch()):
+        for number in sorted(range(SEQUENCES), key=lambda n: THEMES[n % len(THEMES)][1] != first):
+            try:
+                run_sequence(SEED, number, Counter())
+            except AssertionError as error:
+                sys.stdout.write(f"in sequence {number}: {' '.join(str(error).split())[:100]}")
+                return CAUGHT
+    return 0
+
+
+def try_out(name, database):
+    """Report what the sequences make of the fault, and return whether that is as it should be."""
+    command = [sys.executable, "-m", __spec__.name, "--child", name, database]
+    child = subprocess.run(command, capture_output=True, text=True, check=False)
+    verdicts = (
+        {0: "passed", CAUGHT: "FAILED"} if name == UNCHANGED else {0: "SURVIVED", CAUGHT: "caught"}
+    )
+    verdict = verdicts.get(child.returncode)
+    details = child.stdout if verdict else child.stderr[-2000:]
+    print(f"{verdict or 'ERROR':8} {name} {details}", flush=True)
+    return verdict in ("passed", "caught")
+
+
+def main(names):
+    if unknown := set(names) - {UNCHANGED, *FAULTS}:
+        return f"There is no fault {', '.join(sorted(unknown))}. Choose from {', '.join(FAULTS)}."
+    django.setup()
+    if ALIAS not in connections:
+        return "PostgreSQL does not answer. Start it, or set TEST_POSTGRESQL_URL."
+    made = setup_databases(0, interactive=False, aliases=[ALIAS], serialized_aliases=[])
+    try:
+        database = connections[ALIAS].settings_dict["NAME"]
+        results = [try_out(name, database) for name in names or [*FAULTS, UNCHANGED]]
+    finally:
+        teardown_databases(made, verbosity=0)
+    return 0 if all(results) else f"{results.count(False)} of {len(results)} runs went wrong."
+
+
+if __name__ == "__main__":
+    os.environ["DJANGO_SETTINGS_MODULE"] = "tests.settings"
+    os.environ.pop("TEST_DEFAULT_DATABASE", None)
+    sys.exit(run_sequences(*sys.argv[2:]) if sys.argv[1:2] == ["--child"] else main(sys.argv[1:]))
