@@ -20,7 +20,7 @@ class Fault(NamedTuple):
 FAULTS = {
     # Claims.
     "leased-messages-are-claimed": Fault(
-        "relay", "(lease_expires_at IS NULL OR lease_expires_at <=", "(TRUE OR lease_expires_at <="
+        "relay", "{due}(lease_expires_at IS NULL OR", "{due}(TRUE OR"
     ),
     "crash-counts-as-a-publish-attempt": Fault("relay", "attempts -= uncounted", "uncounted = 0"),
     "sender-starts-nothing": Fault(
@@ -47,7 +47,7 @@ FAULTS = {
     ),
     # Order.
     "ordered-deliveries-are-inserted-as-pending": Fault(
-        "worker", '"pending" if row.ordering_key is None else "blocked"', '"pending"'
+        "worker", "IS NULL THEN 'pending' ELSE 'blocked'", "IS NULL THEN 'pending' ELSE 'pending'"
     ),
     "batch-goes-on-after-a-failure": Fault(
         "relay", "if not self._is_blocked(each, blocked)", "if True"

@@ -281,7 +281,7 @@ class Outbox:
 
         def unfinished():
             entries = [each for each in reference.entries.values() if each.status == OPEN]
-            return [str(each) for each in entries if not reference.ahead_of(each)]
+            return [str(each) for each in entries if not reference.earlier_than(each)]
 
         for _ in range(10):
             if unfinished():

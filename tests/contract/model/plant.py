@@ -15,13 +15,13 @@ from pathlib import Path
 
 import django
 import pytest
-from django.db import connections
+from django.db import IntegrityError, connections
 from django.test.utils import setup_databases, teardown_databases
 
 from tests.contract.model.faults import FAULTS, planted
 
 ALIAS, UNCHANGED = "postgresql", "unchanged"
-#: The exit status of a process in which the reference has objected. A crash has another.
+#: The exit status of a process in which the reference or a constraint has objected.
 CAUGHT = 3
 
 
@@ -46,7 +46,7 @@ def run_sequences(name, database):
         for number in sorted(range(SEQUENCES), key=lambda n: THEMES[n % len(THEMES)][1] != first):
             try:
                 run_sequence(SEED, number, Counter())
-            except AssertionError as error:
+            except (AssertionError, IntegrityError) as error:
                 sys.stdout.write(f"in sequence {number}: {' '.join(str(error).split())[:100]}")
                 return CAUGHT
     return 0
@@ -60,7 +60,7 @@ def try_out(name, database):
         {0: "passed", CAUGHT: "FAILED"} if name == UNCHANGED else {0: "SURVIVED", CAUGHT: "caught"}
     )
     verdict = verdicts.get(child.returncode)
-    details = child.stdout if verdict else child.stderr[-2000:]
+    details = child.stdout if verdict else child.stderr
     print(f"{verdict or 'ERROR':8} {name} {details}", flush=True)
     return verdict in ("passed", "caught")
 

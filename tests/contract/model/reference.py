@@ -115,13 +115,16 @@ class Reference:
 
     def ahead_of(self, entry):
         """Return the entries that must end before this one is sent."""
+        return [each for each in self.earlier_than(entry) if entry not in each.lets_pass]
+
+    def earlier_than(self, entry):
+        """Return the entries that may block this one."""
 
         def rank(each):  # In the outbox, the messages that have been attempted come first.
             is_tried = each.token or each.attempts or each.was_interrupted
             return (0, each.number) if each.place == OUTBOX and is_tried else (1, each.position)
 
-        earlier = [each for each in self._aggregate_of(entry) if rank(each) < rank(entry)]
-        return [each for each in earlier if entry not in each.lets_pass]
+        return [each for each in self._aggregate_of(entry) if rank(each) < rank(entry)]
 
     def is_paused(self, entry):
         topic = self.messages[entry.number].topic
@@ -143,7 +146,7 @@ class Reference:
         """A process has found nothing to claim, although no transaction holds a lock."""
         for entry in self.at(place):
             if entry.status == OPEN:
-                waits = self.ahead_of(entry) or entry.lets_pass & set(self._aggregate_of(entry))
+                waits = self.earlier_than(entry) or entry.lets_pass & set(self._aggregate_of(entry))
                 obstacle = self._obstacle(entry) or (waits and "blocked")
                 assert obstacle, f"{entry} is due, but was not claimed"
                 self.seen[f"{place}: left because {obstacle}"] += 1
