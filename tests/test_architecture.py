@@ -37,6 +37,18 @@ OWNERS = {
     "health_check": {"contrib.health"},
 }
 
+#: Who may look at a database's vendor.
+VENDOR_SPECIFIC = {
+    "databases",
+    "mongodb",
+    # The checks of each vendor's settings, and the SQL of deliveries, which needs the models.
+    "checks.databases",
+    "deliveries.vendors",
+    # These parts must not import ``databases``.
+    "encryption.databases",
+    "migrating.databases",
+}
+
 _CONTRACTS = tomllib.loads((ROOT / "pyproject.toml").read_text(encoding="utf-8"))["tool"][
     "importlinter"
 ]
@@ -89,6 +101,16 @@ def test_a_brokers_library_is_imported_only_where_it_belongs(library: str) -> No
         if library in imported_by(path) and not belongs_to(name, OWNERS[library])
     }
     assert strangers == set()
+
+
+def test_a_databases_vendor_is_read_only_where_the_differences_belong() -> None:
+    """Other code asks for a capability, in ``databases/features.py`` or ``connection.features``."""
+    readers = {
+        name
+        for name, path in modules().items()
+        if "migrations" not in path.parts and re.search(r"\.vendor\b", path.read_text("utf-8"))
+    }
+    assert {name for name in readers if not belongs_to(name, VENDOR_SPECIFIC)} == set()
 
 
 def test_encryption_can_be_used_alone() -> None:

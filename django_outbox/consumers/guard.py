@@ -27,6 +27,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import compat
 from django_outbox.databases.errors import lost_connection
+from django_outbox.databases.features import is_in_this_process, uses_sql
 from django_outbox.databases.interrupting import (
     has_open_transaction,
     is_autocommit_off,
@@ -82,7 +83,7 @@ def guarded(
     """
     __traceback_hide__ = True
     pid, language, zone = os.getpid(), translation.get_language(), timezone.get_current_timezone()
-    known = [each for each in connections.all(initialized_only=True) if each.vendor != "mongodb"]
+    known = [each for each in connections.all(initialized_only=True) if uses_sql(each)]
     depths = {each: compat.transaction_depth(each) for each in known}
     call = Call(consumer.name, messages, time_limit(consumer, messages), known)
     call.is_committed = is_committed
@@ -228,7 +229,7 @@ def _before_fork() -> None:
 def _in_child() -> None:
     """Make a process that a handler has forked open its own connections, if it needs any."""
     for each in _forking.call.connections if _forking.call else ():
-        if each.vendor != "sqlite" or not compat.is_in_memory(each):
+        if not is_in_this_process(each):
             _inherited.append(driver := compat.disown(each))
             # This copy of the socket would keep the worker's transaction open if the worker is killed.
             with suppress(Exception), Path(os.devnull).open("rb") as nothing:  # It may have none.

@@ -17,6 +17,7 @@ from django.utils.module_loading import import_string
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import covers, may_subscribe, overlap
@@ -70,7 +71,7 @@ def misses_a_subscriber(message: OutboxMessage, using: str) -> bool:
 
 def has_deliveries(alias: str) -> bool:
     """Return whether this database has the table of deliveries."""
-    return connections[alias].vendor != "mongodb" and has_table(Delivery, alias)
+    return uses_sql(connections[alias]) and has_table(Delivery, alias)
 
 
 def routed_consumers() -> list[Consumer]:
@@ -183,7 +184,7 @@ def store_after_migrate(*, using: str, **kwargs: Any) -> None:
     except ImproperlyConfiguredOutbox:
         return  # The system checks report it.
     connection = connections[using]
-    if not consumers or connection.vendor == "mongodb":
+    if not consumers or not uses_sql(connection):
         return
     if not router.allow_migrate_model(using, Destination):
         return

@@ -17,6 +17,7 @@ from django.db.models import Case, CharField, Value, When
 
 from django_outbox.databases import Database, outbox_alias
 from django_outbox.databases.clock import sql_of_now
+from django_outbox.databases.features import has_jsonb, uses_sql
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.source import write_with_settle
@@ -42,7 +43,7 @@ def delivery_of(message_id: UUID) -> Delivery | None:
     row records how the task ended.
     """
     alias = outbox_alias()
-    if connections[alias].vendor == "mongodb":
+    if not uses_sql(connections[alias]):
         return None
     status = Case(
         When(status=DeliveryStatus.DONE, then=None),
@@ -97,7 +98,7 @@ def _statement(database: Database, value: str) -> tuple[str, str]:
     assert not params  # noqa: S101 - the clock is a plain SQL function on every database
     # A TaskRun row exists if a relay or a broker's worker attempted the task before its route was
     # changed.
-    if database.vendor == "mysql":
+    if not database.connection.features.supports_update_conflicts_with_target:
         changes = ", ".join(f"{column} = VALUES({column})" for column in _CHANGED)
         on_conflict = f"ON DUPLICATE KEY UPDATE {changes}"
     else:
@@ -107,7 +108,7 @@ def _statement(database: Database, value: str) -> tuple[str, str]:
         runs=database.quote(TaskRun._meta.db_table),
         now=now,
         last_attempted=f"coalesce(delivery.last_attempted_at, {now})",
-        json="%s::jsonb" if database.vendor == "postgresql" else "%s",
-        value=f"{value}::jsonb" if database.vendor == "postgresql" else value,
+        json="%s::jsonb" if has_jsonb(database.connection) else "%s",
+        value=f"{value}::jsonb" if has_jsonb(database.connection) else value,
     )
     return insert, on_conflict

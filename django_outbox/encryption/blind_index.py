@@ -22,6 +22,7 @@ from django.db.models.query_utils import DeferredAttribute
 
 from django_outbox.encryption import crypto, patches
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
+from django_outbox.encryption.databases import without_like_index
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
 from django_outbox.encryption.keys.keyrings import Key, blind_tag
@@ -97,9 +98,7 @@ class BlindIndexField(models.GeneratedField):
         For an indexed ``varchar`` column, Django would add a second index for LIKE queries.
         """
         db_type = super().db_type(connection)
-        if connection.vendor == "postgresql" and db_type:
-            return db_type.replace("varchar", "character varying", 1)
-        return db_type
+        return db_type and without_like_index(connection, db_type)
 
     def generated_sql(self, connection: Any) -> Any:
         """Return the SQL that generates the column.

@@ -23,6 +23,7 @@ from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
 
 from django_outbox.encryption import compat, conf, crypto, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
+from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
@@ -384,7 +385,7 @@ def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
         yield _message("E033", text, hint, field)
         return
     alias = router.db_for_write(field.model)
-    if alias not in connections.settings or connections[alias].vendor != "mongodb":
+    if alias not in connections.settings or uses_sql(connections[alias]):
         return
     if not apps.is_installed("django_outbox.mongodb"):
         text = (

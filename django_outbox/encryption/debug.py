@@ -30,6 +30,7 @@ from django.db.transaction import TransactionManagementError
 from django.http import HttpRequest
 from django.views.debug import SafeExceptionReporterFilter
 
+from django_outbox.encryption.databases import uses_mysql_syntax
 from django_outbox.encryption.fields import encrypted_fields
 from django_outbox.encryption.masking import MASK
 
@@ -134,7 +135,7 @@ def _personal_tables() -> frozenset[str]:
 
 
 def _mask_literals(sql: str, connection: Any) -> str:
-    literal = _LITERAL_OF_MYSQL if connection.vendor == "mysql" else _LITERAL
+    literal = _LITERAL_OF_MYSQL if uses_mysql_syntax(connection) else _LITERAL
     return literal.sub(f"'{MASK}'", sql)
 
 

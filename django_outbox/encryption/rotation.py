@@ -40,6 +40,7 @@ from django.db.models.lookups import Exact
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.crypto import open_stored, seal
+from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     KeyringError,
@@ -450,7 +451,7 @@ class FieldSource:
         changed, raced = len(changes), 0
         if not task.dry_run:
             # On MongoDB a refused value would not roll back the rest of its batch.
-            one_by_one = connections[task.using].vendor == "mongodb"
+            one_by_one = not uses_sql(connections[task.using])
             for together in [[each] for each in changes] if one_by_one else [changes]:
                 conflicts, refused = self._write(together, task.using)
                 raced += conflicts

@@ -23,6 +23,7 @@ from django.http.response import HttpResponseBase
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.features import uses_sql
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     MessageInProgress,
@@ -146,7 +147,7 @@ def reserve(
     different request. ``lease`` is how long the reservation lasts, and ``expires`` is how long the
     response will be replayed. Raise ``InTransaction`` if a transaction is already open.
     """
-    if connections[alias].vendor == "mongodb":
+    if not uses_sql(connections[alias]):
         raise ImproperlyConfiguredOutbox(
             f"@idempotent_request cannot store responses in MongoDB ({alias!r}). Pass using=… with"
             " the alias of an SQL database, and write the view's changes to that database too."

@@ -6,18 +6,18 @@ table waits behind it. docs/decisions/migrations.md gives the reasons for the de
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from time import sleep
 from typing import Any, Final, Literal, TextIO, TypeVar
 
-from django.db import DatabaseError, connections, router, transaction
+from django.db import DatabaseError, connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.migrations import Migration
 
-from django_outbox.migrating import APPS, compat
+from django_outbox.migrating import APPS, compat, databases
 
 #: How many seconds a statement waits for a lock. PostgreSQL cancels an autovacuum only for a
 #: statement that has waited for ``deadlock_timeout``, which is one second by default.
@@ -38,12 +38,12 @@ def limit_waits(plan: compat.Plan, alias: str, stdout: TextIO | None) -> None:
     nothing is changed either, because a pause would keep the locks of all earlier migrations.
     """
     connection = connections[alias]
-    if connection.vendor not in {"postgresql", "mysql"} or not connection.get_autocommit():
+    if not databases.queues_for_locks(connection) or not connection.get_autocommit():
         return
     for migration, backwards in plan:
         if _is_ours(migration):
             patience = _Patience(migration, connection, stdout)
-            is_atomic = migration.atomic and connection.vendor == "postgresql"
+            is_atomic = migration.atomic and not databases.commits_each_change(connection)
             around = patience.as_a_whole if is_atomic else patience.by_statement
             name: Literal["apply", "unapply"] = "unapply" if backwards else "apply"
             compat.wrap(migration, name, around)
@@ -84,7 +84,7 @@ class _Patience:
             return result
 
         # Django's transaction stays open during the pauses.
-        self._execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+        databases.execute(self.connection, "SET LOCAL idle_in_transaction_session_timeout = 0")
         return self._repeat(attempt)
 
     def by_statement(self, step: compat.Step, state: Any, editor: Any) -> Any:
@@ -99,7 +99,7 @@ class _Patience:
                 self._repeat(partial(execute, sql, params))
 
         editor.execute = patiently
-        if self.connection.vendor == "mysql":
+        if databases.commits_each_change(self.connection):
             self._wait_for_tables()
         return step(state, editor)
 
@@ -117,14 +117,14 @@ class _Patience:
                 # The user may lack the privilege, and some servers do not have the statement.
                 with suppress(DatabaseError):
                     lock = f"LOCK TABLES {self.connection.ops.quote_name(table)} WRITE"
-                    self._repeat(partial(self._execute, lock))
-                    self._execute("UNLOCK TABLES")
+                    self._repeat(partial(databases.execute, self.connection, lock))
+                    databases.execute(self.connection, "UNLOCK TABLES")
 
     def _repeat(self, attempt: Callable[[], _T]) -> _T:
         pauses = iter(PAUSES)
         while True:
             try:
-                with self._short_timeout():
+                with databases.lock_timeout(self.connection, LOCK_TIMEOUT):
                     return attempt()
             except DatabaseError as error:
                 if not _is_locked(error):
@@ -137,27 +137,6 @@ class _Patience:
                 )
                 self.stdout.flush()
             sleep(pause)
-
-    @contextmanager
-    def _short_timeout(self) -> Iterator[None]:
-        if self.connection.vendor == "postgresql":
-            with transaction.atomic(self.connection.alias):
-                self._execute(f"SET LOCAL lock_timeout = '{LOCK_TIMEOUT}s'")
-                yield
-            return
-        with self.connection.cursor() as cursor:
-            cursor.execute("SELECT @@SESSION.lock_wait_timeout")
-            (before,) = cursor.fetchone()
-        self._execute(f"SET SESSION lock_wait_timeout = {LOCK_TIMEOUT}")
-        try:
-            yield
-        finally:
-            with suppress(DatabaseError):  # A lost connection must not hide the first error.
-                self._execute(f"SET SESSION lock_wait_timeout = {before}")
-
-    def _execute(self, sql: str) -> None:
-        with self.connection.cursor() as cursor:
-            cursor.execute(sql)
 
 
 def _is_locked(error: DatabaseError) -> bool:

@@ -26,6 +26,7 @@ from django_outbox.consumers.inbox import inbox_alias
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, read_clock
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import has_none, may_be_pruned
@@ -354,7 +355,7 @@ def _due_rows(
         if has_table(ConsumerProcess, alias):
             gone = ConsumerProcess.objects.using(alias).forgotten()
             yield _DueRows("consumer_processes", gone.order_by("id"))
-        if database_for(alias).vendor != "mongodb" and has_table(MessageKey, alias):
+        if uses_sql(database_for(alias).connection) and has_table(MessageKey, alias):
             yield _DueRows("message_keys", MessageKey.objects.using(alias).unused().order_by("pk"))
         for name, expired in prunable.expired_rows.items():
             if (due := expired(alias)) is not None:

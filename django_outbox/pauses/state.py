@@ -15,6 +15,7 @@ from django.db.models import BooleanField, Case, F, Q, QuerySet, When
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.errors import ReadOnlyServer, is_unmigrated
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import NO_TOPIC, TopicSelection
@@ -90,7 +91,7 @@ def locked_pauses(database: Database) -> Iterator[Paused]:
     rows = Pause.objects.using(database.alias).exclude(topics="")
     if database.connection.features.has_select_for_update:
         list(rows.select_for_update().order_by("id").values_list("id"))
-    elif database.vendor == "sqlite":  # It locks the database at a transaction's first write.
+    elif uses_sql(database.connection):  # SQLite locks the database at a transaction's first write.
         rows.filter(pk=0).update(name=F("name"))
     yield read_pauses(database.alias)
 

@@ -28,6 +28,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, lifecycle, outbox_alias
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked, is_parked_time
 from django_outbox.deliveries.destinations import misses_a_subscriber
 from django_outbox.deliveries.lifecycle import CANCELLED, REPLACED
@@ -101,7 +102,7 @@ def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
     ``NotSupportedError`` on MongoDB, where messages cannot be cancelled.
     """
     database = database_for(outbox_alias())
-    if database.vendor == "mongodb":
+    if not uses_sql(database.connection):
         raise NotSupportedError(_NOT_ON_MONGODB)
     with nullcontext() if database.is_in_transaction else database.atomic():
         if not database.connection.features.has_select_for_update:
@@ -235,7 +236,7 @@ def _check_key(database: Database, row: NewMessage, key: object) -> None:
             f"must be Replace(name) or Unique(name), not {type(key).__name__}. To keep messages in"
             " order or in one partition, pass aggregate=… instead."
         )
-    elif database.vendor == "mongodb":
+    elif not uses_sql(database.connection):
         reason = _NOT_ON_MONGODB
     elif row.kind == Kind.DEBEZIUM:
         reason = (

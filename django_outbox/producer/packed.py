@@ -15,6 +15,7 @@ from uuid import UUID
 from django_outbox.context import current_context
 from django_outbox.databases import Database
 from django_outbox.databases.base import NewMessage
+from django_outbox.databases.features import size_limit
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
@@ -35,7 +36,6 @@ _POINTER: Final = f"/{CONTENT}"
 _ALWAYS_FITS: Final = 512 * 1024
 #: The number of bytes that are reserved for the rest of the INSERT statement, besides the payload.
 _OVERHEAD: Final = 64 * 1024
-_MONGODB_DOCUMENT: Final = 16 * 1024 * 1024
 
 
 def write_document(
@@ -123,18 +123,8 @@ def read_document(message: Message) -> Any:
 def refuse_unstorable(database: Database, topic: str, text: str) -> None:
     """Raise ``MessageTooLarge`` for a payload that would make the server drop the connection."""
     __traceback_hide__ = True
-    size = len(text)
-    if size <= _ALWAYS_FITS:
+    if len(text) <= _ALWAYS_FITS or not (measured := size_limit(database.connection, text)):
         return
-    if database.vendor == "mysql":
-        with database.connection.cursor() as cursor:
-            cursor.execute("SELECT @@max_allowed_packet")
-            (limit,) = cursor.fetchone()
-        size += sum(map(text.count, "\\\"'"))  # The driver escapes these characters.
-        setting = "max_allowed_packet on the database server"
-    elif database.vendor == "mongodb":
-        limit, setting = _MONGODB_DOCUMENT, "the limit by storing the outbox in an SQL database"
-    else:
-        return
+    size, limit, setting = measured
     if size > limit - _OVERHEAD:
         raise MessageTooLarge(topic, size, limit - _OVERHEAD, setting=setting)

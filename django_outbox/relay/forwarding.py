@@ -22,6 +22,7 @@ from django_outbox.databases import Database
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_unmigrated
+from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import Lookout
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
@@ -156,7 +157,7 @@ class Forwarder:
         return self._aliases
 
     def _find_aliases(self) -> set[str]:
-        if self._database.vendor == "mongodb":
+        if not uses_sql(self._database.connection):
             return set()
         routed = {
             alias

@@ -21,6 +21,7 @@ from django.db.models import Q
 
 from django_outbox.databases import Database
 from django_outbox.databases.clock import as_parameter
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import SHIFT
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.batches import Batch, Limits
@@ -151,7 +152,7 @@ class PauseGate:
 
     def _restore(self, paused: Paused) -> None:
         database, sweep = self._database, self._parked
-        if paused.ended and database.vendor != "mongodb":
+        if paused.ended and uses_sql(database.connection):
             moved = store_for(database.alias).restore(paused.topics)
             if moved.rows:
                 self.has_more = True

@@ -29,6 +29,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.interrupting import cancel_statement, sever
 from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_interrupt
 from django_outbox.logs import raised_at
@@ -326,7 +327,7 @@ def _in_background(work: Callable[[], object]) -> threading.Thread:
 
 def _note_connection(connection: BaseDatabaseWrapper, **kwargs: Any) -> None:
     call = running_in(threading.get_ident())
-    if call and connection not in call.connections and connection.vendor != "mongodb":
+    if call and connection not in call.connections and uses_sql(connection):
         call.connections.append(connection)
 
 

@@ -12,6 +12,7 @@ from unittest import SkipTest, mock
 from django.db import connections
 
 from django_outbox.consumers.registry import Consumer
+from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.messages import Message
@@ -322,7 +323,7 @@ class TransportConformance:
             self._die()
 
         def die_at_commit(call: int) -> None:
-            if call == 1 and connection.vendor == "mongodb":  # It does not commit with commit().
+            if call == 1 and not uses_sql(connection):  # MongoDB does not use commit().
                 self._die()
             if call == 1:
                 patches.enter_context(mock.patch.object(connection, "commit", die))

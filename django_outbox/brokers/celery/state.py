@@ -15,6 +15,8 @@ from django.apps import apps
 from django.db import connections, router
 from django.db.models.signals import post_migrate, pre_migrate
 
+from django_outbox.databases.features import uses_sql
+
 # Retries and replacements.
 
 _is_resending: ContextVar[bool] = ContextVar("django_outbox_resending", default=False)
@@ -71,7 +73,7 @@ def is_migrating() -> bool:
 def has_outbox_table(alias: str) -> bool:
     """Return whether the database has the outbox table with all its columns."""
     connection, options = connections[alias], _message_model()._meta
-    if connection.vendor == "mongodb":
+    if not uses_sql(connection):
         return True  # A collection needs no migration to accept a document.
     with connection.cursor() as cursor:
         if options.db_table not in connection.introspection.table_names(cursor):

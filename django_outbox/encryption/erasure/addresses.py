@@ -8,13 +8,12 @@ entries of a copy.
 
 from __future__ import annotations
 
-from contextlib import suppress
 from hashlib import sha256
-from pathlib import Path
 from typing import Any
 
-from django.db import DatabaseError, connections, router, transaction
+from django.db import connections, router
 
+from django_outbox.encryption.databases import address_of, uses_sql
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_table
 
@@ -23,32 +22,9 @@ LABEL_LENGTH = 12
 
 def current(using: str) -> DatabaseAddress:
     """Return the address that the database has now, as an unsaved row."""
-    address = _address(connections[using])
+    address = address_of(connections[using])
     label = sha256(address.encode(errors="backslashreplace")).hexdigest()[:LABEL_LENGTH]
     return DatabaseAddress(label=label, address=address)
-
-
-def _address(connection: Any) -> str:
-    settings = connection.settings_dict
-    name, options = str(settings["NAME"]), settings["OPTIONS"]
-    if connection.vendor == "sqlite":
-        return name if connection.is_in_memory_db() else str(Path(name).resolve())
-    # These options can choose the server in place of HOST.
-    keys = ("service", "host", "hostaddr", "unix_socket", "read_default_file")
-    host = settings["HOST"] or next((options[key] for key in keys if options.get(key)), "")
-    port = settings["PORT"] or options.get("port")
-    address = f"{host}:{port}/{name}" if port else f"{host}/{name}"
-    if connection.vendor == "postgresql":
-        # Behind a local proxy or in containers, different servers have the same host name.
-        # Some services that imitate or host PostgreSQL do not offer this function.
-        with (
-            suppress(DatabaseError),
-            transaction.atomic(connection.alias),
-            connection.cursor() as cursor,
-        ):
-            cursor.execute("SELECT system_identifier FROM pg_catalog.pg_control_system()")
-            address += f" (cluster {cursor.fetchone()[0]})"
-    return address
 
 
 def _home(using: str) -> str | None:
@@ -68,7 +44,7 @@ def remember(using: str) -> DatabaseAddress:
 
 def remember_after_migrate(*, using: str, **kwargs: Any) -> None:
     """Store the address after ``migrate``, so that backups have it before the first erasure."""
-    if connections[using].vendor != "mongodb" and has_table(SubjectKey, using):
+    if uses_sql(connections[using]) and has_table(SubjectKey, using):
         remember(using)
 
 

@@ -19,6 +19,7 @@ from django.db.models.functions import Now
 
 from django_outbox.encryption import compat, conf
 from django_outbox.encryption.crypto import open_stored, seal
+from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
@@ -287,11 +288,9 @@ def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:
         return fresh
     # If another process inserts the row first, its row is used.
     rows.bulk_create([fresh], ignore_conflicts=True)
-    if connections[home].vendor == "mysql":
-        # A REPEATABLE READ snapshot would not show that row, and an exclusive lock would deadlock
-        # with other processes that run this code.
+    if fresh_read := fresh_read_clause(connections[home]):
         table = connections[home].ops.quote_name(KeyFingerprint._meta.db_table)
-        sql = f"SELECT * FROM {table} WHERE ring = %s AND kid = %s LOCK IN SHARE MODE"
+        sql = f"SELECT * FROM {table} WHERE ring = %s AND kid = %s {fresh_read}"
         return rows.raw(sql, [ring.name, key.kid])[0]
     return rows.get(ring=ring.name, kid=key.kid)
 

@@ -10,6 +10,7 @@ from django.db import connections
 from django.db.models import Value
 from django.db.models.lookups import Exact
 
+from django_outbox.encryption.databases import ignores_case, uses_mysql_syntax, uses_sql
 from django_outbox.encryption.guards.queries import stored_text
 
 #: The maximum number of rows and of characters in one statement. MariaDB refuses a statement of
@@ -56,9 +57,9 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     """
     __traceback_hide__ = True  # The old values may be plaintext.
     connection = connections[using]
-    if connection.vendor == "mongodb":
+    if not uses_sql(connection):
         return sum(map(_update_document, repeat(fields), changes, repeat(using)))
-    quote, is_mysql = connection.ops.quote_name, connection.vendor == "mysql"
+    quote = connection.ops.quote_name
     meta = fields[0].model._meta
     table = quote(meta.db_table)
     keys = [quote(key.column) for key in meta.pk_fields]
@@ -69,12 +70,11 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     key_pairs, rest = pairs[: len(keys)], pairs[len(keys) :]
     new_pairs, old_pairs = rest[: len(columns)], rest[len(columns) :]
     same = [f"target.{column} = {value}" for column, value in key_pairs]
-    # Without BINARY, MySQL treats "ali", "ALI" and "ali " as equal.
-    exact = "BINARY " if is_mysql else ""
+    exact = "BINARY " if ignores_case(connection) else ""
     same += [f"{exact}target.{column} = {value}" for column, value in old_pairs]
     where = " AND ".join(same)
     places, parameters = _rows(fields, changes, connection)
-    if is_mysql:
+    if uses_mysql_syntax(connection):
         # The empty SELECT gives the batch its column names and the table's collations.
         named = ", ".join(f"{column} AS column{n}" for n, column in enumerate(given, 1))
         rows = "".join(f" UNION ALL SELECT {row}" for row in places)

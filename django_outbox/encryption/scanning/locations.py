@@ -14,6 +14,7 @@ from typing import Any
 from django.db import DEFAULT_DB_ALIAS, DatabaseError, Error, connections, router, transaction
 from django.db.models import Model, QuerySet
 
+from django_outbox.encryption.databases import has_pg_catalog, server_is_replica, uses_sql
 from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.encryption.tenancy import detected
 
@@ -101,19 +102,7 @@ def is_replica(alias: str) -> bool:
     count. It may lead to an archive database, whose values exist nowhere else and still need their
     keys.
     """
-    if is_mirror(alias):
-        return True
-    connection = connections[alias]
-    probe = {
-        "postgresql": "SELECT pg_is_in_recovery()",
-        "mysql": "SELECT @@GLOBAL.read_only",
-    }.get(connection.vendor)
-    if probe is None:
-        return False
-    with connection.cursor() as cursor:
-        cursor.execute(probe)
-        # From version 12 on, MariaDB returns "OFF" or "ON" instead of a number.
-        return cursor.fetchone()[0] not in (0, "OFF")
+    return is_mirror(alias) or server_is_replica(connections[alias])
 
 
 def all_rows(model: type[Model], alias: str) -> QuerySet[Any]:
@@ -124,11 +113,11 @@ def all_rows(model: type[Model], alias: str) -> QuerySet[Any]:
 def has_table(model: type[Model], alias: str) -> bool:
     """Return whether the model's table exists. Database errors are raised, not treated as False."""
     connection = connections[alias]
-    if connection.vendor == "postgresql":
+    if has_pg_catalog(connection):
         return _oid(model, alias) is not None
     if model._meta.db_table in connection.introspection.table_names():
         return True
-    if connection.vendor == "mongodb":
+    if not uses_sql(connection):
         return False
     # Introspection omits tables of other schemas, and some systems lower-case the names.
     try:
@@ -158,7 +147,7 @@ def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
     If ``model`` is None, the value is equal for aliases and tenants that see the same set of
     tables.
     """
-    if connections[alias].vendor != "postgresql":
+    if not has_pg_catalog(connections[alias]):
         return database_identity(alias)
     if model is None:
         found = _select(alias, "SELECT current_schemas(false)::text")[0][0]
@@ -169,7 +158,7 @@ def table_identity(model: type[Model] | None, alias: str) -> tuple[str, ...]:
 
 def has_hidden_rows(model: type[Model], alias: str) -> bool:
     """Return whether row-level security filters what this database user reads from the table."""
-    if connections[alias].vendor != "postgresql":
+    if not has_pg_catalog(connections[alias]):
         return False
     sql = "SELECT row_security_active(to_regclass(%s)::oid)"
     return bool(_select(alias, sql, _quoted(model, alias))[0][0])
@@ -200,7 +189,7 @@ def other_schemas(
     ``seen`` holds the ``table_identity()`` of each copy that is scanned. ``marker`` is a text that
     every encrypted value contains. A copy that this database user cannot read is always yielded.
     """
-    if connections[alias].vendor != "postgresql":
+    if not has_pg_catalog(connections[alias]):
         return
     table = model._meta.db_table.rpartition('"."')[2].strip('"')
     for oid, schema, name, quoted, is_readable in _select(alias, _NAMESAKES, column, table):

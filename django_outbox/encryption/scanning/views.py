@@ -12,6 +12,7 @@ from typing import Any
 from django.db import connections
 from django.db.models import Model
 
+from django_outbox.encryption.databases import has_pg_catalog, uses_sql
 from django_outbox.encryption.fields import encrypted_fields
 
 
@@ -37,10 +38,10 @@ def shows_another_field(field: Any, alias: str) -> bool:
 
 def _is_view(model: type[Model], alias: str) -> bool:
     connection, table = connections[alias], model._meta.db_table
-    if model._meta.managed or connection.vendor == "mongodb":
+    if model._meta.managed or not uses_sql(connection):
         return False
     with connection.cursor() as cursor:
-        if connection.vendor == "postgresql":
+        if has_pg_catalog(connection):
             # Introspection omits the schemas that are not on the search path.
             cursor.execute(
                 "SELECT 1 FROM pg_catalog.pg_class"

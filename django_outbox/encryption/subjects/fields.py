@@ -21,6 +21,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.encryption import compat, crypto
 from django_outbox.encryption.crypto import SubjectSecret
+from django_outbox.encryption.databases import can_cut_text, concat, text_after
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue
@@ -342,12 +343,6 @@ def _bulk_update(
 
 #: Separates the stored value from the person's encrypted key, which a query appends to it.
 _SEPARATOR = "#ob1#"
-_KEY_ID = {
-    "postgresql": "SUBSTR({value}, STRPOS({value}, '{prefix}') + {skip}, {length})",
-    "sqlite": "SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length})",
-    # ASCII text can be compared with text of any collation.
-    "mysql": "CONVERT(SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length}) USING ascii)",
-}
 
 
 def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[str, Any]:
@@ -355,16 +350,13 @@ def select_with_key(connection: Any, sql: str, params: Sequence[Any]) -> tuple[s
 
     The two are joined into one string, which ``split_selected()`` splits again.
     """
-    if connection.vendor not in _KEY_ID:
+    if not can_cut_text(connection):
         return sql, params
-    key_id = _key_id_sql(connection.vendor, sql)
+    key_id = _key_id_sql(connection, sql)
     table = connection.ops.quote_name(SubjectKey._meta.db_table)
     row = f"FROM {table} outbox_key WHERE outbox_key.id = {key_id}"
-    if connection.vendor == "mysql":
-        wrapped = f"CONCAT('{_SEPARATOR}', outbox_key.wrapped)"
-        both = f"CONCAT({sql}, COALESCE((SELECT {wrapped} {row}), ''))"
-    else:
-        both = f"({sql} || COALESCE((SELECT '{_SEPARATOR}' || outbox_key.wrapped {row}), ''))"
+    wrapped = concat(connection, f"'{_SEPARATOR}'", "outbox_key.wrapped")
+    both = concat(connection, sql, f"COALESCE((SELECT {wrapped} {row}), '')")
     return both, (*params, *params, *params)
 
 
@@ -375,14 +367,11 @@ class _KeyId(Func):
 
     def as_sql(self, compiler: Any, connection: Any, *args: Any, **kwargs: Any) -> Any:
         sql, params = compiler.compile(self.source_expressions[0])
-        return _key_id_sql(connection.vendor, sql), (*params, *params)
+        return _key_id_sql(connection, sql), (*params, *params)
 
 
-def _key_id_sql(vendor: str, value: str) -> str:
-    prefix = crypto.SUBJECT_PREFIX
-    return _KEY_ID[vendor].format(
-        value=value, prefix=prefix, skip=len(prefix), length=crypto.KEY_ID_LENGTH
-    )
+def _key_id_sql(connection: Any, value: str) -> str:
+    return text_after(connection, value, crypto.SUBJECT_PREFIX, crypto.KEY_ID_LENGTH)
 
 
 def rows_with_keys(field: Any, keys: QuerySet[SubjectKey]) -> QuerySet[Any]:

@@ -21,6 +21,7 @@ from django.db.models import QuerySet
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.crypto import SubjectSecret
+from django_outbox.encryption.databases import fresh_read_clause, uses_sql
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
     EncryptionSettingsError,
@@ -289,13 +290,12 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
     rows = sorted(rows, key=lambda row: row.digest)
     key_rows(using).bulk_create(rows, ignore_conflicts=True, batch_size=_CHUNK)
     connection = connections[using]
-    if connection.vendor != "mysql":
+    if not (fresh_read := fresh_read_clause(connection)):
         return current_rows([Subject.of(row.subject) for row in rows], using)
-    # A REPEATABLE READ snapshot would not show the other writer's row.
     table, found = connection.ops.quote_name(SubjectKey._meta.db_table), list[SubjectKey]()
     for part in in_chunks(row.digest for row in rows):
         marks = ", ".join(["%s"] * len(part))
-        sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) LOCK IN SHARE MODE"
+        sql = f"SELECT * FROM {table} WHERE digest IN ({marks}) {fresh_read}"
         found += key_rows(using).raw(sql, part)
     return {Subject.of(row.subject): row for row in sorted(found, key=lambda row: row.generation)}
 
@@ -303,7 +303,7 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
 def database_problem(using: str) -> str | None:
     """Return why values in this database cannot be encrypted with persons' keys, or None."""
     home = keys_alias()
-    if connections[using].vendor == "mongodb":
+    if not uses_sql(connections[using]):
         return "persons' keys are not supported on MongoDB."
     if using != home and database_identity(using) != database_identity(home):
         return (

@@ -15,6 +15,7 @@ from django.db import connections
 from django.db.models import Case, CharField, Model, Q, QuerySet, TextField, When
 
 from django_outbox.encryption import crypto
+from django_outbox.encryption.databases import ignores_case
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.scanning.locations import all_rows
@@ -128,7 +129,7 @@ def adopt_spellings(fields: Iterable[Any], instances: Sequence[Model], using: st
         if (
             (column.is_relation or column.primary_key)
             and isinstance(origin, CharField | TextField)
-            and (connections[using].vendor == "mysql" or origin.db_collation)
+            and (ignores_case(connections[using]) or origin.db_collation)
         ):
             given = {vars(each).get(name) for each in instances}
             wanted = [(each, Q(**{origin.name: each})) for each in given if isinstance(each, str)]

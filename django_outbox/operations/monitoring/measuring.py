@@ -15,6 +15,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment
+from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.encryption.tenancy import confined_tenant
@@ -66,7 +67,7 @@ def _unfinished(alias: str) -> list[QuerySet[Any]]:
     found: list[QuerySet[Any]] = [
         OutboxMessage.objects.using(alias).due().order_by("available_at", "id")
     ]
-    if connections[alias].vendor != "mongodb":
+    if uses_sql(connections[alias]):
         deliveries = Delivery.objects.using(alias)
         lanes = ("destination_id", "queue", "niceness", "available_at")
         found += [

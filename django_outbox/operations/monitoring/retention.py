@@ -11,6 +11,7 @@ from django.db.models import Exists, OuterRef
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for
 from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.partitioning import partitions_of
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, ProcessedMessage
@@ -47,7 +48,7 @@ def _message(alias: str, age: timedelta) -> datetime | None:
     limit = DatabaseNow() - age
     old = OutboxMessage.objects.using(alias).published().filter(published_at__lt=limit)
     old = old.order_by("published_at")
-    if connections[alias].vendor == "mongodb":
+    if not uses_sql(connections[alias]):
         return old.values_list("published_at", flat=True).first()
     needing = Delivery.objects.filter(message_id=OuterRef("message_id")).exclude(
         status=DeliveryStatus.DONE, finished_at__lt=limit

@@ -15,6 +15,7 @@ from typing import Final
 from django.db import connections
 
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.destinations import (
     has_deliveries,
     routed_consumers,
@@ -66,7 +67,7 @@ def with_subscriptions(stats: Stats, alias: str) -> tuple[FlowRow, ...]:
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return stats.flow
     stored: dict[tuple[str, str], list[str]] = {}
-    if wanted and connections[alias].vendor != "mongodb":
+    if wanted and uses_sql(connections[alias]):
         rows = Destination.objects.using(alias).filter(kind__in=(CONSUMER, QUEUE))
         stored = {
             (kind, name): it for kind, name, it in rows.values_list("kind", "name", "patterns")

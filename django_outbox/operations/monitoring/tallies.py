@@ -34,6 +34,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
+from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import DJANGO_TASKS
@@ -248,7 +249,7 @@ def count_deliveries(
     :param among: Count only the deliveries with these ids.
     """
     alias = database or outbox_alias()
-    if connections[alias].vendor == "mongodb":
+    if not uses_sql(connections[alias]):
         return {}
     stored = Destination.objects.using(alias).filter(kind__in=_KINDS)
     if consumer is not None:

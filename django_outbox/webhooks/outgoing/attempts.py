@@ -16,6 +16,7 @@ from django.db.backends.utils import CursorWrapper
 
 from django_outbox.databases import Database
 from django_outbox.databases.clock import as_stored
+from django_outbox.databases.features import has_jsonb
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.messages import Message
 from django_outbox.webhooks.outgoing.models import Attempt
@@ -86,7 +87,7 @@ def log_attempts(
         ]
         for each in attempts
     ]
-    if database.vendor == "postgresql":
+    if has_jsonb(connection):
         cursor.execute(insert + _FROM_JSON, [json.dumps(rows)])
         return
     for row in rows:

@@ -15,6 +15,7 @@ from django.db import DatabaseError, connections, router, transaction
 
 from django_outbox import conf
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.features import uses_sql
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery
@@ -80,7 +81,7 @@ def check_endpoints(
         return []
     found: list[checks.CheckMessage] = []
     for alias in databases or ():
-        if connections[alias].vendor != "mongodb" and router.allow_migrate_model(alias, Endpoint):
+        if uses_sql(connections[alias]) and router.allow_migrate_model(alias, Endpoint):
             # migrate runs this check before it has created the tables and columns.
             with suppress(DatabaseError), transaction.atomic(using=alias):
                 found += _stored_endpoints(alias)
@@ -187,7 +188,7 @@ def _sending() -> Iterator[checks.CheckMessage]:
             id="django_outbox_webhooks.W004",
         )
     if alias in connections and (
-        connections[alias].vendor == "mongodb"
+        not uses_sql(connections[alias])
         or router.allow_migrate_model(alias, Endpoint)
         != router.allow_migrate_model(alias, Delivery)
     ):

@@ -29,6 +29,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat, outbox_alias
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.messages import Message
@@ -170,7 +171,7 @@ def _in_service(alias: str) -> QuerySet[Endpoint]:
 
 def _is_in(alias: str) -> bool:
     """Return whether the endpoints' table belongs in this database and its active schema."""
-    return connections[alias].vendor != "mongodb" and router.allow_migrate_model(alias, Endpoint)
+    return uses_sql(connections[alias]) and router.allow_migrate_model(alias, Endpoint)
 
 
 def _retire(endpoints: QuerySet[Endpoint]) -> int:

@@ -1,0 +1,111 @@
+"""What differs between databases for the encryption app.
+
+No other module of this app looks at a connection's vendor. None of these functions connects, unless
+its docstring says so.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from pathlib import Path
+from typing import Any, Final
+
+from django.db import DatabaseError, transaction
+
+_IS_REPLICA: Final = {
+    "postgresql": "SELECT pg_is_in_recovery()",
+    "mysql": "SELECT @@GLOBAL.read_only",
+}
+_TEXT_AFTER: Final = {
+    "postgresql": "SUBSTR({value}, STRPOS({value}, '{prefix}') + {skip}, {length})",
+    "sqlite": "SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length})",
+    # ASCII text can be compared with text of any collation.
+    "mysql": "CONVERT(SUBSTR({value}, INSTR({value}, '{prefix}') + {skip}, {length}) USING ascii)",
+}
+
+
+def uses_sql(connection: Any) -> bool:
+    """Return whether the database has tables and SQL. MongoDB does not."""
+    return bool(connection.vendor != "mongodb")
+
+
+def has_pg_catalog(connection: Any) -> bool:
+    """Return whether the database has PostgreSQL's catalogue, with schemas and row-level security."""
+    return bool(connection.vendor == "postgresql")
+
+
+def uses_mysql_syntax(connection: Any) -> bool:
+    """Return whether backslashes escape in strings, and an ``UPDATE`` has ``JOIN`` instead of ``FROM``."""
+    return bool(connection.vendor == "mysql")
+
+
+def ignores_case(connection: Any) -> bool:
+    """Return whether the default collation treats "ali", "ALI" and "ali " as equal."""
+    return bool(connection.vendor == "mysql")
+
+
+def fresh_read_clause(connection: Any) -> str:
+    """Return the clause that a ``SELECT`` needs to see a row that made an ``INSERT`` do nothing.
+
+    Return an empty string if it needs none. On MySQL, a REPEATABLE READ snapshot would not show
+    the row, and an exclusive lock would deadlock with other processes that do the same.
+    """
+    return "LOCK IN SHARE MODE" if connection.vendor == "mysql" else ""
+
+
+def without_like_index(connection: Any, db_type: str) -> str:
+    """Spell a ``varchar`` type so that Django adds no second index for LIKE queries on PostgreSQL."""
+    is_added = connection.vendor == "postgresql"
+    return db_type.replace("varchar", "character varying", 1) if is_added else db_type
+
+
+def concat(connection: Any, first: str, second: str) -> str:
+    """Return the SQL that joins two texts. Its result is NULL if either of them is NULL."""
+    return (
+        f"CONCAT({first}, {second})" if connection.vendor == "mysql" else f"({first} || {second})"
+    )
+
+
+def can_cut_text(connection: Any) -> bool:
+    """Return whether ``text_after()`` supports the database."""
+    return connection.vendor in _TEXT_AFTER
+
+
+def text_after(connection: Any, value: str, prefix: str, length: int) -> str:
+    """Return the SQL for the ``length`` characters after ``prefix``. It contains ``value`` twice."""
+    sql = _TEXT_AFTER[connection.vendor]
+    return sql.format(value=value, prefix=prefix, skip=len(prefix), length=length)
+
+
+def server_is_replica(connection: Any) -> bool:
+    """Ask the server whether it is in recovery (PostgreSQL) or globally read-only (MySQL)."""
+    if connection.vendor not in _IS_REPLICA:
+        return False
+    with connection.cursor() as cursor:
+        cursor.execute(_IS_REPLICA[connection.vendor])
+        # From version 12 on, MariaDB returns "OFF" or "ON" instead of a number.
+        return cursor.fetchone()[0] not in (0, "OFF")
+
+
+def address_of(connection: Any) -> str:
+    """Return a text that says where the database is. On PostgreSQL, this asks the server."""
+    settings = connection.settings_dict
+    name, options = str(settings["NAME"]), settings["OPTIONS"]
+    if connection.vendor == "sqlite":
+        return name if connection.is_in_memory_db() else str(Path(name).resolve())
+    # These options can choose the server in place of HOST.
+    keys = ("service", "host", "hostaddr", "unix_socket", "read_default_file")
+    host = settings["HOST"] or next((options[key] for key in keys if options.get(key)), "")
+    port = settings["PORT"] or options.get("port")
+    address = f"{host}:{port}/{name}" if port else f"{host}/{name}"
+    if connection.vendor == "postgresql":
+        # Behind a local proxy or in containers, different servers have the same host name.
+        # Some services that imitate or host PostgreSQL do not offer this function.
+        with (
+            suppress(DatabaseError),
+            transaction.atomic(connection.alias),
+            connection.cursor() as cursor,
+        ):
+            cursor.execute("SELECT system_identifier FROM pg_catalog.pg_control_system()")
+            address += f" (cluster {cursor.fetchone()[0]})"
+    return address
