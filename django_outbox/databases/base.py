@@ -42,6 +42,7 @@ from django_outbox.databases.connecting import notice_lost_server, refresh
 from django_outbox.databases.errors import ReadOnlyServer, is_lock_timeout, is_retryable
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
 from django_outbox.databases.watchdog import is_watched, patience
+from django_outbox.encryption import transactions
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
@@ -250,7 +251,7 @@ class Database(ABC):
 
     def atomic(self) -> AbstractContextManager[object]:
         """Return a context manager that opens a transaction, or joins the one that is open."""
-        return transaction.atomic(using=self.alias)
+        return transactions.atomic(self.connection)
 
     def durable(self) -> AbstractContextManager[object]:
         """Return a context manager for a transaction that is committed when its block ends.
@@ -264,7 +265,7 @@ class Database(ABC):
 
         Use it inside an open transaction.
         """
-        return transaction.atomic(using=self.alias)
+        return transactions.atomic(self.connection)
 
     @contextmanager
     def rolled_back(self) -> Iterator[None]:

@@ -47,11 +47,6 @@ def autocommits(connection: BaseDatabaseWrapper) -> bool:
     return connection.autocommit
 
 
-def is_managed_by_hand(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether autocommit is off although no ``atomic()`` block is open."""
-    return transaction_depth(connection) is None
-
-
 def was_closed_in_transaction(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection was closed inside the open ``atomic()`` block."""
     return connection.closed_in_transaction

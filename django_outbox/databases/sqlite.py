@@ -9,7 +9,7 @@ import json
 import sqlite3
 import threading
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from contextlib import closing, contextmanager
 from math import inf
 from time import monotonic, sleep
 from typing import TYPE_CHECKING, Any, cast
@@ -201,27 +201,6 @@ class SQLite(Database):
             self._busy_until = monotonic()
             if is_mine:
                 self._handler_lock.release()
-
-    def atomic(self) -> AbstractContextManager[object]:
-        self._begin_if_manual()
-        return super().atomic()
-
-    def savepoint(self) -> AbstractContextManager[object]:
-        self._begin_if_manual()
-        return super().savepoint()
-
-    def _begin_if_manual(self) -> None:
-        """Open the transaction that a project expects after ``set_autocommit(False)``.
-
-        The driver opens it only before the first write. A savepoint that came earlier would be a
-        transaction of its own, and releasing it would commit.
-        """
-        connection = self.connection
-        if not compat.is_managed_by_hand(connection):
-            return
-        with connection.cursor() as cursor:
-            if not connection.connection.in_transaction:
-                cursor.execute("BEGIN")
 
     def problems(self) -> list[tuple[str, str]]:
         found = super().problems()

@@ -58,11 +58,11 @@ from django.db.models.lookups import IsNull
 
 from django_outbox.causes import Cause
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
-from django_outbox.databases.callbacks import on_commit
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
+from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs.text import storable_text
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex

@@ -77,6 +77,18 @@ def text_after(connection: Any, value: str, prefix: str, length: int) -> str:
     return sql.format(value=value, prefix=prefix, skip=len(prefix), length=length)
 
 
+def begin(connection: Any) -> None:
+    """Open the transaction that a project expects after ``set_autocommit(False)``. This may connect.
+
+    SQLite's driver opens it only before the first write. A savepoint that came earlier would be a
+    transaction of its own, and releasing it would commit.
+    """
+    if connection.vendor == "sqlite":
+        with connection.cursor() as cursor:
+            if not connection.connection.in_transaction:
+                cursor.execute("BEGIN")
+
+
 def server_is_replica(connection: Any) -> bool:
     """Ask the server whether it is in recovery (PostgreSQL) or globally read-only (MySQL)."""
     if connection.vendor not in _IS_REPLICA:

@@ -10,11 +10,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterable, Mapping
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django.db import Error, IntegrityError, connections, router, transaction
+from django.db import Error, IntegrityError, connections, router
 from django.db.models.functions import Now
 
 from django_outbox.encryption import compat, conf
@@ -25,6 +25,7 @@ from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.encryption.tenancy import detected
+from django_outbox.encryption.transactions import on_commit
 
 _Use = tuple[str, str | None, str, str, str]
 
@@ -265,10 +266,7 @@ def _remember(use: _Use, home: str, now: float) -> None:
     # A rollback would remove the fingerprint, so the key counts as verified only after the commit.
     # Outside a transaction, the callback runs immediately.
     _commit_hooks[use] = connections[home].run_on_commit
-    # After set_autocommit(False), Django accepts a callback only inside atomic().
-    is_open = not transaction.get_autocommit(home)
-    with transaction.atomic(home, savepoint=False) if is_open else nullcontext():
-        transaction.on_commit(partial(_committed, use), using=home)
+    on_commit(partial(_committed, use), using=home)
 
 
 def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:

@@ -21,8 +21,7 @@ from django.core.exceptions import ValidationError
 from django.db.models import Exists, Model, OuterRef, QuerySet
 from django.utils.translation import gettext
 
-from django_outbox.databases import compat, database_for, outbox_alias
-from django_outbox.databases.callbacks import on_commit
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_parameter
 from django_outbox.databases.lifecycle import create_published
 from django_outbox.deliveries.lifecycle import is_cancelled
@@ -30,6 +29,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.tenancy import configured, confined_tenant
+from django_outbox.encryption.transactions import joined, on_commit
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
@@ -415,8 +415,7 @@ def _after_commit(work: Callable[[], object]) -> None:
 def _transaction(alias: str) -> Iterator[None]:
     """Open a transaction, or join the caller's, even one that began with ``set_autocommit(False)``."""
     database = database_for(alias)
-    is_manual = compat.is_managed_by_hand(database.connection)
-    with database.atomic() if is_manual else nullcontext(), database.transaction():
+    with joined(database.connection), database.transaction():
         yield
 
 
