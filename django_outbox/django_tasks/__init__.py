@@ -16,6 +16,7 @@ from django_outbox.django_tasks.compat import (
     framework_of,
     framework_of_backend,
 )
+from django_outbox.django_tasks.locks import PUBLISHERS_WITH_LOCKS
 from django_outbox.django_tasks.options import marks_of, task_options, with_expiry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.keys import Key, KeyedResult, KeyOutcome
@@ -31,11 +32,7 @@ else:
 __all__ = ["OutboxBackend", "enqueue_with_key", "non_atomic", "task_options", "with_expiry"]
 
 #: The publishers that use no broker, including the one that replaces them in tests.
-_NO_BROKER = (
-    LOCAL_PUBLISHER,
-    "django_outbox.publishers.database.DatabasePublisher",
-    "django_outbox.publishers.locmem.LocMemPublisher",
-)
+_NO_BROKER = (LOCAL_PUBLISHER, *PUBLISHERS_WITH_LOCKS)
 
 F = TypeVar("F", bound=Callable[..., Any])
 P = ParamSpec("P")

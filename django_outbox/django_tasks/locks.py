@@ -13,8 +13,6 @@ from collections.abc import Callable
 from string import Formatter
 from typing import Any, Final, TypeAlias
 
-from django.utils.module_loading import import_string
-
 from django_outbox.conf import LOCK_SECRET, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, InvalidKey
 
@@ -23,6 +21,11 @@ Lock: TypeAlias = str | Callable[..., str | int | None]
 
 #: The aggregate type of a task with a lock. It is stored, so it must not change.
 AGGREGATE_TYPE: Final = "django-task-lock"
+#: The database transport, and the publisher that replaces it in tests.
+PUBLISHERS_WITH_LOCKS: Final = (
+    "django_outbox.publishers.database.DatabasePublisher",
+    "django_outbox.publishers.locmem.LocMemPublisher",
+)
 
 
 def check_lock(lock: object, function: Callable[..., Any] | None = None) -> None:
@@ -95,14 +98,10 @@ def _filled(template: str, task: Any, topic: str, args: Any, kwargs: Any) -> str
 
 
 def _require_database_transport(path: str, topic: str) -> None:
-    from django_outbox.publishers.database import DatabasePublisher
-    from django_outbox.publishers.locmem import LocMemPublisher  # It replaces any other in tests.
-
     settings = outbox_settings()
     route = settings.routes.route_for(topic)
     for alias in route.publishers if route else ():
-        publisher = import_string(settings.publishers[alias].backend)
-        if not issubclass(publisher, DatabasePublisher | LocMemPublisher):
+        if settings.publishers[alias].backend not in PUBLISHERS_WITH_LOCKS:
             raise ImproperlyConfiguredOutbox(
                 f"The task {path} has a lock, which the publisher {alias!r} cannot keep. In"
                 f" OUTBOX['ROUTES'], route {topic!r} only to a DatabasePublisher, or remove the lock."

@@ -109,7 +109,8 @@ def with_expiry(task: T, expires: float | timedelta | datetime) -> T:
     else:
         expires = expires.astimezone(UTC)
     values = {each.name: getattr(task, each.name) for each in fields(task) if each.init}
-    copy: T = _expiring(type(task))(**values | {"outbox_expires": expires})
+    task_class: Any = type(task)
+    copy: T = _expiring(task_class)(**values | {"outbox_expires": expires})
     return copy
 
 
