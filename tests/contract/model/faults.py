@@ -74,6 +74,11 @@ FAULTS = {
     ),
     "unique-forgets-its-message": Fault("relay", "stored.message_id = message.message_id", "pass"),
     "claims-ignore-a-stop": Fault("worker", "if each.delivery.is_stopped:", "if False:"),
+    # Locks and deadlines of tasks.
+    "dead-tasks-keep-their-lock": Fault(
+        "worker", "None if message.topic.startswith(_TASKS) else ", ""
+    ),
+    "late-tasks-run": Fault("worker", "_first_start(message, delivery) <= deadline", "True"),
     # The inbox.
     "inbox-lets-duplicates-through": Fault(
         "worker",

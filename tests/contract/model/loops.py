@@ -18,6 +18,7 @@ from django_outbox.deliveries.dispatch import Dispatcher
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import RejectMessage
+from django_outbox.models import TaskRun
 from django_outbox.publishers.base import Outcome, Receipt, creates_deliveries
 from django_outbox.relay.loop import Relay
 from django_outbox.transports import Worker
@@ -29,6 +30,7 @@ from tests.contract.model.reference import (
     CONSUMER,
     ENDPOINT,
     EXACTLY_ONCE,
+    EXPIRE,
     FAIL,
     MAX_ATTEMPTS,
     OUTAGE,
@@ -68,8 +70,11 @@ def ledger(message):
 if django.VERSION >= (6, 0):
     from django.tasks import task
 
+    from django_outbox.django_tasks import task_options
+
     @task
-    def work(number):
+    @task_options(lock=lambda number, lock: lock)
+    def work(number, lock):
         handle(TASKS, number)
 
 
@@ -179,6 +184,11 @@ class ForwarderLoop(RelayLoop):
 
 class WorkerLoop(Loop):
     places = EXACTLY_ONCE
+    items = ()
+
+    def time_has_passed(self):
+        for each in self.items:  # A deadline counts from this time, which the table has moved.
+            object.__setattr__(each.message, "created_at", each.message.created_at - HOUR)
 
     def steps(self):
         dispatcher = Dispatcher(store_for(), all_consumers())
@@ -187,7 +197,7 @@ class WorkerLoop(Loop):
         worker = Worker(source)
         while True:
             dispatcher.pauses.forget()
-            items = source.fetch(3, 0)
+            self.items = items = source.fetch(3, 0)
             yield bool(items)
             for item in items:
                 if not source.is_lost(item) and item.failures < MAX_ATTEMPTS:
@@ -202,6 +212,12 @@ class WorkerLoop(Loop):
                 finally:
                     _running.pop()
                 number, token = self.numbers[item.message.id], item.handle.delivery.token
+                expired = TaskRun.objects.filter(message_id=item.message.id).exclude(
+                    expired_at=None
+                )
+                is_skipped = self.answered is None and item.failures < MAX_ATTEMPTS
+                if item.consumer == TASKS and is_skipped and expired.exists():
+                    self.answered = EXPIRE
                 self.reference.handled(item.consumer, number, token, self.answered)
                 yield True
 

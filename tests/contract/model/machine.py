@@ -14,6 +14,7 @@ from uuid import UUID
 import django
 from django.db import connections, transaction
 from django.db.models import F
+from django.utils import timezone
 
 from django_outbox import Replace, cancel, enqueue, webhooks
 from django_outbox.deliveries.destinations import store_consumers, store_destinations
@@ -104,18 +105,22 @@ class Outbox:
 
     # The application. Its actions return what to tell the reference after the commit.
 
-    def _enqueue(self, topic, aggregate=None, key=None, delay=None):
+    def _enqueue(self, topic, aggregate=None, key=None, delay=None, expires=None):
         number, reference, family = next(self.numbers), self.reference, topic.partition(".")[0]
         name, options = key and family, {"delay": delay} if delay else {}
         expected = key and reference.key_outcome(name, replaces=key is Replace)
         if topic == TASK:
-            from django_outbox.django_tasks import enqueue_with_key
+            from django_outbox.django_tasks import enqueue_with_key, with_expiry
 
-            aggregate = delay = None
+            work = with_expiry(loops.work, expires) if expires else loops.work
+            delay = (
+                None if key else delay
+            )  # Unique may make it due as early as the one it replaces.
+            work = work.using(run_after=timezone.now() + delay) if delay else work
             result, outcome = (
-                enqueue_with_key(loops.work, key(name), number)
+                enqueue_with_key(work, key(name), number, aggregate)
                 if key
-                else (loops.work.enqueue(number), None)
+                else (work.enqueue(number, aggregate), None)
             )
             message_id = UUID(result.id)
         else:
@@ -136,6 +141,7 @@ class Outbox:
                 reference.cancelled(earlier)
             self.ids[number], self.tables.numbers[message_id] = message_id, number
             message = Message(topic, aggregate, DESTINATIONS[family], topic.endswith(".paid"))
+            message.has_deadline = bool(expires)
             reference.enqueued(number, message, is_delayed=bool(delay), key=name)
 
         return committed
@@ -201,10 +207,10 @@ class Outbox:
         self.processes.pop(which, None)
 
     def pass_time(self):
-        """Let an hour pass, which ends all leases, delays and retention periods."""
+        """Let an hour pass, which ends all leases, delays, deadlines and retention periods."""
         columns = {
             OutboxMessage: "available_at created_at published_at lease_expires_at",
-            Delivery: "available_at created_at finished_at lease_expires_at",
+            Delivery: "available_at created_at started_at finished_at lease_expires_at",
             Destination: "due_at not_before lease_expires_at",
         }
         for model, names in columns.items():

@@ -44,7 +44,8 @@ def _settings():
             "direct": locmem,
             "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
         },
-        ROUTES=[*routes, ("#", {})],
+        # The last route is that of tasks, whose locks must ignore it.
+        ROUTES=[*routes, ("#", {"on_dead": "block"})],
         BATCH_SIZE=3,
         **retries,
         LEASE=HOUR / 2,

@@ -18,6 +18,8 @@ EXACTLY_ONCE = (CONSUMER, TASKS)
 OPEN, DONE, DEAD, DISCARDED = "open", "done", "dead", "discarded"
 #: What a publisher, a handler or an endpoint does with a message.
 SUCCEED, FAIL, REJECT, OUTAGE = "succeed", "fail", "reject", "outage"
+#: What a worker does instead with a task that has missed its deadline.
+EXPIRE = "expire"
 MAX_ATTEMPTS = 2
 
 
@@ -28,6 +30,13 @@ class Message:
     destinations: tuple[str, ...]
     blocks_when_dead: bool
     is_cancelled: bool = False
+    # Only for tasks, whose aggregate is their lock.
+    has_deadline: bool = False
+    is_overdue: bool = False
+    has_run: bool = False
+    """Whether an attempt has had a result, after which the task must not expire."""
+    may_have_run: bool = False
+    """Whether an attempt may have been recorded, for example by a worker that had lost its lease."""
 
 
 @dataclass(eq=False)
@@ -54,6 +63,7 @@ class Entry:
     is_blocked: bool = False
     is_running: bool = False
     has_started: bool = False
+    started_late: bool = False
     counted_at_start: int = 0
     must_stop: bool = False
     was_stopped: bool = False
@@ -175,6 +185,7 @@ class Reference:
     def key_outcome(self, key, *, replaces):
         if key not in self.latest_with_key:
             return "new"
+        replaces |= self.messages[self.latest_with_key[key]].has_deadline  # It would expire first.
         outcomes = {"waiting": "replaced" if replaces else "dropped", "discarded": "new"}
         return outcomes.get(self.cancellability(self.latest_with_key[key]), "too_late")
 
@@ -216,6 +227,16 @@ class Reference:
         """A worker has dealt with a delivery. ``answer`` is None if it has called no handler."""
         entry, is_duplicate = self.entries.get((place, number)), (place, number) in self.effects
         is_held = entry is not None and entry.token == token
+        message = self.messages[number]
+        if answer == EXPIRE:
+            if is_held:
+                self._expired(entry)
+            return
+        if is_held and answer is not None and entry.started_late:
+            assert message.may_have_run, f"{entry} ran although it had missed its deadline"
+            self.seen[f"{place}: ran again after its deadline"] += 1
+        message.has_run |= is_held and answer is not None
+        message.may_have_run = True
         if answer is not None:
             assert not is_duplicate, f"the inbox has let {number} reach {place} again"
             self.sent(place, number, token, answer)
@@ -226,6 +247,13 @@ class Reference:
             self.seen[f"{place}: duplicate"] += 1
             self.answers[token, number] = SUCCEED
         self.settled(place, number, token)
+
+    def _expired(self, entry):
+        is_late = entry.started_late and not self.messages[entry.number].has_run
+        assert is_late, f"{entry} expired although it had started in time"
+        self.seen[f"{entry.place}: expired"] += 1
+        entry.let_go(DISCARDED)
+        entry.attempts, entry.has_started, entry.was_sent = 0, False, False
 
     def settled(self, place, number, token):
         """The holder of ``token`` has stored the outcome, which counts only if it is still valid."""
@@ -249,6 +277,8 @@ class Reference:
         self.seen[f"{place}: {answer or 'not sent'}, then {entry.status}"] += 1
 
     def time_passed(self):
+        for message in self.messages.values():
+            message.is_overdue = message.has_deadline
         for entry in self.entries.values():
             entry.is_leased, entry.is_delayed, entry.is_old = False, False, True
 
@@ -347,6 +377,9 @@ class Reference:
             if entry.place != OUTBOX and entry.status == OPEN and not entry.is_blocked:
                 rivals = [each for each in self._aggregate_of(entry) if each.status == OPEN]
                 assert all(each.is_blocked for each in rivals), f"{entry} shares its turn"
+            if entry.place == TASKS and entry.token:
+                holders = [each.number for each in self._aggregate_of(entry) if each.token]
+                assert not holders, f"{entry} shares its lock with {holders}"
         assert effects == self.effects, f"the effects are {effects}, and not {self.effects}"
         assert sorted(inbox) == sorted(effects), f"the inbox has {inbox} for the effects {effects}"
 
@@ -385,4 +418,6 @@ class Reference:
                     is_counted = entry.place in EXACTLY_ONCE or (entry.place == BROKER and is_alone)
                     entry.counted_at_start = int(is_counted)
             if entry.place != OUTBOX:  # The mark of a start may go only if nothing was sent.
+                if not entry.has_started:
+                    entry.started_late = self.messages[entry.number].is_overdue
                 entry.has_started = row.has_started or entry.is_running or entry.was_sent

@@ -147,7 +147,9 @@ class Chooser:
     def _message(self, key=None):
         if self.random.random() < 0.08:
             return "enqueue", self.pick(self.topics), None, key, HOUR / 2
-        return "enqueue", self.pick(self.topics), self.pick(["a", "a", "a", "b", None]), key
+        topic, aggregate = self.pick(self.topics), self.pick(["a", "a", "a", "b", None])
+        deadline = (None, self.pick([None, HOUR / 2])) if topic == TASK else ()
+        return "enqueue", topic, aggregate, key, *deadline
 
     def _transact(self, *action):
         # On SQLite, nobody else could write during a request.

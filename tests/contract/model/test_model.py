@@ -15,11 +15,11 @@ from math import inf
 import pytest
 
 from django_outbox import Unique
-from django_outbox.deliveries import gate, source
+from django_outbox.deliveries import dispatch, gate, source
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.models import OutboxMessage
 from tests.conftest import EVERY_DATABASE
-from tests.contract.model.machine import Outbox
+from tests.contract.model.machine import HAS_TASKS, HOUR, TASK, Outbox
 from tests.contract.model.project import project
 from tests.contract.model.reference import (
     CONSUMER,
@@ -85,6 +85,34 @@ def claims_ignore_a_stop(monkeypatch):
     monkeypatch.setattr(source.DatabaseSource, "_end_stopped", lambda self, held: None)
 
 
+def tasks_are_claimed_with_their_successors(monkeypatch):
+    monkeypatch.setattr(dispatch, "TASK_CONSUMER", "another")
+
+
+def deadlines_ignore_the_first_start(monkeypatch):
+    monkeypatch.setattr("django_outbox.django_tasks.expiring.delivery_of", lambda message_id: None)
+
+
+def deadlines_are_ignored(monkeypatch):
+    monkeypatch.setattr("django_outbox.django_tasks.expiring.deadline_of", lambda *arguments: None)
+
+
+def tasks_share_a_lock(outbox):
+    outbox.do("commit", "enqueue", TASK, "a")
+    outbox.do("commit", "enqueue", TASK, "a")
+    outbox.do("run", ("relay", 0))
+    outbox.do("run", ("worker", 0))
+
+
+def deadlines_pass_after_a_crash(outbox):
+    outbox.do("commit", "enqueue", TASK, "a", None, None, HOUR / 2)
+    outbox.do("commit", "enqueue", TASK, "a", None, None, HOUR / 2)
+    outbox.do("run", ("relay", 0))
+    outbox.do("step", ("worker", 0))
+    outbox.do("step", ("worker", 0))
+    outbox.do("crash", ("worker", 0))
+
+
 def webhook_is_sent(outbox):
     outbox.do("commit", "enqueue", "order.placed")
     outbox.do("run", ("relay", 0))
@@ -115,6 +143,12 @@ def stopped_handler_fails_by_itself(outbox):
         (sender_starts_nothing, webhook_is_sent, "without having started"),
         (locked_rows_count_as_restored, topic_is_resumed_during_a_request, "was not claimed"),
         (claims_ignore_a_stop, stopped_handler_fails_by_itself, "although it is stopped"),
+        *[
+            (tasks_are_claimed_with_their_successors, tasks_share_a_lock, "shares its lock"),
+            (deadlines_ignore_the_first_start, deadlines_pass_after_a_crash, "started in time"),
+            (deadlines_are_ignored, deadlines_pass_after_a_crash, "missed its deadline"),
+        ]
+        * HAS_TASKS,
     ],
 )
 def test_the_reference_notices_a_fault_that_is_put_back(fault, sequence, violation, monkeypatch):
