@@ -85,6 +85,22 @@ FAULTS = {
         "        return set()\n\n    def prepare_inbox",
         "        return {values[0]}\n\n    def prepare_inbox",
     ),
+    # Operators.
+    "running-deliveries-are-discardable": Fault(
+        "worker", "State.DEAD.condition | _NOT_RUNNING", "State.DEAD.condition | _OPEN"
+    ),
+    "requeued-messages-lose-their-place": Fault(
+        "relay", 'default=F("created_at")', "default=DatabaseNow()"
+    ),
+    "replay-revives-discarded-deliveries": Fault(
+        "worker", "rows.exclude(status=DeliveryStatus.DISCARDED, started_at=None)", "rows"
+    ),
+    "pruning-ignores-deliveries": Fault(
+        "worker", "messages.due.filter(has_none(deliveries))", "messages.due"
+    ),
+    "released-deliveries-forget-their-start": Fault(
+        "forwarder", "delivery.was_attempted or delivery.may_have_run", "delivery.may_have_run"
+    ),
     # Retries and dead letters.
     "relay-retries-once-too-often": Fault(
         "relay",

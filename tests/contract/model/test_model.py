@@ -35,6 +35,7 @@ def in_project(database, monkeypatch):
         yield
 
 
+@pytest.mark.timeout(900)
 @pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 def test_the_features_keep_their_promises_together():
     seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
