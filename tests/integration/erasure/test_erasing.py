@@ -74,7 +74,7 @@ def name_in(row):
 
 @on_every_database
 def test_columns_history_and_messages_in_every_state_are_erased():
-    ada, bob = patient("Lovelace"), patient("Robertson")
+    ada, bob = patient("Ada"), patient("Bob")
     rows = {ada: [], bob: []}
     for person in (ada, bob):
         Visit.objects.create(patient=person, notes=person.name).save()
@@ -98,11 +98,11 @@ def test_columns_history_and_messages_in_every_state_are_erased():
     )
     assert list(Patient.objects.filter(email_index=None)) == [ada]
     assert sorted(map(repr, Visit.history.values_list("notes", flat=True))) == [
-        *["'Robertson'"] * 2,
+        *["'Bob'"] * 2,
         *["<erased>"] * 2,
     ]
     assert {repr(name_in(row)) for row in rows[ada]} == {"<erased>"}
-    assert {name_in(row) for row in rows[bob]} == {"Robertson"}
+    assert {name_in(row) for row in rows[bob]} == {"Bob"}
     assert list(OutboxMessage.objects.filter(index_tag="").order_by("pk")) == rows[ada]
     assert patient("Eve", email="ada@example.com")
     again = erase(subject(ada))
@@ -118,7 +118,7 @@ def test_an_archived_message_is_unreadable(settings, tmp_path):
     archived = Message(
         id=line["message_id"], topic=OWN, body=json.dumps(line["payload"]), source="/"
     )
-    assert read_message(archived).payload["name"] == "Lovelace"
+    assert read_message(archived).payload["name"] == "Ada"
     erase(subject(ada))
     assert isinstance(read_message(archived).payload["name"], Erased)
 
@@ -152,7 +152,7 @@ def test_the_key_of_a_topic_with_persons_keys_is_not_exported():
 
 def test_values_and_events_from_before_the_subject_are_erased_too():
     ada = patient()
-    under_the_ring(ada, "name", "Lovelace")
+    under_the_ring(ada, "name", "Ada")
     event_type(OWN)(Admitted)
     old = admit(ada)
     event_type(OWN, version=2, subject=("patient", "/uid"))(type("Second", (Admitted,), {}))
@@ -170,7 +170,7 @@ def test_a_dry_run_and_a_rollback_change_nothing(tmp_path):
     with suppress(ZeroDivisionError), transaction.atomic():
         assert erase(subject(ada)).erased == planned.erased
         raise ZeroDivisionError
-    assert (Patient.objects.get().name, name_in(row)) == ("Lovelace", "Lovelace")
+    assert (Patient.objects.get().name, name_in(row)) == ("Ada", "Ada")
     assert not list(tmp_path.rglob("*.json"))
 
 
@@ -200,7 +200,7 @@ def test_a_person_who_comes_back_gets_a_new_key():
     erase(subject(ada))
     assert begin_anew(subject(ada))
     ada.save()
-    assert Patient.objects.get().name == name_in(admit(ada)) == "Lovelace"
+    assert Patient.objects.get().name == name_in(admit(ada)) == "Ada"
     assert isinstance(name_in(old), Erased)
     assert erase(subject(ada)).had_key
     assert isinstance(Patient.objects.get().name, Erased)
@@ -209,15 +209,15 @@ def test_a_person_who_comes_back_gets_a_new_key():
 @pytest.mark.slow
 @on_every_database
 def test_rows_that_were_merged_into_another_person_are_protected():
-    ada, bob = patient("Lovelace"), patient("Robertson")
-    Visit.objects.create(patient=ada, notes="now Robertson's")
+    ada, bob = patient("Ada"), patient("Bob")
+    Visit.objects.create(patient=ada, notes="now Bob's")
     Visit.objects.update(patient=bob)
     with pytest.raises(ErasureRefused, match=r"clinic\.Visit\.notes"):
         erase(subject(ada))
-    assert Patient.objects.get(pk=ada.pk).name == "Lovelace"
+    assert Patient.objects.get(pk=ada.pk).name == "Ada"
     run("outbox_reencrypt", "clinic")
     erase(subject(ada))
-    assert Visit.objects.get().notes == "now Robertson's"
+    assert Visit.objects.get().notes == "now Bob's"
 
 
 def test_rows_that_lost_their_person_are_erased():
@@ -230,9 +230,9 @@ def test_rows_that_lost_their_person_are_erased():
 @pytest.mark.slow
 @on_every_database
 def test_reencrypt_moves_older_values_and_cleans_up_after_a_race(rings):
-    ada, bob, cem = patient("Lovelace"), patient("Robertson"), patient("Cem")
-    under_the_ring(ada, "name", "Lovelace")
-    under_the_ring(bob, "name", "Robertson")
+    ada, bob, cem = patient("Ada"), patient("Bob"), patient("Cem")
+    under_the_ring(ada, "name", "Ada")
+    under_the_ring(bob, "name", "Bob")
     put_stored(cem, "name", "Cem")
     rows = [admit(bob), admit(bob, SHARED)]
     destroy_key(bob)
@@ -241,7 +241,7 @@ def test_reencrypt_moves_older_values_and_cleans_up_after_a_race(rings):
     assert stored(cem, "name") == "Cem"
     run("outbox_reencrypt", "clinic", "--batch-size", "2")
     assert [stored(each, "name")[:5] for each in (ada, bob, cem)] == ["ob1.s", "ob1.x", "ob1.s"]
-    assert [each.name for each in Patient.objects.order_by("pk")] == ["Lovelace", "", "Cem"]
+    assert [each.name for each in Patient.objects.order_by("pk")] == ["Ada", "", "Cem"]
     assert list(Patient.objects.filter(email_index=None)) == [bob]
     result = reencrypt(LeftoverSource(), Task(limit=1))
     assert (result.changed, result.left) == (len(rows), 0)
@@ -251,15 +251,15 @@ def test_reencrypt_moves_older_values_and_cleans_up_after_a_race(rings):
 def test_a_value_of_another_library_moves_to_the_key_of_its_person(monkeypatch):
     key, ada = Fernet.generate_key(), patient()
     monkeypatch.setattr(Patient._meta.get_field("name"), "previously", (EncryptedModelFields(key),))
-    put_stored(ada, "name", Fernet(key).encrypt(b"Lovelace").decode())
-    assert Patient.objects.get().name == "Lovelace"
+    put_stored(ada, "name", Fernet(key).encrypt(b"Ada").decode())
+    assert Patient.objects.get().name == "Ada"
     run("outbox_reencrypt", "clinic.patient.name", "--skip-checks")
-    assert (stored(ada, "name")[:5], Patient.objects.get().name) == ("ob1.s", "Lovelace")
+    assert (stored(ada, "name")[:5], Patient.objects.get().name) == ("ob1.s", "Ada")
 
 
 @pytest.mark.thorough
 def test_the_other_keyrings_can_still_be_rotated(settings):
-    ada, bob = patient("Lovelace"), patient("Robertson")
+    ada, bob = patient("Ada"), patient("Bob")
     rows = [admit(person, topic) for person in (ada, bob) for topic in (OWN, SHARED)]
     erase(subject(ada))
     keyrings = settings.OUTBOX_ENCRYPTION["KEYRINGS"]
@@ -268,7 +268,7 @@ def test_the_other_keyrings_can_still_be_rotated(settings):
         settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {**keyrings, **rotated}}
         run("outbox_reencrypt", "--index", "clinic", "django_outbox")
     assert Patient.objects.get(email="bob@example.com") == bob
-    assert [repr(name_in(row)) for row in rows] == ["<erased>"] * 2 + ["'Robertson'"] * 2
+    assert [repr(name_in(row)) for row in rows] == ["<erased>"] * 2 + ["'Bob'"] * 2
 
 
 def test_the_erasure_event_is_written_once_in_the_same_transaction(outbox_settings):
@@ -293,7 +293,7 @@ def test_the_erasure_event_is_written_once_in_the_same_transaction(outbox_settin
 
 
 def test_the_command_asks_first(monkeypatch):
-    ada = patient()
+    ada = patient("Lovelace")
     monkeypatch.setattr("builtins.input", lambda prompt: "no")
     for words in ([subject(ada)], [], [subject(ada), "--again"], ["7", "--noinput"]):
         with pytest.raises(CommandError):
@@ -329,14 +329,14 @@ def test_the_same_id_is_another_person_in_another_tenant(settings):
         assert "clinic.Nurse.text" in erase("nurse:7").not_reached
         assert isinstance(name_in(rows["acme"]), Erased)
     with tenant("beta"):
-        assert name_in(rows["beta"]) == "Lovelace"
+        assert name_in(rows["beta"]) == "Ada"
         assert [row["id"] for row in export_subject("nurse:7")["data"]["clinic.Nurse"]] == [
             nurses["beta"].pk
         ]
     assert [each.integer for each in Nurse.objects.order_by("pk")] == ["", 7]
     run("outbox_reencrypt", "clinic")
     assert stored(nurses["beta"], "text").startswith("ob1.g.")
-    assert Patient.objects.get().name == "Lovelace"
+    assert Patient.objects.get().name == "Ada"
     assert SubjectKey.objects.filter(wrapped="").count() == 2
 
 
