@@ -16,10 +16,8 @@ from dataclasses import dataclass, replace
 from functools import partial
 from uuid import uuid4
 
-from django import forms
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.db.models import Exists, Max, OuterRef, Q
+from django.db.models import Exists, OuterRef, Q
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
@@ -28,6 +26,7 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.choosing import NAMED, Choice, Preview, ReasonForm, with_skipped
 from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
 from django_outbox.deliveries.destinations import has_deliveries
@@ -52,18 +51,12 @@ from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 
-#: The maximum number of rows that can be selected with checkboxes.
-CHOSEN = 1_000
 #: The most messages that a confirmation page counts.
 MOST = 100_000
-#: The most ids of counted rows that a confirmation form posts back.
-REMEMBERED = 10_000
 #: Seconds for which a confirmation page searches for messages.
 SECONDS = 1.5
 #: The maximum number of matching messages that one request of a bulk action reads.
 _PER_STEP = 20_000
-#: The maximum numbers of topics and messages that a confirmation page lists.
-_TOPICS, _NAMED = 10, 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,14 +100,7 @@ class MessageAction:
                 done.in_flight,
             )
             parts.append(text % done.in_flight)
-        if done.others:
-            text = ngettext(
-                "%d is in another state and was skipped.",
-                "%d are in other states and were skipped.",
-                done.others,
-            )
-            parts.append(text % done.others)
-        return " ".join(parts)
+        return with_skipped(" ".join(parts), done.others)
 
 
 ACTIONS = {
@@ -167,102 +153,30 @@ ACTIONS = {
 }
 
 
-class ReasonForm(forms.Form):
-    """A form that asks for the reason for an action. The reason is stored in the audit log."""
-
-    reason = forms.CharField(
-        label=gettext_lazy("Reason"),
-        max_length=500,
-        help_text=gettext_lazy(
-            "Other operators see the reason in the audit log. Do not include personal data."
-        ),
-        widget=forms.TextInput(attrs={"class": "vTextField", "autocomplete": "off"}),
-    )
-
-
 @dataclass(frozen=True, slots=True)
-class Chosen:
-    """The messages that an action applies to: either a list of ids or all matches of a filter."""
+class Chosen(Choice):
+    """The messages that an action applies to: those with ``ids``, or all matches of a filter."""
 
-    ids: tuple[int, ...] = ()
     selection: Selection | None = None
-    up_to: int | None = None
-    """The highest row id that the action may change, or None if it is not determined yet.
-
-    Rows with higher ids were enqueued after the confirmation page was shown.
-    """
-    total: int = 0
-    """The number of matches for the progress bar, or 0 if the confirmation page has not counted all of them."""
-    counted: tuple[int, ...] = ()
-    """The ids of all matches when the confirmation page was shown, unless there were too many."""
 
     @classmethod
     def read(cls, form: QueryDict) -> Chosen:
         """Parse the posted form. Raise ``BadRequest`` for input that no admin page would send."""
-        if "filters" in form:
-            selection = selection_in(form.get("filters", ""))
-            if selection is None:
-                raise BadRequest("The submitted filters are not valid.")
-            up_to = form.get("up_to")
-            total = row_id(form.get("total") or 0)
-            return cls((), selection, row_id(up_to) if up_to else None, total, counted_ids(form))
-        return cls(chosen_ids(form))
+        selection = selection_in(form.get("filters", "")) if "filters" in form else None
+        if selection is None and "filters" in form:
+            raise BadRequest("The submitted filters are not valid.")
+        return cls.posted(form, is_whole_list=selection is not None, selection=selection)
 
     def fields(self) -> Iterator[tuple[str, str]]:
-        """Yield the hidden inputs (name, value) from which ``read()`` restores this object."""
-        if self.selection is None:
-            yield from ((ACTION_CHECKBOX_NAME, str(each)) for each in self.ids)
-            return
-        yield "filters", query_string(self.selection)
-        yield "up_to", "" if self.up_to is None else str(self.up_to)
-        yield "total", str(self.total)
-        yield "counted", ",".join(map(str, self.counted))
+        yield from Choice.fields(self)
+        if self.selection is not None:
+            yield "filters", query_string(self.selection)
 
     def last_id(self, among: OutboxMessageQuerySet) -> int:
-        """Return the highest row id that an action on all matches of a filter may change.
-
-        The limit excludes messages that were enqueued after the confirmation page was shown. It is
-        ``self.up_to`` or, if that is not set yet, the highest id in ``among``. If the filter only
-        matches ids below ``selection.before``, the result is below that id too.
-        """
-        last: int | None = self.up_to
-        if last is None:
-            last = among.aggregate(last=Max("id"))["last"] or 0
+        """Return the highest row id that the action may change."""
+        last = max(self.ids) if self.ids else self.limited(among).last or 0
         before = self.selection.before if self.selection else 0
         return min(last, before - 1) if before else last
-
-
-@dataclass(frozen=True, slots=True)
-class Preview:
-    """The number of messages that an action would change, grouped by topic."""
-
-    chosen: Chosen
-    """The messages that were counted. The confirmation form posts this choice back to run the
-    action.
-    """
-    by_topic: Counter[str]
-    in_flight: int = 0
-    others: int = 0
-    """The number of individually selected messages whose status the action does not apply to."""
-    has_rest: bool = False
-    """Whether counting stopped early, so that the action may change more messages than were
-    counted.
-    """
-
-    @property
-    def number(self) -> int:
-        """Return the number of messages that the action would change."""
-        return self.by_topic.total()
-
-    @property
-    def topics(self) -> list[tuple[str, int]]:
-        """Return the topics that have the most messages, each with its count."""
-        return self.by_topic.most_common(_TOPICS)
-
-    @property
-    def other_topics(self) -> int:
-        """Return the number of topics that are not listed in ``topics``."""
-        return max(len(self.by_topic) - _TOPICS, 0)
 
 
 def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet) -> Preview:
@@ -285,10 +199,7 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
     has_rest = found.selection is not chosen.selection or (found.looked_to or last) < last
     matches = _among(found.matches, chosen.counted)
     topics = Counter(match.topic for match in matches)
-    is_complete = not has_rest and len(matches) <= REMEMBERED
-    ids = tuple(match.id for match in matches) if is_complete else ()
-    total = 0 if has_rest else len(matches)
-    counted = Chosen((), chosen.selection, last, total, chosen.counted or ids)
+    counted = replace(chosen, last=last).remembering([it.id for it in matches], has_rest=has_rest)
     return Preview(counted, topics, has_rest=has_rest)
 
 
@@ -381,39 +292,6 @@ def command_for(action: MessageAction, selection: Selection) -> str:
     return shlex.join(["python", "manage.py", f"outbox_{action.name}", *(given or ["--all"])])
 
 
-def chosen_ids(form: QueryDict) -> tuple[int, ...]:
-    """Return the primary keys of the rows whose checkboxes were ticked in the posted form.
-
-    Raise ``BadRequest`` if there are none, if there are more than ``CHOSEN``, or if one is invalid.
-    """
-    ids = tuple(map(row_id, form.getlist(ACTION_CHECKBOX_NAME)))
-    if not 0 < len(ids) <= CHOSEN:
-        raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
-    return ids
-
-
-def counted_ids(form: QueryDict) -> tuple[int, ...]:
-    """Return the primary keys that the confirmation page counted, or none if it did not list them.
-
-    They share one field, because Django limits the number of fields in a request.
-    """
-    listed = str(form["counted"]).split(",") if form.get("counted") else []
-    if len(listed) > REMEMBERED:
-        raise BadRequest("The list of counted messages is too long.")
-    return tuple(map(row_id, listed))
-
-
-def row_id(text: object) -> int:
-    """Parse a posted primary key or count, or raise ``BadRequest``."""
-    try:
-        number = int(str(text))
-    except ValueError:
-        raise BadRequest("The row id is not a number.") from None
-    if not 0 <= number < 2**63:
-        raise BadRequest("The row id is out of range.")
-    return number
-
-
 def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpResponse:
     """Show the confirmation page of the action ``name``, or start the action if the POST confirms
     it with a reason.
@@ -452,7 +330,7 @@ def confirmation_page(
         "preview": seen,
         "command": "" if selection is None else command_for(action, selection),
         "key": uuid4(),
-        "named": among.filter(pk__in=chosen.ids).order_by("id")[:_NAMED] if chosen.ids else [],
+        "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED] if chosen.ids else [],
         "at_consumers": _at_consumers(among, chosen) if action.action is not REPLAY else [],
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
@@ -468,7 +346,7 @@ def _at_consumers(among: OutboxMessageQuerySet, chosen: Chosen) -> list[OutboxMe
         return []
     own = Delivery.objects.filter(is_discardable(), destination__kind__in=DestinationKind.values)
     is_open = Exists(own.filter(message_id=OuterRef("message_id")))
-    return list(among.published().filter(is_open, pk__in=chosen.ids).order_by("id")[:_NAMED])
+    return list(among.published().filter(is_open, pk__in=chosen.ids).order_by("id")[:NAMED])
 
 
 def _apply(
@@ -477,15 +355,18 @@ def _apply(
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
     title, selection = str(action.title), chosen.selection
-    plan: dict[str, object] = {"reason": reason, "after": 0}
+    plan = replace(chosen, last=chosen.last_id(among)).plan(reason)
     if selection is None:
         named = among.filter(pk__in=chosen.ids).order_by("id")
         selection = Selection(message_ids=tuple(named.values_list("message_id", flat=True)))
-        plan |= {"ids": list(chosen.ids), "last": max(chosen.ids), "total": len(chosen.ids)}
+        plan["ids"] = list(chosen.ids)
         write = partial(audit_rows, request, list(named.filter(action.takes_now())), title, reason)
     else:
-        plan |= {SELECTION: selection.as_json(), "after": selection.after}
-        plan |= {"last": chosen.last_id(among), "total": chosen.total, "counted": chosen.counted}
+        plan |= {
+            SELECTION: selection.as_json(),
+            "after": selection.after,
+            "counted": chosen.counted,
+        }
         which = _("everything that matches: %s") % selection.describe()
         write = partial(audit_selection, request, which, title, reason)
     return BulkOnMessages(admin, request, action).start(

@@ -11,9 +11,9 @@ from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.admin.actions import ReasonForm, chosen_ids
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.calls import ExternalCallAdmin
+from django_outbox.admin.choosing import ReasonForm, chosen_ids
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.exceptions import OutboxError
 from django_outbox.idempotency.calls import idempotency_key, resolve

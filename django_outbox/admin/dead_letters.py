@@ -23,7 +23,6 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from django_outbox.admin.actions import ReasonForm
 from django_outbox.admin.arguments import (
     WITH_ARGUMENTS,
     arguments_html,
@@ -33,6 +32,7 @@ from django_outbox.admin.arguments import (
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.choosing import ReasonForm
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
 from django_outbox.admin.story import failures_of_letters

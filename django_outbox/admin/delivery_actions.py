@@ -7,7 +7,8 @@ as described in bulk.py.
 from __future__ import annotations
 
 from collections import Counter
-from dataclasses import asdict, dataclass, replace
+from collections.abc import Iterator
+from dataclasses import asdict, dataclass
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -17,16 +18,16 @@ from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.db import connections
-from django.db.models import Max, Q, QuerySet
+from django.db.models import Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
+from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from django_outbox.admin.actions import REMEMBERED, ReasonForm, chosen_ids, counted_ids, row_id
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.choosing import NAMED, Choice, Preview, ReasonForm, row_id, with_skipped
 from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, visible
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import KINDS
@@ -42,9 +43,6 @@ from django_outbox.operations.messages.changes import CHUNK, discard_line
 from django_outbox.operations.messages.delivery_lists import DeliveryList
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.figures import COUNTED
-
-#: The maximum numbers of topics and messages that a confirmation page lists.
-_TOPICS, _NAMED = 10, 20
 
 
 @dataclass(frozen=True, slots=True)
@@ -88,30 +86,24 @@ ACTIONS: Final = {
 }
 
 
-@dataclass(frozen=True, slots=True)
-class Chosen:
-    """The deliveries that an action applies to: those with ``ids``, or else a whole list."""
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Chosen(Choice):
+    """The deliveries that an action applies to: those with ``ids``, or else a whole list.
+
+    No column says when a delivery was unblocked, so only ``counted`` keeps such a one out of the action.
+    """
 
     kind: str
     name: str
     state: str
     fault: str
-    ids: tuple[int, ...]
-    last: int
-    """The highest id when the confirmation page was shown."""
     shown_at: str
     """When the confirmation page was shown. A message that first fails after that is not changed."""
-    counted: tuple[int, ...] = ()
-    """The ids that the confirmation page counted, if it could count the whole list.
-
-    No column says when a delivery was unblocked, so only this keeps such a one out of the action.
-    """
 
     @classmethod
     def read(cls, form: QueryDict, action: DeliveryAction) -> Chosen:
         """Parse the posted form. Raise ``BadRequest`` for input that no admin page would send."""
         kind, name, state = (form.get(each, "") for each in ("kind", "name", "state"))
-        ids = () if "everything" in form else chosen_ids(form)
         is_valid = kind in KINDS and name.isprintable() and state in OFFERED_ON[action.name]
         if not is_valid or not has_deliveries(outbox_alias()):
             raise BadRequest("This action is not available for these messages.")
@@ -120,20 +112,26 @@ class Chosen:
             at = as_utc(datetime.fromisoformat(shown)) if shown else read_clock(outbox_alias())
         except (ValueError, OverflowError):
             raise BadRequest("The time at which the page was shown is not valid.") from None
-        if "last" in form:
-            last = row_id(form["last"])
-        else:
-            last = Delivery.objects.using(outbox_alias()).aggregate(last=Max("id"))["last"] or 0
         fault = form.get("fault", "")
         if fault and not (fault.isascii() and fault.isalnum()):
             raise BadRequest("The group of failures is not valid.")
-        return cls(kind, name, state, fault, ids, last, at.isoformat(), counted_ids(form))
+        own = {
+            "kind": kind,
+            "name": name,
+            "state": state,
+            "fault": fault,
+            "shown_at": at.isoformat(),
+        }
+        chosen = cls.posted(form, is_whole_list="everything" in form, **own)
+        return chosen.limited(Delivery.objects.using(outbox_alias()))
 
-    def fields(self) -> list[tuple[str, str]]:
-        """Return the hidden inputs (name, value) from which ``read()`` restores this object."""
-        named = [(ACTION_CHECKBOX_NAME, str(each)) for each in self.ids] or [("everything", "1")]
-        values = asdict(self) | {"counted": ",".join(map(str, self.counted))}
-        return [*named, *((key, str(it)) for key, it in values.items() if key != "ids")]
+    def fields(self) -> Iterator[tuple[str, str]]:
+        yield from Choice.fields(self)
+        yield from (
+            (it, getattr(self, it)) for it in ("kind", "name", "state", "fault", "shown_at")
+        )
+        if not self.ids:
+            yield "everything", "1"
 
     @property
     def source(self) -> DeliveryList:
@@ -214,13 +212,7 @@ class BulkOnDeliveries(BulkAction):
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many deliveries were changed and skipped."""
-        text = ngettext(
-            "%d is in another state and was skipped.",
-            "%d are in other states and were skipped.",
-            entry.skipped,
-        )
-        done = str(self.action.done % entry.count)
-        return f"{done} {text % entry.skipped}" if entry.skipped else done
+        return with_skipped(str(self.action.done % entry.count), entry.skipped)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL of the list from which the action was started."""
@@ -263,10 +255,10 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         ids = list(rows.values_list("message_id", flat=True))
         named = list(admin.get_queryset(request).filter(message_id__in=ids))
         write = partial(audit_rows, request, named, what, reason)
-    total = len(chosen.ids) or row_id(posted.get("total") or 0)
-    plan = {"chosen": asdict(chosen), "reason": reason, "after": 0, "total": total}
+    stored = asdict(chosen)
+    del stored["total"]  # The previous release may continue this action, and does not know the key.
     return BulkOnDeliveries(admin, request, action).start(
-        plan | {"last": chosen.last},
+        chosen.plan(reason) | {"chosen": stored},
         chosen.describe(),
         reason=reason,
         back=back,
@@ -285,17 +277,13 @@ def _preview(
     read = list(rows.only("message_id", "topic", "last_error", "last_cause")[: most + 1])
     found = source.matching(read[:most])
     topics = Counter(task_of(each.topic) or each.topic for each in found)
-    if not chosen.ids and len(read) <= min(most, REMEMBERED):
-        chosen = replace(chosen, counted=tuple(each.pk for each in found))
+    has_rest, others = len(read) > most, max(len(chosen.ids) - len(found), 0)
+    chosen = chosen.remembering([each.pk for each in found], has_rest=has_rest)
     return {
         "chosen": chosen,
+        "preview": Preview(chosen, topics, others=others, has_rest=has_rest),
         "kind_label": KINDS[chosen.kind],
         "state_label": STATE_LABELS[chosen.state],
         "fault": source.with_faults(found[:1])[0][1] if source.fault and found else None,
-        "matching": len(found),
-        "has_rest": len(read) > most,
-        "others": max(len(chosen.ids) - len(found), 0),
-        "topics": topics.most_common(_TOPICS),
-        "other_topics": max(len(topics) - _TOPICS, 0),
-        "named": [(it, links.message(it.message_id)) for it in found if len(found) <= _NAMED],
+        "named": [(it, links.message(it.message_id)) for it in found if len(found) <= NAMED],
     }

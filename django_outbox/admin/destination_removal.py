@@ -12,8 +12,8 @@ from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_outbox.admin.actions import ReasonForm
 from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.choosing import ReasonForm
 from django_outbox.admin.destinations import DestinationAdmin
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import Actor, audited

@@ -7,9 +7,9 @@ from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
-from django_outbox.admin.actions import ReasonForm
 from django_outbox.admin.audit import audit_rows
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.choosing import ReasonForm
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.exceptions import StopRefused

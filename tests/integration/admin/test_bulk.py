@@ -11,7 +11,7 @@ from django.contrib.auth.models import User
 from django.db import transaction
 from django.utils import timezone
 
-from django_outbox.admin import actions, bulk
+from django_outbox.admin import actions, bulk, choosing
 from django_outbox.models import AuditEntry, OutboxMessage, Status
 from django_outbox.operations.bulk import Step, advance
 from django_outbox.operations.messages.changes import Action
@@ -56,7 +56,7 @@ def test_a_message_that_dies_after_the_count_is_not_discarded(browse, is_shown_a
 
 
 def test_an_action_with_too_many_ids_to_remember_changes_all_matches(browse, monkeypatch):
-    monkeypatch.setattr(actions, "REMEMBERED", 2)
+    monkeypatch.setattr(choosing, "REMEMBERED", 2)
     make(), make(), make()
     client = browse("view", "discard")
     to_the_end(client, confirm(client, "discard", everything(client, "discard", "?state=dead")))

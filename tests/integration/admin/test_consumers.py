@@ -159,7 +159,7 @@ def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(bro
     assert listed(client.get(larger.url)) == ids(failing[1], failing[2])
 
     asked = client.post(RETRY, of_ledger("retrying", fault=larger.fault.key, everything="1"))
-    assert (asked.context["matching"], to("ledger").due().count()) == (2, 0)
+    assert (asked.context["preview"].number, to("ledger").due().count()) == (2, 0)
     assert "2 messages are due now." in confirm(client, asked, reason="").text
     assert ids(*to("ledger").due()) == ids(failing[1], failing[2])
     entry = AuditEntry.objects.get(action="deliveries.requeue")
@@ -205,7 +205,7 @@ def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
             publish(number, aggregate=("order", order))
     client = browse(*OPERATOR)
     asked = client.post(DISCARD, of_ledger("due", everything="1"))
-    assert asked.context["matching"] == min(counted, 2)
+    assert asked.context["preview"].number == min(counted, 2)
     confirm(client, asked)
     consume()
     assert states("ledger") == ["discarded"] * 2 + ["done"] * 4
@@ -219,12 +219,12 @@ def test_discarding_all_due_messages_spares_those_that_the_page_did_not_count(br
     client = browse(*OPERATOR)
     heads = to("ledger").filter(id__in=list(to("ledger").due().values_list("id", flat=True)))
     asked = client.post(DISCARD, of_ledger("due", everything="1"))
-    assert asked.context["matching"] == 2
+    assert asked.context["preview"].number == 2
     store_for().discard(heads)
     assert to("ledger").due().count() == 2
 
     again = confirm(client, asked, reason="")
-    assert again.context["matching"] == 0
+    assert again.context["preview"].number == 0
     confirm(client, asked)
     consume()
     assert states("ledger") == ["discarded"] * 2 + ["done"] * 2
@@ -311,7 +311,7 @@ def test_odd_input_gets_an_answer(browse, failing):
     for wrong in (
         {"state": "running"},
         {"name": "\0"},
-        {"last": "x"},
+        {"up_to": "x"},
         {"shown_at": "0001-01-01T00:00+01:00"},
         {"fault": "\0"},
     ):

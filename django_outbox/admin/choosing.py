@@ -1,0 +1,157 @@
+"""The rows that an operator chooses for a bulk action, from the list to the confirmation.
+
+An action on a whole list must not change rows that joined the list after the operator had seen the
+confirmation page. That page therefore posts back what it has counted.
+"""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, Final, Self
+
+from django import forms
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.core.exceptions import BadRequest
+from django.db.models import Max, QuerySet
+from django.http import QueryDict
+from django.utils.translation import gettext_lazy, ngettext
+
+#: The maximum number of rows that can be selected with checkboxes.
+CHOSEN: Final = 1_000
+#: The most ids of counted rows that a confirmation form posts back.
+REMEMBERED: Final = 10_000
+#: The maximum numbers of topics and messages that a confirmation page lists.
+TOPICS, NAMED = 10, 20
+
+
+class ReasonForm(forms.Form):
+    """A form that asks for the reason for an action. The reason is stored in the audit log."""
+
+    reason = forms.CharField(
+        label=gettext_lazy("Reason"),
+        max_length=500,
+        help_text=gettext_lazy(
+            "Other operators see the reason in the audit log. Do not include personal data."
+        ),
+        widget=forms.TextInput(attrs={"class": "vTextField", "autocomplete": "off"}),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Choice:
+    """The rows with ``ids``, or else a whole list, which a subclass describes."""
+
+    ids: tuple[int, ...] = ()
+    last: int | None = None
+    """The highest id when the confirmation page was shown, or None if it has not been shown yet."""
+    total: int = 0
+    """The number of rows for the progress bar, or 0 if the page has not counted all of them."""
+    counted: tuple[int, ...] = ()
+    """The ids that the confirmation page counted, unless there were too many."""
+
+    @classmethod
+    def posted(cls, form: QueryDict, *, is_whole_list: bool, **described: Any) -> Self:
+        """Parse the posted form. Raise ``BadRequest`` for input that no admin page would send."""
+        # The counted ids share one field, because Django limits the number of fields in a request.
+        counted = str(form["counted"]).split(",") if form.get("counted") else []
+        if len(counted) > REMEMBERED:
+            raise BadRequest("The list of counted messages is too long.")
+        return cls(
+            () if is_whole_list else chosen_ids(form),
+            row_id(form["up_to"]) if form.get("up_to") else None,
+            row_id(form.get("total") or 0),
+            tuple(map(row_id, counted)),
+            **described,
+        )
+
+    def fields(self) -> Iterator[tuple[str, str]]:
+        """Yield the hidden inputs (name, value) from which ``posted()`` restores this object."""
+        yield from ((ACTION_CHECKBOX_NAME, str(each)) for each in self.ids)
+        yield "up_to", "" if self.last is None else str(self.last)
+        yield "total", str(self.total)
+        yield "counted", ",".join(map(str, self.counted))
+
+    def limited(self, table: QuerySet[Any]) -> Self:
+        """Return the choice with ``last`` set, which leaves out the rows that are added from now on."""
+        if self.last is not None:
+            return self
+        return replace(self, last=table.aggregate(last=Max("id"))["last"] or 0)
+
+    def remembering(self, found: Sequence[int], *, has_rest: bool) -> Self:
+        """Return the choice with the ids that the confirmation page has found in the whole list."""
+        if self.ids or has_rest:
+            return replace(self, total=0)
+        known = tuple(found) if len(found) <= REMEMBERED else ()
+        return replace(self, total=len(found), counted=known or self.counted)
+
+    def plan(self, reason: str) -> dict[str, Any]:
+        """Return the part of a bulk action's plan that is the same for every kind of row."""
+        return {
+            "reason": reason,
+            "after": 0,
+            "last": self.last,
+            "total": len(self.ids) or self.total,
+        }
+
+
+@dataclass(frozen=True, slots=True)
+class Preview:
+    """The number of messages that an action would change, grouped by topic."""
+
+    chosen: Choice
+    """What was counted. The confirmation form posts this choice back to run the action."""
+    by_topic: Counter[str]
+    in_flight: int = 0
+    others: int = 0
+    """The number of individually selected messages whose status the action does not apply to."""
+    has_rest: bool = False
+    """Whether counting stopped early, so that the action may change more messages."""
+
+    @property
+    def number(self) -> int:
+        """Return the number of messages that the action would change."""
+        return self.by_topic.total()
+
+    @property
+    def topics(self) -> list[tuple[str, int]]:
+        """Return the topics that have the most messages, each with its count."""
+        return self.by_topic.most_common(TOPICS)
+
+    @property
+    def other_topics(self) -> int:
+        """Return the number of topics that are not listed in ``topics``."""
+        return max(len(self.by_topic) - TOPICS, 0)
+
+
+def with_skipped(done: str, others: int) -> str:
+    """Add to the report of an action how many messages it has skipped because of their state."""
+    text = ngettext(
+        "%d is in another state and was skipped.",
+        "%d are in other states and were skipped.",
+        others,
+    )
+    return f"{done} {text % others}" if others else done
+
+
+def chosen_ids(form: QueryDict) -> tuple[int, ...]:
+    """Return the primary keys of the rows whose checkboxes were ticked in the posted form.
+
+    Raise ``BadRequest`` if there are none, if there are more than ``CHOSEN``, or if one is invalid.
+    """
+    ids = tuple(map(row_id, form.getlist(ACTION_CHECKBOX_NAME)))
+    if not 0 < len(ids) <= CHOSEN:
+        raise BadRequest(f"Select between 1 and {CHOSEN} rows.")
+    return ids
+
+
+def row_id(text: object) -> int:
+    """Parse a posted primary key or count, or raise ``BadRequest``."""
+    try:
+        number = int(str(text))
+    except ValueError:
+        raise BadRequest("The row id is not a number.") from None
+    if not 0 <= number < 2**63:
+        raise BadRequest("The row id is out of range.")
+    return number
