@@ -21,7 +21,7 @@ from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
-from django_outbox.deliveries.lanes import Lookout
+from django_outbox.deliveries.lanes import LaneFinder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.messages.policies import listening_interval
@@ -91,7 +91,7 @@ class Claim:
     lane: Lane
 
 
-class Dispatcher:
+class Claimer:
     """Claims deliveries for the threads of one process.
 
     One thread at a time claims or waits for work, so a process has one listening connection and polls
@@ -142,7 +142,7 @@ class Dispatcher:
         self._are_stored = False
         self.pauses = PauseWatch(store.database.alias)
         self.gate = DeliveryGate(store, self.pauses)
-        self._lookout = Lookout(store, self._serves, listening_interval(self._longest, inf))
+        self._lane_finder = LaneFinder(store, self._serves, listening_interval(self._longest, inf))
         self._topic_pauses: tuple[int, ...] = ()
         self._misses, self._dozes_until = 0, 0.0
         self._is_moving = False
@@ -231,7 +231,7 @@ class Dispatcher:
     def finish(self, claim: Claim) -> None:
         """Note that a thread has finished with a claim, and so may have made other deliveries due."""
         ordered = [each.id for each in claim.deliveries if each.ordering_key is not None]
-        self._lookout.look_again(claim.lane, min(ordered, default=None))
+        self._lane_finder.look_again(claim.lane, min(ordered, default=None))
         self.ring()
 
     def ring(self) -> None:
@@ -252,7 +252,7 @@ class Dispatcher:
             if each is not None:
                 each.close()
         self._listener, self._bell, self._look_at = None, None, 0.0
-        self._lookout.is_listening = False
+        self._lane_finder.is_listening = False
 
     def _wait(self, until: float) -> bool:
         """Sleep until the next poll or a wake-up, but no later than the monotonic time ``until``.
@@ -277,15 +277,15 @@ class Dispatcher:
             return False
         self._misses += is_notified
         # A listener that loses its connection reports a notification that names no lane.
-        is_trusted = self._lookout.is_listening and not self._lookout.is_unsure
+        is_trusted = self._lane_finder.is_listening and not self._lane_finder.is_unsure
         is_checked = is_trusted and (is_notified or now < self._checked + self._longest)
         if self._listener is not None and not is_checked:
-            self._lookout.is_listening, self._checked = self._listener.prepare(), now
+            self._lane_finder.is_listening, self._checked = self._listener.prepare(), now
             self._hear()  # Notifications may have arrived with the answer to its query.
         return True
 
     def _hear(self) -> bool:
-        return self._listener is not None and self._lookout.hear(self._listener.take_payloads())
+        return self._listener is not None and self._lane_finder.hear(self._listener.take_payloads())
 
     def _claim(self, limit: int, names: Sequence[str], is_exact: bool) -> Claim | None:
         """Claim from the first lane in turn. With ``is_exact``, all lanes are surveyed first."""
@@ -298,14 +298,14 @@ class Dispatcher:
         self._surveyed = monotonic()
         if is_exact or is_moving or paused.topic_pauses != self._topic_pauses:
             self._topic_pauses = paused.topic_pauses
-            self._lookout.forget()
+            self._lane_finder.forget()
         # If other processes have recently been quicker, asking first is cheaper than a claim in vain.
-        if self._misses <= 1 and (announced := self._lookout.announced(names)):
+        if self._misses <= 1 and (announced := self._lane_finder.announced(names)):
             [lane] = self._in_turn([announced])
             if claim := self._claim_from(lane, limit, is_only=True):
                 return claim
             is_moving |= self.gate.has_parked
-        lanes = self._lookout.lanes(names)
+        lanes = self._lane_finder.lanes(names)
         due = [each for each in lanes if each.due_in <= 0]
         for lane in self._in_turn(due):
             if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
@@ -335,8 +335,8 @@ class Dispatcher:
 
     def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
         interval, self._interval = self._interval, min(2 * self._interval, self._longest)
-        if self._lookout.is_listening:
-            interval = self._lookout.seconds_to_survey
+        if self._lane_finder.is_listening:
+            interval = self._lane_finder.seconds_to_survey
         # If deliveries are due although nothing could be claimed, another transaction has locked
         # them.
         due = min(

@@ -45,7 +45,7 @@ class _Watched:
     """Whether a notification has named it, and it has not been read since."""
 
 
-class Lookout:
+class LaneFinder:
     """Knows where the consumers of one worker, or the publishers of one relay, have work.
 
     Any thread may call ``look_again()``, and one thread at a time the other methods.
@@ -75,7 +75,7 @@ class Lookout:
         self.is_unsure = True
         """Whether there may be work that no notification has described."""
         self.is_listening = False
-        """Whether notifications are arriving. The dispatcher sets this."""
+        """Whether notifications are arriving. The claimer sets this."""
         self.was_partial = False
         """Whether the last call of ``lanes()`` read only the lanes that are known to have work."""
 

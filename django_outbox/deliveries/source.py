@@ -1,6 +1,6 @@
 """The ``Source`` through which a worker receives messages from the database transport.
 
-Each received message is a delivery that a ``Dispatcher`` has claimed.
+Each received message is a delivery that a ``Claimer`` has claimed.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from django_outbox.consumers.attempt import retry_policy, waiting_for_new_code
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
-from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Dispatcher
+from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
 from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
@@ -134,24 +134,24 @@ class DatabaseSource(Source):
 
     def __init__(
         self,
-        dispatcher: Dispatcher,
+        claimer: Claimer,
         *,
         skipping: Callable[[], Collection[str]] = frozenset,
         turns: Turns | None = None,
     ) -> None:
-        """Create a source. Whoever created the dispatcher must close it.
+        """Create a source. Whoever created the claimer must close it.
 
-        :param dispatcher: Claims the deliveries. The sources of several threads can share one.
+        :param claimer: Claims the deliveries. The sources of several threads can share one.
         :param skipping: Returns the names of the consumers whose deliveries must not be fetched now.
         :param turns: Lets a handler run while no other thread runs one, to find out whether it causes
             a crash. If the process has several sources, pass the same object to all of them.
         """
-        self._dispatcher, self._store = dispatcher, dispatcher.store
-        self._gate = dispatcher.gate
-        self._database = dispatcher.store.database
+        self._claimer, self._store = claimer, claimer.store
+        self._gate = claimer.gate
+        self._database = claimer.store.database
         self._skipping, self._turns = skipping, turns
         if turns:
-            dispatcher.starts_batches = False
+            claimer.starts_batches = False
         self.name = f"the database {self._database.alias!r}"
         settings = outbox_settings()
         self._lease = settings.lease.total_seconds()
@@ -194,11 +194,11 @@ class DatabaseSource(Source):
         """Claim up to ``limit`` due deliveries of one consumer, waiting up to ``timeout`` seconds
         for some.
 
-        The dispatcher chooses the consumer, so that all consumers get a fair share of the time.
+        The claimer chooses the consumer, so that all consumers get a fair share of the time.
         """
         self._end_turns()
         skip = self._skipping()
-        if len(skip) == len(self._dispatcher.consumers):
+        if len(skip) == len(self._claimer.consumers):
             sleep(timeout)
             return []
         with self._errors_as_outages():
@@ -210,9 +210,9 @@ class DatabaseSource(Source):
                 self._has_worked = False
                 self._database.refresh_connection()
                 if self._claim:
-                    self._dispatcher.finish(self._claim)
+                    self._claimer.finish(self._claim)
             with claiming():
-                claim = self._dispatcher.claim(limit, timeout, skip)
+                claim = self._claimer.claim(limit, timeout, skip)
             if claim is None:
                 return []
             self._settles_with_effect = self._store.can_settle_with_effect
@@ -296,7 +296,7 @@ class DatabaseSource(Source):
         if self._turns:
             self._turns.end()
         if items[0].crashed and not self._has_suspect_turn:
-            self._has_suspect_turn = self._dispatcher.suspect_turn.acquire(timeout=self._lease)
+            self._has_suspect_turn = self._claimer.suspect_turn.acquire(timeout=self._lease)
         now = monotonic()
         with self._lock:
             claim = self._claim
@@ -334,12 +334,12 @@ class DatabaseSource(Source):
     def record_duration(self, seconds: float, messages: int) -> None:
         """Record how long the handler took.
 
-        The dispatcher uses this to choose the next consumer and the size of the next claim.
+        The claimer uses this to choose the next consumer and the size of the next claim.
         """
         _running.set(None)
         self._end_suspect_turn()
         if self._claim:
-            self._dispatcher.paces[self._claim.consumer.name].record(seconds, messages)
+            self._claimer.paces[self._claim.consumer.name].record(seconds, messages)
 
     def ack_in_transaction(self, items: Sequence[Incoming], using: str) -> bool:
         """Mark the deliveries as done in the handler's transaction, if that is possible.
@@ -422,11 +422,11 @@ class DatabaseSource(Source):
         """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
 
         ``failures`` is the total number of failed attempts to store. If it has not increased, the
-        delivery is only postponed, and ``Dispatcher.postponement()`` may lengthen the delay.
+        delivery is only postponed, and ``Claimer.postponement()`` may lengthen the delay.
         """
         delivery = item.handle.delivery
         if failures == delivery.failures:
-            delay = self._dispatcher.postponement(delivery, delay)
+            delay = self._claimer.postponement(delivery, delay)
         error, is_unknown = _last_error(item, item.reason), item.cause in UNKNOWN_CAUSES
         with self._errors_as_outages():
             is_stored = self._store.retry(
@@ -479,7 +479,7 @@ class DatabaseSource(Source):
     def _end_suspect_turn(self) -> None:
         if self._has_suspect_turn:
             self._has_suspect_turn = False
-            self._dispatcher.suspect_turn.release()
+            self._claimer.suspect_turn.release()
 
     def _settled(self, held: _Held, *, is_stored: bool, blocks: bool) -> None:
         with self._lock:
@@ -519,7 +519,7 @@ class DatabaseSource(Source):
         If a delivery is locked or a database error occurs, the next call tries again.
         """
         if self._gate.release():
-            self._dispatcher.ring()
+            self._claimer.ring()
 
     def _start_keeper(self) -> None:
         # Another thread could not see the rows of an open transaction, such as that of a test.

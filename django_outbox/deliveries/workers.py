@@ -12,7 +12,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import serving
-from django_outbox.deliveries.dispatch import Dispatcher
+from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.runtime.limits import Call
@@ -121,14 +121,14 @@ class DeliveryWorkers(Workers):
         :param on_turn: Called between messages and regularly while idle, by every thread.
         """
         self._alias = alias
-        self._dispatcher = Dispatcher(store_for(alias), consumers, task_queues)
+        self._claimer = Claimer(store_for(alias), consumers, task_queues)
         turns = Turns() if concurrency > 1 else None
-        self._sources = [DatabaseSource(self._dispatcher, turns=turns) for _ in range(concurrency)]
+        self._sources = [DatabaseSource(self._claimer, turns=turns) for _ in range(concurrency)]
         workers = [Worker(each, consumers, on_turn=on_turn) for each in self._sources]
         super().__init__(workers, quota)
         self._spare: list[Worker] = []
         if concurrency > 1 and len(consumers) > 1:
-            source = DatabaseSource(self._dispatcher, skipping=self._not_for_spare, turns=turns)
+            source = DatabaseSource(self._claimer, skipping=self._not_for_spare, turns=turns)
             self._spare.append(Worker(source, consumers))
 
     def store_consumers(self) -> None:
@@ -139,18 +139,18 @@ class DeliveryWorkers(Workers):
         workers try again.
         """
         with serving(self._alias), suppress(DatabaseError):
-            self._dispatcher.store_consumers()
+            self._claimer.store_consumers()
 
     def run(self, stop: Stop) -> None:
         """Handle deliveries until ``stop`` is set. Using up the quota sets it too."""
-        self._dispatcher.is_draining = False
-        with closing(self._dispatcher):
+        self._claimer.is_draining = False
+        with closing(self._claimer):
             self._run([*self.workers, *self._spare], stop, until_empty=False)
 
     def run_due(self, stop: Stop) -> int:
         """Handle deliveries until none is due or ``stop`` is set. Return how many were attempted."""
-        self._dispatcher.is_draining = True
-        self._dispatcher.pauses.forget()
+        self._claimer.is_draining = True
+        self._claimer.pauses.forget()
         return super().run_due(stop)
 
     def _around_thread(self) -> AbstractContextManager[object]:
@@ -167,4 +167,4 @@ class DeliveryWorkers(Workers):
         calls = [each.busy_with for each in self._sources]
         if all(call and call[1] > OCCUPIED_AFTER for call in calls):
             return {call[0] for call in calls if call}
-        return self._dispatcher.consumers.keys()
+        return self._claimer.consumers.keys()

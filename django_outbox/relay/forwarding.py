@@ -24,7 +24,7 @@ from django_outbox.databases.connecting import temporary_connection
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.gate import DeliveryGate
-from django_outbox.deliveries.lanes import Lookout
+from django_outbox.deliveries.lanes import LaneFinder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
@@ -102,7 +102,7 @@ class Forwarder:
         if self._aliases:
             routes = [each for each in self._routes.routes if each.other_publishers]
             names = {name for each in routes if each.target == target for name in each.publishers}
-            self._lookout.expect(names & self._aliases)
+            self._lane_finder.expect(names & self._aliases)
 
     def seconds_to_look(self) -> float:
         """Return how many seconds an idle relay may sleep until the next known delivery is due.
@@ -131,12 +131,12 @@ class Forwarder:
             self.look_again()
         if self.is_exact or is_moving or topic_pauses != self._topic_pauses:
             self._topic_pauses = topic_pauses
-            self._lookout.forget()
+            self._lane_finder.forget()
         with claiming():
             lanes = self._lanes(aliases - set(unavailable))
         latest = INTERVAL if self._gate.is_behind else inf
-        if self._lookout.was_partial and not aliases.issubset(unavailable):
-            latest = min(latest, self._lookout.seconds_to_survey)
+        if self._lane_finder.was_partial and not aliases.issubset(unavailable):
+            latest = min(latest, self._lane_finder.seconds_to_survey)
         self._due_at = monotonic() + min([latest, *(lane.due_in for lane in lanes)])
         served = set[str]()
         for lane in lanes:
@@ -187,8 +187,8 @@ class Forwarder:
         return DeliveryGate(self._store, self.pauses)
 
     @cached_property
-    def _lookout(self) -> Lookout:
-        return Lookout(self._store, self._serves, 0.0, kind=DestinationKind.PUBLISHER)
+    def _lane_finder(self) -> LaneFinder:
+        return LaneFinder(self._store, self._serves, 0.0, kind=DestinationKind.PUBLISHER)
 
     def _lanes(self, aliases: Collection[str]) -> list[Lane]:
         """Return the groups of pending deliveries for these publishers, the most urgent group
@@ -199,7 +199,7 @@ class Forwarder:
         if not aliases:
             return []
         # Asking for all of them avoids a full survey whenever one becomes available again.
-        lanes = [each for each in self._lookout.lanes(self.aliases()) if each.name in aliases]
+        lanes = [each for each in self._lane_finder.lanes(self.aliases()) if each.name in aliases]
         return sorted(lanes, key=lambda lane: (lane.niceness, lane.due_in))
 
     def _serves(self, lane: Lane) -> bool:
@@ -240,7 +240,7 @@ class Forwarder:
             for each in gone:
                 store.end(each, DeliveryStatus.DEAD, each.failures, _MESSAGE_GONE)
             gate.release(claimed)  # The rest may have to wait for these dead deliveries.
-            self._lookout.forget()
+            self._lane_finder.forget()
         return None
 
     def _successors(
@@ -300,7 +300,7 @@ class Forwarder:
         held, lane = self._held.pop(batch.token), self._lane_of.pop(batch.token)
         alias = lane.name
         ordered = [each.id for each in held.values() if each.ordering_key is not None]
-        self._lookout.look_again(lane, min(ordered, default=None))
+        self._lane_finder.look_again(lane, min(ordered, default=None))
         self._batch_size.record(alias, part.receipts.values(), batch.started, monotonic())
         named = {
             row_id: replace(each, reason=f"publisher {alias!r}: {each.reason}")

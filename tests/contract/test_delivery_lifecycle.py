@@ -18,7 +18,7 @@ from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import shifted
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Dispatcher, Pace
+from django_outbox.deliveries.dispatch import Claimer, Pace
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.source import DatabaseSource
@@ -180,7 +180,7 @@ def test_a_loop_never_waits_for_a_locked_delivery_and_keeps_its_aggregate_in_ord
     send(2, aggregate="a")
     send(3)
     Relay().drain()
-    with closing(Dispatcher(store_for(), all_consumers())) as dispatcher:
+    with closing(Claimer(store_for(), all_consumers())) as dispatcher:
         gate, claimed = dispatcher.gate, list(dispatcher.claim(10, 0).deliveries)
         first = next(each for each in claimed if each.message.payload["n"] == 1)
         with held_by_another_transaction(drop_a_duplicate):
@@ -227,7 +227,7 @@ def test_a_delivery_is_not_taken_for_done_before_its_transaction_commits():
     ledger()
     send(1)
     Relay().drain()
-    with closing(Dispatcher(store_for(), all_consumers())) as dispatcher:
+    with closing(Claimer(store_for(), all_consumers())) as dispatcher:
         with closing(DatabaseSource(dispatcher)) as source:
             [item] = source.fetch(1, 0)
             source.start([item])

@@ -10,7 +10,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import lanes as lookout
+from django_outbox.deliveries import lanes
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
@@ -105,8 +105,8 @@ def test_a_running_relay_forwards_in_order_without_further_full_surveys(brokers,
     store, surveys = store_for(), []
     survey = store.survey
     monkeypatch.setattr(store, "survey", lambda *given: surveys.append(given) or survey(*given))
-    monkeypatch.setattr(lookout.Lookout, "seconds_to_survey", property(until_forgotten))
-    monkeypatch.setattr(lookout, "_LATE_COMMIT", 3600 * 10**6)
+    monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", property(until_forgotten))
+    monkeypatch.setattr(lanes, "_LATE_COMMIT", 3600 * 10**6)
     with closing(Stop()) as stop:
         relay = Worker(Relay().run, stop)
         try:

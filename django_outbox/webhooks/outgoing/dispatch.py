@@ -1,7 +1,7 @@
 """Run webhook requests on an asyncio event loop in a separate thread, which never uses the
 database.
 
-The sender's own thread puts jobs into the queue of a ``Channel``, and collects the results from the ``Dispatcher``.
+The sender's own thread puts jobs into the queue of a ``Channel``, and collects the results from the ``RequestLoop``.
 The two threads share only deques and single attributes, whose operations are atomic.
 """
 
@@ -75,7 +75,7 @@ class Channel:
         return jobs
 
 
-class Dispatcher:
+class RequestLoop:
     """Sends webhook requests from an asyncio event loop that runs in its own thread.
 
     Call the public methods from the sender's thread. The outcomes are appended to ``results``.

@@ -46,7 +46,7 @@ from django_outbox.webhooks.outgoing.targets import read_targets
 
 try:
     from django_outbox.webhooks.outgoing.client import tls_context
-    from django_outbox.webhooks.outgoing.dispatch import Dispatcher
+    from django_outbox.webhooks.outgoing.dispatch import RequestLoop
     from django_outbox.webhooks.outgoing.turns import KEY_WAIT, Turn
 except ModuleNotFoundError as error:
     raise ImproperlyConfiguredOutbox(
@@ -128,7 +128,7 @@ class Sender:
             serving(self._database.alias),
             nullcontext() if until_empty else heartbeat(self._activity),
             closing(_Alarm(self._store.listener())) as self._alarm,
-            closing(Dispatcher(self._settings, self._alarm.ring)) as self._dispatcher,
+            closing(RequestLoop(self._settings, self._alarm.ring)) as self._request_loop,
         ):
             while not stop.is_set and not (until_empty and self._is_idle):
                 if not self._step(is_stopping=False):
@@ -185,7 +185,7 @@ class Sender:
             self._look_at = 0.0
 
     def _record(self) -> None:
-        results = self._dispatcher.results
+        results = self._request_loop.results
         self._unrecorded += [results.popleft() for _ in range(len(results))]
         # During a database outage the results stay here, so that nothing is sent again.
         while sent := self._unrecorded[:1000]:
@@ -267,7 +267,7 @@ class Sender:
         for turn in turns:
             turn.refill()
             if turn.channel.queue and len(turn.channel.tasks) < turn.channel.window:
-                self._dispatcher.start(turn.channel)
+                self._request_loop.start(turn.channel)
 
     def _release(self) -> None:
         now, shortest = monotonic(), self._outbox.poll_interval[0].total_seconds()
@@ -282,7 +282,7 @@ class Sender:
             lanes = [each for each in map(self._cursors.lane, waits) if each.due_since]
             self._schedule.release(waits, self._lease, revisions, lanes)
             for endpoint_id in waits:
-                self._dispatcher.retire(self._turns.pop(endpoint_id).channel)
+                self._request_loop.retire(self._turns.pop(endpoint_id).channel)
             self._look_at, self._poll = min(self._look_at, now + min(waits.values())), 0.0
 
     def _acquire(self) -> None:

@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import django
 
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.deliveries.dispatch import Dispatcher
+from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import RejectMessage
@@ -191,7 +191,7 @@ class WorkerLoop(Loop):
             object.__setattr__(each.message, "created_at", each.message.created_at - HOUR)
 
     def steps(self):
-        dispatcher = Dispatcher(store_for(), all_consumers())
+        dispatcher = Claimer(store_for(), all_consumers())
         source = DatabaseSource(dispatcher)
         source._start_keeper = lambda: None  # Leases end only when the model lets time pass.
         worker = Worker(source)
@@ -230,7 +230,7 @@ class SenderLoop(Loop):
         self.sender = sender = Sender()
         nothing = lambda *arguments: None  # noqa: E731
         sender._alarm = SimpleNamespace(listen=nothing)
-        sender._dispatcher = SimpleNamespace(results=deque(), start=nothing, retire=nothing)
+        sender._request_loop = SimpleNamespace(results=deque(), start=nothing, retire=nothing)
         sender._sleep = nothing
 
     def time_has_passed(self):
@@ -252,7 +252,7 @@ class SenderLoop(Loop):
                     self.reference.sent(ENDPOINT, number, delivery.token, answer)
                     status = 200 if answer == SUCCEED else 500
                     result = Result(time.time(), 0.0, status, error_of_status(status))
-                    sender._dispatcher.results.append(Sent(turn.target, delivery, result))
+                    sender._request_loop.results.append(Sent(turn.target, delivery, result))
                     yield True
                     self.reference.settled(ENDPOINT, number, delivery.token)
                     self._iterate()

@@ -17,7 +17,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.models import Endpoint
 from django_outbox.webhooks.outgoing.cursors import Cursors
-from django_outbox.webhooks.outgoing.dispatch import Dispatcher
+from django_outbox.webhooks.outgoing.dispatch import RequestLoop
 from django_outbox.webhooks.outgoing.targets import read_targets
 from django_outbox.webhooks.outgoing.turns import Turn
 from tests.support.threads import Worker, wait_until
@@ -67,7 +67,7 @@ def test_no_request_starts_once_the_lease_may_have_ended(endpoint, receiver):
     place()
     channel = turn_of_the_endpoint()[0].channel
     woken = []
-    with closing(Dispatcher(webhook_settings(), lambda: woken.append(True))) as dispatcher:
+    with closing(RequestLoop(webhook_settings(), lambda: woken.append(True))) as dispatcher:
         channel.send_until = monotonic()
         dispatcher.start(channel)
         wait_until(lambda: woken, "the dispatcher had finished with the endpoint")

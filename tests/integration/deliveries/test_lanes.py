@@ -12,10 +12,9 @@ from django_outbox import cancel
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import dispatch, lifecycle, vendors
-from django_outbox.deliveries import lanes as lookout
+from django_outbox.deliveries import dispatch, lanes, lifecycle, vendors
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Dispatcher, Pace
+from django_outbox.deliveries.dispatch import Claimer, Pace
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
@@ -43,11 +42,11 @@ def dispatcher(request, outbox_settings, monkeypatch):
     wakeup, others = getattr(request, "param", ("auto", 0))
     outbox_settings(WAKEUP=wakeup)
     monkeypatch.setattr(Pace, "rows", 1)
-    with closing(Dispatcher(store_for(), consumers(others))) as made:
+    with closing(Claimer(store_for(), consumers(others))) as made:
         send(0)
         Relay().drain()
         work(made)
-        monkeypatch.setattr(lookout.Lookout, "seconds_to_survey", 3600.0)
+        monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", 3600.0)
         yield made
 
 
@@ -105,7 +104,7 @@ def pages_for_an_event(dispatcher, **options):
 def test_an_event_costs_the_same_after_many_have_passed_under_a_snapshot(
     dispatcher, aggregate, monkeypatch
 ):
-    monkeypatch.setattr(lookout, "_LATE_COMMIT", 0)
+    monkeypatch.setattr(lanes, "_LATE_COMMIT", 0)
     with transaction.atomic(using="postgresql"), connections["postgresql"].cursor() as backup:
         backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         with connection.cursor() as cursor:
@@ -173,7 +172,9 @@ def test_a_process_that_is_woken_in_vain_stops_waiting_for_notifications(dispatc
 
 
 def test_an_idle_worker_claims_what_a_notification_names_without_a_survey(dispatcher):
-    wait_until(lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lookout._watched, "idle")
+    wait_until(
+        lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lane_finder._watched, "idle"
+    )
     send(1)
     Relay().drain()
     with patch.object(store_for(), "survey_from", side_effect=AssertionError):
@@ -181,7 +182,7 @@ def test_an_idle_worker_claims_what_a_notification_names_without_a_survey(dispat
 
 
 def test_an_announced_lane_is_offered_once_and_only_if_nothing_else_needs_a_look():
-    watching = lookout.Lookout(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
+    watching = lanes.LaneFinder(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
     watching.is_listening = True
     watching.lanes(["ledger"])
     ordinary, urgent = '[[1, "ledger", "", 0, 5]]', '[[1, "ledger", "", -9, 5]]'
@@ -260,16 +261,18 @@ def test_the_next_full_survey_finds_an_expired_lease(dispatcher, monkeypatch):
     send(1)
     Relay().drain()
     claimed_by_another_worker()
-    wait_until(lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lookout._watched, "idle")
+    wait_until(
+        lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lane_finder._watched, "idle"
+    )
     Delivery.objects.open().update(lease_expires_at=DatabaseNow())
-    monkeypatch.setattr(lookout.Lookout, "seconds_to_survey", 0.0)
+    monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", 0.0)
     dispatcher.ring()
     assert work(dispatcher) == [1]
 
 
 @pytest.mark.parametrize("payload", ["", "from a later release", "[[1]]", "7"])
 def test_a_notification_that_names_no_lane_brings_the_next_full_survey_forward(payload):
-    watching = lookout.Lookout(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
+    watching = lanes.LaneFinder(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
     watching.is_listening = True
     watching.lanes(["ledger"])
     assert not watching.hear(["[]"])
