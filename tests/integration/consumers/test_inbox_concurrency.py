@@ -12,10 +12,9 @@ from django.db.models import F
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed, batches, process_once
-from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.attempt import apply_once, deliver
 from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.policy import Ack, Postpone
-from django_outbox.databases import Database
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.models import AggregateCursor, ProcessedMessage
 from tests.conftest import EVERY_DATABASE
@@ -98,7 +97,7 @@ def test_when_the_first_rolls_back_the_second_runs(database):
 @pytest.fixture
 def impatient(monkeypatch):
     """Nobody waits for five seconds: what is tested is what comes after them."""
-    monkeypatch.setattr(Database.insert_new, "__defaults__", (0.2,))
+    monkeypatch.setattr(apply_once, "__defaults__", (0.2,))
     monkeypatch.setattr(batches, "INBOX_LOCK_TIMEOUT", 0.2)
 
 
