@@ -37,6 +37,8 @@ MEMBERS = [
 SCRIPT = """
 import { pathToFileURL } from "node:url";
 import { readFileSync } from "node:fs";
+import { webcrypto } from "node:crypto";
+globalThis.crypto ??= webcrypto;  // Node.js 18, which Debian 12 has, lacks this global.
 const jose = await import(pathToFileURL(process.argv[2]).href);
 const input = JSON.parse(readFileSync(0, "utf8"));
 const key = await jose.importJWK(input.jwk, "A256KW");
