@@ -36,8 +36,11 @@ _MAX_UNDECIDED: Final = 1000
 
 class _Undecided(threading.local):
     def __init__(self) -> None:
-        # The Failed is kept too, so that its id is not used again.
         self.errors: dict[int, tuple[Failed, BaseException, Any]] = {}
+        """The exceptions by the id of their report, which all copies of a ``Failed`` share.
+
+        The ``Failed`` is kept too, so that this id is not used again.
+        """
         self.scopes: dict[int, Any] = {}
         """The scope in which the latest exception was raised, by the id of that exception."""
 
@@ -66,7 +69,7 @@ def keep(error: BaseException, failed: Failed, **kwargs: Any) -> None:
     """Keep a handler's exception until it is known whether a retry follows."""
     if sentry_sdk.is_initialized() and failed.report and failed.cause is not Cause.STOPPED:
         errors = _undecided.errors
-        errors[id(failed)] = failed, error, _undecided.scopes.pop(id(error), None)
+        errors[id(failed.report)] = failed, error, _undecided.scopes.pop(id(error), None)
         if len(errors) > _MAX_UNDECIDED:
             del errors[next(iter(errors))]
 
@@ -77,7 +80,7 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
     An attempt that ended with its process has no exception, and gets an event without a stack.
     """
     __traceback_hide__ = True
-    _, error, scope = _undecided.errors.pop(id(failed), (None, None, None))
+    _, error, scope = _undecided.errors.pop(id(failed.report), (None, None, None))
     is_crash = error is None and failed.cause in (Cause.CRASHED, Cause.TIMED_OUT)
     if not is_last or (vars(error).get(_CAPTURED) if error is not None else not is_crash):
         return
