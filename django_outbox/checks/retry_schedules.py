@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from django.core import checks
 from django.core.checks import CheckMessage
@@ -14,7 +14,9 @@ from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import SCHEDULE_JITTER
 from django_outbox.publishers.registry import all_brokers
-from django_outbox.transports.queues import ConsumedQueue
+
+if TYPE_CHECKING:
+    from django_outbox.transports.queues import ConsumedQueue
 
 
 def check_retry_schedules(**kwargs: Any) -> Iterator[CheckMessage]:

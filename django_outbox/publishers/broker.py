@@ -16,12 +16,12 @@ from django_outbox.exceptions import OutboxError
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Routes
 from django_outbox.publishers.base import Receipt
-from django_outbox.transports.queues import ConsumedQueue
 
 if TYPE_CHECKING:
     from django_outbox.databases.capturing import Requirement
     from django_outbox.transports import Worker
     from django_outbox.transports.dead_letters import DeadLetterStore
+    from django_outbox.transports.queues import ConsumedQueue
 
 
 class Broker(Protocol):
