@@ -220,6 +220,7 @@ REPLACES_TEXT = {
     "databases.compat.with_index_hint": "the ORM's UPDATE, because Django has no index hints",
     "databases.capturing.connector_name": "a database's name",
     "databases.postgresql.text_array": "values",
+    "encryption.databases.without_like_index": "the name of a column's type",
 }
 
 

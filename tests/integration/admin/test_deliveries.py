@@ -55,11 +55,7 @@ def test_dead_deliveries_are_discarded_in_steps_with_one_audit_entry(browse, mon
     end(to("ledger"), "dead", days_ago=1)
     form = {"everything": "on", "shown_at": "2999-01-01", "reason": "old", "action": "discard"}
     client = browse("view", "discard")
-    assert (
-        client.post(reverse(PAGE), form).context["preview"].number
-        == to("ledger").dead().count()
-        == 3
-    )
+    assert client.post(reverse(PAGE), form).context["matching"] == to("ledger").dead().count() == 3
     page = client.post(reverse(PAGE), form | {"confirmed": "1"}, follow=True)
     assert (to("ledger").dead().count(), page.context["progress"]["percent"]) == (2, 33)
     to_the_end(client, page)

@@ -30,7 +30,7 @@ pytestmark = pytest.mark.usefixtures("clinic")
 def at(address):
     """Give the database another address. tests/docs makes real copies."""
     with pytest.MonkeyPatch.context() as patched:
-        patched.setattr(addresses, "_address", lambda connection: address)
+        patched.setattr(addresses, "address_of", lambda connection: address)
         yield addresses.current("default").label
 
 
