@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable
 from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import chain
@@ -21,45 +21,45 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
-from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row, read_brokers
+from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import (
     CONSUMER,
     QUEUE,
     FlowRow,
     consumer_processes,
-    reported_queues,
-    with_reports,
 )
-from django_outbox.operations.monitoring.stats import Stats, stats_of_due
-from django_outbox.operations.monitoring.status import collect_status, complete_status
+from django_outbox.operations.monitoring.stats import stats_of_due
+from django_outbox.operations.monitoring.status import with_flow
 from django_outbox.operations.monitoring.tallies import TASK, count_deliveries
 
 #: Up to this many due messages, blocked deliveries and pending deliveries are few enough to read each.
 _PROBED: Final = 1_000
 _NO_ATTEMPTS: Final = Figures(0, 0)
-_EMPTY_OUTBOX: Final = FlowRow(kind="outbox", name="", backlog=Count(0), oldest=timedelta(0))
 
 
 def measure(alias: str) -> dict[Series, Figures]:
     """Return the backlog and the waiting time that the dashboard would show for each series.
 
     The numbers of attempts are zero if the workers report their own, and otherwise unknown. If
-    nothing is waiting in the database, this takes only two queries.
+    nothing is waiting, this takes only two queries, and those of any ``StatusExtension``.
     """
-    with_brokers = confined_tenant() is None  # A broker's queues serve all tenants.
+    now, is_idle = _probe(alias)
+    due, *deliveries = _unfinished(alias)
+    stats = stats_of_due(alias, [] if is_idle else _ids_if_few(alias, [due]), now)
+    if not is_idle:
+        among = _ids_if_few(alias, deliveries)
+        stats = replace(stats, tallies=count_deliveries(database=alias, among=among))
+    stats = replace(stats, consumers=consumer_processes(alias))
     try:
-        now, is_idle = _probe(alias)
-        if is_idle:
-            return _figures(_EMPTY_OUTBOX, list(_idle_flow(alias, now, with_brokers)), ())
-        stats = _status_of_few(alias, now, with_brokers)
-        stats = stats or collect_status(database=alias, with_brokers=with_brokers)
+        # A broker's queues serve all tenants.
+        stats = with_flow(stats, alias, with_brokers=confined_tenant() is None)
     finally:
         close_monitors()  # Otherwise, every worker would in time keep another connection.
     oldest = stats.oldest_due or timedelta(0)
-    outbox = replace(_EMPTY_OUTBOX, backlog=stats.counts["ready"], oldest=oldest)
+    outbox = FlowRow(kind="outbox", name="", backlog=stats.counts["ready"], oldest=oldest)
     tasks = [delivery_row(each) for each in stats.tallies.values() if each.kind == TASK]
-    return _figures(outbox, list(stats.flow), tasks)
+    return _figures(outbox, list(map(_with_backlog, stats.flow)), tasks)
 
 
 def _unfinished(alias: str) -> list[QuerySet[Any]]:
@@ -94,30 +94,20 @@ def _probe(alias: str) -> tuple[datetime, bool]:
     return as_moment(now, connections[alias]), not any(found)
 
 
-def _status_of_few(alias: str, now: datetime, with_brokers: bool) -> Stats | None:
-    """Return a status that counts only the unfinished rows, or None if there are too many of them.
+def _ids_if_few(alias: str, querysets: list[QuerySet[Any]]) -> list[Any] | None:
+    """Return the ids of these rows, or None if there are too many of them.
 
-    The whole status reads the indexes in order. Beside an old snapshot, that costs a page for each
-    old row version, however little is waiting.
+    Counting without the ids reads the indexes in order. Beside an old snapshot, that costs a page
+    for each old row version, however little is waiting.
     """
-    found = []
-    for rows in _unfinished(alias):
-        found.append(database_for(alias).some_ids(rows, _PROBED + 1))
-        if len(found[-1]) > _PROBED:
-            return None
-    due, *deliveries = found
-    if (stats := stats_of_due(alias, due, now)) is None:
-        return None
-    tallies = count_deliveries(database=alias, among=list(chain(*deliveries)))
-    return complete_status(replace(stats, tallies=tallies), alias, with_brokers=with_brokers)
+    found = [database_for(alias).some_ids(rows, _PROBED + 1) for rows in querysets]
+    return None if any(len(ids) > _PROBED for ids in found) else list(chain(*found))
 
 
-def _idle_flow(alias: str, now: datetime, with_brokers: bool) -> Iterator[FlowRow]:
-    processes = consumer_processes(alias)
-    queues = read_brokers(reported_queues(processes, now)).rows if with_brokers else []
-    for row in with_reports(queues, processes, now):
-        is_stored = row.transport == "database"
-        yield replace(row, backlog=Count(0), oldest=timedelta(0)) if is_stored else row
+def _with_backlog(row: FlowRow) -> FlowRow:
+    """Give a backlog of zero to a consumer on the database that only a heartbeat has named."""
+    has_no_tally = row.transport == "database" and row.backlog is None
+    return replace(row, backlog=Count(0), oldest=timedelta(0)) if has_no_tally else row
 
 
 def _figures(

@@ -556,15 +556,14 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
     )
 
 
-def stats_of_due(alias: str, ids: Sequence[Any], now: datetime) -> Stats | None:
-    """Return the number of ready messages and their waiting time, given the ids of all due messages.
+def stats_of_due(alias: str, ids: Sequence[Any] | None, now: datetime) -> Stats:
+    """Return statistics that have at least the number of ready messages and their waiting time.
 
-    The other states are not counted, so their numbers are lower bounds of zero. Return None if a
-    pause may apply to the messages.
+    ``ids`` are those of all due messages, or None if there are too many to list. The other states
+    may be left uncounted, and their numbers are then lower bounds of zero.
     """
-    pauses = _pauses(alias)
-    if ids and any(each.topics for each in pauses):
-        return None
+    if ids is None or (ids and any(each.topics for each in _pauses(alias))):
+        return collect_stats(database=alias, with_calls=False)
     # A condition on the status would let the database read the index of pending messages again.
     due = OutboxMessage.objects.using(alias).filter(id__in=ids).order_by()
     counts = {state.value: Count(0, is_estimate=True) for state in MessageState}
@@ -577,8 +576,7 @@ def stats_of_due(alias: str, ids: Sequence[Any], now: datetime) -> Stats | None:
         published_per_minute=None,
         latency=None,
         failures=(),
-        relays=_relays(alias),
-        pauses=pauses,
+        relays=(),
         calls=OpenCalls(Count(0, is_estimate=True), None),
     )
 

@@ -45,31 +45,32 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     """
     alias = database or outbox_alias()
     stats = replace(collect_stats(database=alias), tallies=count_deliveries(database=alias))
-    stats = complete_status(stats, alias, with_brokers=with_brokers)
-    return replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
-
-
-def complete_status(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
-    """Add the rest of the status to statistics that have the counts of messages and the tallies."""
     processes = tuple(_with_stored_consumers(each, stats) for each in consumer_processes(alias))
-    stats = replace(stats, consumers=processes)
-    deliveries = delivery_rows(stats)
-    reported = reported_queues(stats.consumers, stats.taken_at)
-    brokers = read_brokers(reported) if with_brokers else BrokerReadings()
-    stats = replace(stats, pauses=tuple(map(_with_queues, stats.pauses)))
-    rows = list(with_reports([*deliveries, *brokers.rows], stats.consumers, stats.taken_at))
-    rows = with_configured_queues(rows, alias, stats.taken_at)
     stats = replace(
         stats,
-        flow=tuple(_with_pause(row, stats) for row in rows),
-        dead_letters=brokers.dead_letters,
-        brokers=brokers.problems,
+        consumers=processes,
+        pauses=tuple(map(_with_queues, stats.pauses)),
         refusing_mailers=refusing_mailers(alias),
         unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
     )
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         stats = replace(stats, connector=connector_state(alias))
+    stats = with_flow(stats, alias, with_brokers=with_brokers)
+    return replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
+
+
+def with_flow(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
+    """Add a row for each destination to statistics that have the tallies and the processes.
+
+    The dashboard and the history both get their backlogs and waiting times from these rows.
+    """
+    reported = reported_queues(stats.consumers, stats.taken_at)
+    brokers = read_brokers(reported) if with_brokers else BrokerReadings()
+    found = with_reports([*delivery_rows(stats), *brokers.rows], stats.consumers, stats.taken_at)
+    rows = with_configured_queues(list(found), alias, stats.taken_at)
+    flow = tuple(_with_pause(row, stats) for row in rows)
+    stats = replace(stats, flow=flow, dead_letters=brokers.dead_letters, brokers=brokers.problems)
     for extension in extensions():
         stats = extension.extend(stats, alias)
     return stats
