@@ -143,6 +143,7 @@ ACTIONS = {
             gettext_lazy(
                 "Published messages are sent again to every consumer with their original"
                 " message ids. A consumer skips a message that is still recorded in its inbox."
+                " Deliveries that have failed run again, even if they were then discarded."
                 " A replayed Celery task runs again, so a filter includes Celery tasks only if"
                 " it selects them by message id, correlation id or topic."
             ),

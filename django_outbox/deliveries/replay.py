@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection, Sequence
 from uuid import UUID
 
+from django_outbox.causes import Cause
 from django_outbox.databases import database_for
 from django_outbox.deliveries.fan_out import fan_out
 from django_outbox.deliveries.lifecycle import is_cancelled
@@ -27,14 +28,15 @@ from django_outbox.models import (
 def clear_for_replay(message_ids: Collection[UUID], using: str) -> None:
     """Delete or reset the messages' finished deliveries, so that a replay delivers them again.
 
-    Dead deliveries are reset, and done or discarded ones are deleted. Deliveries that were
-    discarded before their first attempt are left unchanged. Only deliveries to consumers and to
+    Dead deliveries are reset, and done or discarded ones are deleted. Deliveries that were stopped,
+    or discarded before their first attempt, are left unchanged. Only deliveries to consumers and to
     publishers are affected, and not those to webhook endpoints.
     """
     kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
     ids = list(Destination.objects.using(using).filter(kind__in=kinds).values_list("id", flat=True))
     if ids:
         rows = Delivery.objects.using(using).filter(message_id__in=message_ids, destination__in=ids)
+        rows = rows.exclude(status=DeliveryStatus.DISCARDED, last_cause=Cause.STOPPED)
         _clear(rows.exclude(status=DeliveryStatus.DISCARDED, started_at=None))
 
 

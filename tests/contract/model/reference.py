@@ -304,16 +304,18 @@ class Reference:
                 entry.take_away(DISCARDED)
 
     def replayed(self, entry):
-        """Endpoints, and deliveries that were discarded before they started, are left alone."""
+        """Endpoints, and deliveries that were stopped or discarded before they started, are left alone."""
         if entry.status != DONE:
             return
         self.seen["outbox: replayed"] += 1
         entry.let_go()
         entry.attempts, entry.is_first_try, entry.position = 0, False, next(self.positions)
         for each in self.deliveries_of(entry.number):
-            if each.place != ENDPOINT and each.status == DEAD:
+            if each.place == ENDPOINT or each.was_stopped:
+                continue
+            if each.status == DEAD:
                 self.requeued(each)
-            elif each.place != ENDPOINT and each.status != OPEN and each.has_started:
+            elif each.status != OPEN and each.has_started:
                 del self.entries[each.place, each.number]
 
     def stopped(self, entry):

@@ -185,6 +185,9 @@ def test_a_stopped_task_does_not_run_again_after_its_worker_was_killed():
     assert (stopped(result.id), booked()) == (StopOutcome.ROLLED_BACK, [])
     changes.replay(OutboxMessage.objects.all())
     consume()
+    assert booked() == [], "only a replay that names the consumer undoes a stop"
+    call_command("outbox_replay", "--consumer", "django-tasks", "--id", result.id)
+    consume()
     assert begun.acquire(blocking=False)
     assert booked() == [1]
 
