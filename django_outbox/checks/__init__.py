@@ -80,7 +80,7 @@ _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.celery.checks": parts.uses_celery,
     "checks.mail": parts.outbox_mailers,
-    "checks.schedules": parts.uses_schedules,
+    "checks.schedules": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,
     "brokers.rabbitmq.checks": parts.uses_topology,
 }

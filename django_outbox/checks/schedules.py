@@ -20,10 +20,17 @@ from django_outbox.producer.validation import topic_of
 from django_outbox.schedules.occurrences import as_event, is_built
 from django_outbox.schedules.registry import DeclaredSchedule, all_schedules, mistakes
 from django_outbox.schedules.timing import Cron
+from django_outbox.startup.parts import undiscovered_schedules
 
 
 def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """Check that each schedule is valid, and that a relay can enqueue it."""
+    if package := undiscovered_schedules():
+        yield checks.Warning(
+            f"The schedules in {package}.outbox_schedules never run, because nothing imports it.",
+            hint=f"Add {package!r} to INSTALLED_APPS, or move the file into an installed app.",
+            id="django_outbox.W172",
+        )
     problems = mistakes()
     for each in all_schedules():
         if problem := _of_event(each) if each.task is None else _of_task(each):

@@ -10,9 +10,10 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
+from django.apps import apps
 from django.conf import settings
 from django.core import mail
-from django.utils.module_loading import import_string
+from django.utils.module_loading import import_string, module_has_submodule
 
 from django_outbox.conf import outbox_settings
 
@@ -97,3 +98,12 @@ def uses_topology() -> bool:
 def uses_schedules() -> bool:
     """Return whether the project may have declared a schedule."""
     return "django_outbox.schedules.registry" in sys.modules
+
+
+def undiscovered_schedules() -> str:
+    """Return the package of the settings if it has an ``outbox_schedules.py`` that is not imported."""
+    package = (settings.SETTINGS_MODULE or "").partition(".")[0]
+    if apps.is_installed(package) or f"{package}.outbox_schedules" in sys.modules:
+        return ""
+    module = sys.modules.get(package)
+    return package if module and module_has_submodule(module, "outbox_schedules") else ""

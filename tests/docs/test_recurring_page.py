@@ -23,7 +23,7 @@ ScheduleTiming.objects.filter(name="sales-report").update(next_due=F("next_due")
 @pytest.mark.thorough
 def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        files = {"shop/settings.py": SETTINGS + 'INSTALLED_APPS = ["shop"]\n'}
+        files = {"shop/settings.py": SETTINGS + "INSTALLED_APPS = []\n"}
         for path, text in FILES:
             files[path] = files.get(path, "") + text.replace("django.tasks", PACKAGE)
         files["settings.py"] = files.pop("shop/settings.py")
@@ -38,3 +38,15 @@ def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
         schedules = tmp_path / "shop/outbox_schedules.py"
         schedules.write_text(schedules.read_text().replace("30 2 * * *", "30 25 * * *"))
         assert "django_outbox.E170" in project.run("$ check", fails=True)
+
+
+@pytest.mark.thorough
+def test_schedules_beside_the_settings_are_reported_unless_their_package_is_an_app(tmp_path):
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
+        project.env["DJANGO_SETTINGS_MODULE"] = "config.settings"
+        project.write("config/settings.py", SETTINGS)
+        project.write("config/outbox_schedules.py", "")
+        ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
+        assert "W172" in project.run(ids)
+        project.env["APPS"] += ",config"
+        assert "W172" not in project.run(ids)
