@@ -53,17 +53,16 @@ def publish(missing):
     record(f"published without {missing}", True)
 """
 START = """
-from datetime import timedelta
 from shop.models import PriceUpdate
 from shop.tasks import start, update_in_steps
 
-start(range(40), patience=timedelta(hours=1))
+start(range(40))
 start([])
-start([-1, -2], patience=timedelta(seconds=1))
+start([-1, -2], patience=1)
 steps = PriceUpdate.objects.create(total=250, remaining=250)
 update_in_steps.enqueue(steps.pk, [47, *range(101, 350)])
 """
-#: The delayed calls of ``finish`` become due too, and must do nothing.
+#: The delayed calls of ``watch`` become due too, and must do nothing.
 AN_HOUR_PASSES = """
 from django_outbox.models import OutboxMessage
 from django.utils import timezone
@@ -98,7 +97,7 @@ def test_each_member_and_each_final_task_takes_effect_once(tmp_path, django_db_b
         page = (DOCS / "howto/task-groups.md").read_text("utf-8")
         Reader(tmp_path).do(page.replace("django.tasks", PACKAGE))
         project.write("shop/models.py", (tmp_path / "shop/models.py").read_text() + MODELS)
-        project.run("$ makemigrations shop", "$ migrate", START)
+        project.run("$ makemigrations shop", "$ migrate", START, AN_HOUR_PASSES)
         with psycopg.connect(project.env["DATABASE_URL"], autocommit=True) as database:
 
             def values(query):
