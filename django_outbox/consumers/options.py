@@ -10,6 +10,7 @@ from typing import Final, Self, TypeAlias
 from django.utils.module_loading import import_string
 
 from django_outbox.consumers.retry_schedules import read_schedule
+from django_outbox.exceptions import HandlerInterrupted
 from django_outbox.messages.policies import RetryPolicy
 
 MAX_ATTEMPTS: Final = 32_000
@@ -112,6 +113,11 @@ def _exception(value: object, option: str) -> type[BaseException]:
                 f"{option} names {value!r}, which cannot be imported. Use the import path of an"
                 " exception class, such as 'smtplib.SMTPException'."
             ) from None
+    if found is HandlerInterrupted:
+        raise ValueError(
+            f"{option} names HandlerInterrupted, which is raised only inside the handler. For a time"
+            " limit, name django_outbox.exceptions.TimeLimitExceeded instead."
+        )
     if not isinstance(found, type) or not issubclass(found, BaseException):
         raise ValueError(
             f"{option} must be an exception class or a list of them, but it has {value!r}."

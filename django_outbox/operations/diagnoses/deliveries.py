@@ -224,8 +224,9 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary = _("'%(name)s' has been handling one message for %(time)s.")
         summary %= {"name": tallies.name, "time": in_words(cohort.age)}
         advice = _(
-            "Look for a database lock or a request without a timeout, and restart the worker. To give"
-            " the message up instead, stop it. With a time limit, a handler is interrupted automatically."
+            "If it should not take this long, look for a database lock or a request without a timeout,"
+            " and restart the worker. To give the message up instead, stop it. With a time limit, a"
+            " handler is interrupted automatically."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING
         yield _problem("handler_hangs", level, tallies, cohort, summary, advice)
@@ -261,6 +262,9 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         summary = _(
             "Messages for '%(name)s' have waited for %(time)s behind an earlier one of their aggregate."
         ) % {"name": tallies.name, "time": in_words(waited)}
+        if tallies.kind == TASK:
+            summary = _("Tasks have waited for %(time)s for a lock that '%(name)s' holds.")
+            summary %= {"name": tallies.name, "time": in_words(waited)}
         advice = _("Retry or discard the earlier message. The others then follow.")
         if cohort.state is State.DEAD:
             advice = _(

@@ -146,6 +146,7 @@ def test_the_options_apply_on_rabbitmq(plant, settings):
         ({"retry_on": ValueError()}, "must be an exception class"),
         ({"fail_on": [int]}, "must be an exception class"),
         ({"fail_on": "smtplib.Refused"}, "cannot be imported"),
+        ({"fail_on": "django_outbox.exceptions.HandlerInterrupted"}, "TimeLimitExceeded"),
         ({"retry_on": OSError, "fail_on": "OSError"}, "Remove it from one"),
     ],
 )

@@ -177,6 +177,13 @@ def test_a_task_may_run_until_its_own_time_limit():
     assert problem("handler_hangs").task == export.module_path
 
 
+def test_tasks_behind_a_long_retry_are_said_to_wait_for_a_lock():
+    deliver("django-tasks", queue="default", ordering_key=1, **failed(40))
+    deliver("django-tasks", queue="default", ordering_key=1, status="blocked", available_at=ago(35))
+    Delivery.objects.update(topic="django-task.default.shop.sync")
+    assert "a lock that 'shop.sync' holds" in problem("consumer_blocked").summary
+
+
 @everywhere
 def test_messages_behind_a_long_retry_name_the_message_that_blocks_them():
     process(recently_handled=50)
