@@ -5,7 +5,7 @@ from uuid import uuid4
 import pytest
 from django.contrib.contenttypes.fields import GenericForeignKey
 from django.contrib.contenttypes.models import ContentType
-from django.core.management import CommandError
+from django.core.management import CommandError, call_command
 from django.db import models
 
 from django_outbox.encryption import EncryptedTextField, Erased, erase, export_subject, is_erased
@@ -112,3 +112,8 @@ def test_an_export_by_an_impossible_id_fails():
     with pytest.raises(CommandError, match=r"clinic\.Patient\.uid"):
         run("outbox_export", f"patient:{ada.pk}", "--skip-checks")
     assert export_subject(("patient", uuid4()))["data"] == {}
+
+
+def test_an_export_of_an_unknown_person_warns(capsys):
+    call_command("outbox_export", f"patient:{uuid4()}")
+    assert "Nothing is stored" in capsys.readouterr().err
