@@ -49,7 +49,12 @@ def measure(worker, options):
         "DJANGO_SETTINGS_MODULE": "tests.benchmarks.workers_project.settings",
         "BENCH_WORKER": worker,
         "DATABASE_URL": URL,
+        "BENCH_THREADS": str(options.threads),
+        "BENCH_WAIT": str(options.wait),
     }
+    command = COMMANDS[worker]
+    if options.threads > 1 and worker != "by_hand":
+        command = [*command, "--concurrency", str(options.threads)]
     quiet = {"env": os.environ | variables, "stdout": subprocess.DEVNULL}
     manage = [sys.executable, "-m", "django"]
     subprocess.run([*manage, "migrate"], check=True, **quiet)
@@ -84,9 +89,7 @@ def measure(worker, options):
         if options.snapshot:
             backup = stack.enter_context(psycopg.connect(URL))
             backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
-        with subprocess.Popen(
-            [*manage, *COMMANDS[worker]], stderr=subprocess.DEVNULL, **quiet
-        ) as process:
+        with subprocess.Popen([*manage, *command], stderr=subprocess.DEVNULL, **quiet) as process:
             try:
                 if options.rate:
                     time.sleep(5)
@@ -116,6 +119,8 @@ def main():
     parser.add_argument("--only", nargs="+", default=list(COMMANDS)[1:], choices=COMMANDS)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--tasks", type=int, default=1500)
+    parser.add_argument("--threads", type=int, default=1, help="leaves out django-tasks-db")
+    parser.add_argument("--wait", type=float, default=0, help="the seconds that each task sleeps")
     parser.add_argument(
         "--snapshot", action="store_true", help="keep a transaction open, as a backup does"
     )
@@ -128,6 +133,8 @@ def main():
     )
     options = parser.parse_args()
     found = {worker: [] for worker in ("outbox", *options.only)}
+    if options.threads > 1:
+        found.pop("django_tasks_db", None)
     with psycopg.connect(POSTGRESQL_URL, autocommit=True) as server:
         for _ in range(options.rounds):
             for worker, rounds in found.items():

@@ -4,6 +4,7 @@ Each task gets its inbox row, its result and Django's two signals, through Djang
 Nothing here handles a failure, a time limit, a pause, a tenant or a silent connection.
 """
 
+import os
 import threading
 import time
 from datetime import timedelta
@@ -14,19 +15,26 @@ from django.utils import timezone
 
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.mysql_json import json_value
-from django_outbox.deliveries.dispatch import MOST_ROWS, TASK_CONSUMER
+from django_outbox.deliveries.dispatch import MOST_ROWS, SLICE, TASK_CONSUMER
 from django_outbox.deliveries.table import Statement
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.deliveries import _statement
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
-from tests.benchmarks.workers_project.tasks import insert
+from tests.benchmarks.workers_project.tasks import WAIT, insert
 
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 
 
 def run():
     threading.Thread(target=Relay().run, args=[Stop()], daemon=True).start()
+    for _ in range(int(os.environ["BENCH_THREADS"]) - 1):
+        threading.Thread(target=work, daemon=True).start()
+    work()
+
+
+def work():
+    rows = max(1, min(int(SLICE / WAIT), MOST_ROWS)) if WAIT else MOST_ROWS
     store = store_for()
     database = store.database
     database.prepare_inbox(is_on=True)
@@ -35,7 +43,7 @@ def run():
     while True:
         lanes = store.survey("consumer", [TASK_CONSUMER]).lanes
         lease = Lease.new(timedelta(minutes=1), "host:1")
-        claimed = store.claim(lanes[0], MOST_ROWS, 10**7, lease) if lanes else []
+        claimed = store.claim(lanes[0], rows, 10**7, lease) if lanes else []
         if not claimed:
             time.sleep(0.002)
             continue

@@ -1,12 +1,17 @@
 """The task that every worker runs."""
 
+import os
 import time
 
 from django.conf import settings
 from django.db import connection, transaction
 
+WAIT = float(os.environ.get("BENCH_WAIT", "0"))
+
 
 def insert(number):
+    if WAIT:
+        time.sleep(WAIT)
     with connection.cursor() as cursor:
         cursor.execute("INSERT INTO sink (number) VALUES (%s)", [number])
 
