@@ -76,6 +76,8 @@ class _Held:
     """The database alias through which it was claimed."""
     state: _State = _State.CLAIMED
     result: Statement | None = None
+    decoded: Message | None = None
+    """The worker's copy of the message, whose payload is parsed only once."""
 
 
 _running: ContextVar[_Held | None] = ContextVar("django_outbox_delivery", default=None)
@@ -266,7 +268,7 @@ class DatabaseSource(Source):
         """
         if item.message is None:
             raise MalformedMessage("message", "is no longer in the outbox")
-        message = item.message.identified()
+        message = item.handle.decoded = item.message.identified()
         if self._claim and (prepare := self._claim.consumer.prepare):
             item.handle.delivery.prepared = prepare(message)
         return message
@@ -398,7 +400,7 @@ class DatabaseSource(Source):
             if following.delivery.was_attempted:
                 return None
             # If the process is killed between two handlers, the second one loses an attempt.
-            if retry_policy(claim.consumer, following.delivery.message).max_attempts == 1:
+            if retry_policy(claim.consumer, following.decoded).max_attempts == 1:
                 return None
             following.state = _State.STARTING
             return following
