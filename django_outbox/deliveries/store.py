@@ -21,6 +21,7 @@ from django_outbox.databases.claims import Lease, claimed_rows
 from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
+from django_outbox.messages.batches import first_within
 from django_outbox.models import Delivery
 
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -191,7 +192,7 @@ class DeliveryStore(Lifecycle):
             with self._transaction() as cursor:
                 where: list[Any] = [lane.destination_id, lane.queue, lane.niceness]
                 cursor.execute(self._sql(DUE, rows=rows, since=""), where)
-                return self._lease(cursor, _within(cursor.fetchall(), size), lease)
+                return self._lease(cursor, first_within(cursor.fetchall(), size), lease)
 
         return self.database.retrying(claim)
 
@@ -225,7 +226,7 @@ class DeliveryStore(Lifecycle):
                 blocked = {key for key, dead_id in cursor.fetchall() if dead_id is not None}
                 parts = [(sql, [lane.queue, *key]) for key in keys if key[1] not in blocked]
                 found = sorted(_union(cursor, parts))
-                free = _within([row for row in found if row[3]], size)
+                free = first_within([row for row in found if row[3]], size)
                 locked = self._on(cursor, _LOCK_FREE, free).fetchall() if free else []
                 return self._lease(
                     cursor, _without_gaps(found, {each for (each,) in locked}), lease
@@ -278,20 +279,6 @@ def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> lis
         cursor.execute(" UNION ALL ".join(sql for sql, _ in some), params)
         rows += cursor.fetchall()
     return rows
-
-
-def _within(rows: Sequence[Sequence[Any]], size: int) -> list[int]:
-    """Return the ids of as many of the first (id, size) rows as fit into ``size`` bytes.
-
-    The first row is always included.
-    """
-    ids: list[int] = []
-    for row in rows:
-        size -= row[1]
-        if ids and size < 0:
-            break
-        ids.append(row[0])
-    return ids
 
 
 def _without_gaps(successors: Sequence[Sequence[Any]], available: set[int]) -> list[int]:

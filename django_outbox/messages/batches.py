@@ -6,6 +6,7 @@ each row. This module performs no I/O.
 
 from __future__ import annotations
 
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from typing import TypeAlias
@@ -196,3 +197,25 @@ class Dead:
 
 Settlement: TypeAlias = Published | Released | Expired | Retry | Dead
 """The outcome that the relay records for a claimed row."""
+
+
+def parts_by_size(sizes: Iterable[Sequence[int]], most: int) -> Iterator[list[int]]:
+    """Split rows that begin with an id and a size into lists of ids of at most ``most`` bytes each.
+
+    A message that is larger than ``most`` gets a list of its own.
+    """
+    part: list[int] = []
+    total = 0
+    for row_id, size, *_ in sizes:
+        if part and total + size > most:
+            yield part
+            part, total = [], 0
+        part.append(row_id)
+        total += size
+    if part:
+        yield part
+
+
+def first_within(sizes: Iterable[Sequence[int]], most: int) -> list[int]:
+    """Return the ids of the first rows that fit into ``most`` bytes, and at least the first one."""
+    return next(parts_by_size(sizes, most), [])

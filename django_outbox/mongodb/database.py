@@ -48,7 +48,7 @@ from django_outbox.databases.clock import as_aware, as_parameter, as_stored, rea
 from django_outbox.databases.errors import is_disconnect, is_retryable
 from django_outbox.databases.lifecycle import ALONE, EXPIRED_REASON, NOT_COUNTED, SUSPECT
 from django_outbox.exceptions import EffectUndone, MessageInProgress
-from django_outbox.messages.batches import Limits
+from django_outbox.messages.batches import Limits, first_within
 from django_outbox.messages.routing import Ordering, TopicSelection
 from django_outbox.mongodb import compat
 from django_outbox.mongodb.documents import STATE, defaults, take_numbers
@@ -322,7 +322,7 @@ class MongoDB(Database):
                     return []
             due = self._due_by(as_aware(now), limits)
             sizes = due.order_by(*limits.order).values_list("id", "size")[: limits.rows]
-            ids = _within(limits.bytes, sizes)
+            ids = first_within(sizes, limits.bytes)
             if not ids:
                 return []
             which, session = {"id": {"$in": ids}}, self._session
@@ -588,22 +588,6 @@ def _insert_missing(key: dict[str, Any], values: dict[str, Any], **computed: str
     new = {"$literal": {"id": random.getrandbits(63), **values}}
     merged = {"$mergeObjects": [new, computed, "$$ROOT"]}
     return UpdateOne(key, [{"$replaceWith": merged}], upsert=True)
-
-
-def _within(most: int, sizes: Iterable[tuple[int, int]]) -> list[int]:
-    """Return the ids of the first messages whose total size is at most ``most`` bytes.
-
-    ``sizes`` contains (row id, size) pairs. The first message is always included, whatever its
-    size.
-    """
-    ids: list[int] = []
-    total = 0
-    for row_id, size in sizes:
-        total += size
-        if ids and total > most:
-            break
-        ids.append(row_id)
-    return ids
 
 
 # The update pipelines of claims and settles. Each expression in a stage reads the document as it

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import inspect
 import json
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field, fields
 from datetime import datetime
 from typing import Any, Protocol
@@ -154,23 +154,6 @@ def configured_archive() -> ArchiveInUse | None:
             f"{where} cannot be called. Name a function or class that accepts a list of messages."
         )
     return ArchiveInUse(config.backend, found)
-
-
-def parts_by_size(sizes: Iterable[tuple[int, int]], most: int) -> Iterator[list[int]]:
-    """Split ``(row id, size)`` pairs into lists of ids that total at most ``most`` bytes each.
-
-    A message that is larger than ``most`` gets a list of its own.
-    """
-    part: list[int] = []
-    total = 0
-    for row_id, size in sizes:
-        if part and total + size > most:
-            yield part
-            part, total = [], 0
-        part.append(row_id)
-        total += size
-    if part:
-        yield part
 
 
 _COLUMNS = tuple(each.name for each in fields(ArchivedMessage) if each.name != "payload")

@@ -39,6 +39,7 @@ from django_outbox.encryption.scanning.locations import (
 )
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages.batches import first_within
 from django_outbox.models import (
     ConsumerProcess,
     Delivery,
@@ -54,7 +55,7 @@ from django_outbox.models import (
     TaskRun,
 )
 from django_outbox.operations import prunable
-from django_outbox.operations.archive import ArchiveInUse, configured_archive, parts_by_size
+from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.signals import send_messages_pruned
 from django_outbox.tenants import current_tenant
 
@@ -437,7 +438,7 @@ def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
     # The archive may be slow, so no transaction is open while it runs. A row that changes in the
     # meantime no longer matches the filter and is not deleted.
     sizes = list(rows.due.values_list("pk", "size")[:chunk])
-    ids = next(parts_by_size(sizes, ARCHIVE_BYTES), [])
+    ids = first_within(sizes, ARCHIVE_BYTES)
     archived = rows.archive.keep(rows.due.filter(pk__in=ids))
     gone = _delete_rows(rows.due.filter(pk__in=archived), chunk, rechecks=bool(rows.resumes_at))
     return gone, len(sizes) == chunk or len(ids) < len(sizes)

@@ -34,9 +34,9 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.exceptions import ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
+from django_outbox.messages.batches import parts_by_size
 from django_outbox.messages.routing import EVENT_KINDS, Kind, subscribes
 from django_outbox.models import OutboxMessageQuerySet
-from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.publishers.base import Outcome, Receipt

@@ -44,9 +44,9 @@ from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
 from django_outbox.event_types.sealing import CONTENT, is_foreign, sealed_members, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
+from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import MAIL
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status, TaskRun
-from django_outbox.operations.archive import parts_by_size
 from django_outbox.operations.personal_data.index_tags import has_stale_tag
 from django_outbox.producer.validation import byte_length, json_text
 
@@ -281,7 +281,7 @@ def _batch(
     payload = Case(When(_may_be_sealed("payload") | Q(topic__in=marked), then=F("payload")))
     rows = OutboxMessage.objects.using(using).filter(which, pk__gt=after).order_by("pk")
     sizes = list(rows.values_list("pk", "size")[:limit])
-    fitting = len(next(parts_by_size(sizes, _BATCH_BYTES), []))
+    fitting = len(first_within(sizes, _BATCH_BYTES))
     is_unfinished = Case(When(unfinished, then=True), default=False)
     found = rows.values_list(
         "pk", "message_id", "topic", "schema_version", payload, "index_tag", is_unfinished
