@@ -18,7 +18,6 @@ from django_outbox import Unique
 from django_outbox.deliveries import dispatch, gate, source
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.models import OutboxMessage
-from tests.conftest import EVERY_DATABASE
 from tests.contract.model.machine import HAS_TASKS, HOUR, TASK, Outbox
 from tests.contract.model.project import project
 from tests.contract.model.reference import (
@@ -36,7 +35,11 @@ def in_project(database, monkeypatch):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@pytest.mark.parametrize(
+    "database",
+    ["postgresql", *(pytest.param(it, marks=pytest.mark.thorough) for it in ("mysql", "sqlite"))],
+    indirect=True,
+)
 def test_the_features_keep_their_promises_together():
     seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
     for number in [int(only)] if only else range(SEQUENCES):
