@@ -114,7 +114,13 @@ class LocalPublisher(InProcessPublisher):
         worst = max(outcomes, key=_PRECEDENCE.index)
         reason = "; ".join(f"consumer {name!r}: {failed.full_reason}" for name, failed in failures)
         cause = failures[outcomes.index(worst)][1].cause
-        if all(failed.is_permanent for _, failed in failures):
+        is_permanent = all(failed.is_permanent for _, failed in failures)
+        # The consumers share the message's attempts, so their own limits do not apply.
+        most = self.retry_policy_for(message, outbox_settings().retry).max_attempts
+        is_last = is_permanent or (worst is not Outcome.POSTPONED and message.attempt >= most)
+        for name, failed in failures:
+            store_failure(name, received, failed, is_last=is_last)
+        if is_permanent:
             return Receipt(message.id, Outcome.REJECTED, reason, cause, is_permanent=True)
         if all(failed.failure is not Failure.UNAVAILABLE for _, failed in failures):
             asking = (failed for _, failed in failures if _outcome(failed.failure) is worst)
@@ -139,9 +145,6 @@ class LocalPublisher(InProcessPublisher):
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)
             result = replace(result, is_permanent=not may_be_retried(result, policy))
-            is_counted = _outcome(result.failure) is not Outcome.POSTPONED
-            is_last = result.is_permanent or (is_counted and message.attempt >= policy.max_attempts)
-            store_failure(consumer.name, message, result, is_last=is_last)
             if result.cause != Cause.HANDLER_POSTPONED:
                 count_attempt("", consumer.name, message, has_failed=True)
         elif (

@@ -160,6 +160,22 @@ def test_sentry_gets_the_last_attempt_that_a_relay_makes(outbox_settings):
             OutboxMessage.objects.update(available_at=OutboxMessage.objects.get().created_at)
 
 
+@pytest.mark.parametrize(
+    "options", [{"max_attempts": 1}, {"max_attempts": 20}, {"fail_on": ZeroDivisionError}], ids=str
+)
+def test_sentry_gets_one_event_for_each_consumer_that_a_relay_gives_up(outbox_settings, options):
+    outbox_settings(PUBLISHERS=LOCAL, MAX_ATTEMPTS=3)
+    consumer("order.#", name="ledger", **options)(lambda message: 1 / 0)
+    consumer("order.#", name="search")(lambda message: [][0])
+    with initialised() as sentry:
+        send(1)
+        for expected in (0, 0, 2):
+            Relay().run_once()
+            assert len(sentry.sent("event")) == expected
+            OutboxMessage.objects.update(available_at=OutboxMessage.objects.get().created_at)
+    assert OutboxMessage.objects.get().status == "dead"
+
+
 def test_sentry_gets_one_event_for_each_dead_message_of_a_batch():
     @consumer("order.#", name="ledger", batch=10, max_attempts=1)
     def book(messages):
