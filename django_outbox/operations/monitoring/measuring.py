@@ -32,6 +32,7 @@ from django_outbox.operations.monitoring.flow import (
 from django_outbox.operations.monitoring.stats import stats_of_due
 from django_outbox.operations.monitoring.status import with_flow
 from django_outbox.operations.monitoring.tallies import TASK, count_deliveries
+from django_outbox.operations.pauses.targets import broker_queues
 
 #: Up to this many due messages, blocked deliveries and pending deliveries are few enough to read each.
 _PROBED: Final = 1_000
@@ -128,6 +129,9 @@ def _figures(
     for row in flow:
         if row.kind == CONSUMER:
             sources.setdefault(row.name, []).append(queues.get(row.queue, row))
+    for name, row in _unread(queues):
+        if row not in sources.setdefault(name, []):
+            sources[name].append(row)
     for name, rows in sources.items():
         found[Series(CONSUMER, name)] = _sum(rows).merged(_NO_ATTEMPTS)
     # These have no running worker, or are called by the relay. If nothing waits, nothing waits for them.
@@ -146,6 +150,13 @@ def _figures(
     if is_divided:
         found[ANY_TASK] = IDLE._replace(is_lower_bound=all_tasks.is_lower_bound)
     return found
+
+
+def _unread(queues: dict[str, FlowRow]) -> list[tuple[str, FlowRow]]:
+    """Return each queue that no worker reads, once with each consumer that the settings list for it."""
+    unread = {name for name, row in queues.items() if row.attached == 0}
+    configured = [each for each in broker_queues() if each.name in unread] if unread else []
+    return [(name, queues[each.name]) for each in configured for name in each.consumers]
 
 
 def _sum(rows: list[FlowRow]) -> Figures:

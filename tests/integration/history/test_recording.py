@@ -227,6 +227,20 @@ def test_tasks_are_recorded_under_their_names(settings):
     assert recorded(TOTAL).handled == 1
 
 
+@pytest.mark.slow
+def test_a_consumer_without_a_worker_gets_the_backlog_of_its_queue(outbox_settings, rabbitmq):
+    name, backend = rabbitmq.exchange(), "django_outbox.publishers.rabbitmq.RabbitMQPublisher"
+    outbox_settings(
+        PUBLISHERS={"default": {"BACKEND": backend, "URL": rabbitmq.url, "EXCHANGE": name}},
+        TOPOLOGY={"QUEUES": {name: {"CONSUMERS": ["ledger"]}}},
+    )
+    call_command("outbox_topology")
+    send(1, 2)
+    call_command("outbox_relay", "--once")
+    wait_until(lambda: measure("default")[LEDGER].backlog == 2, "the messages wait", every=0.1)
+    assert measure("default")[LEDGER].wait is not None
+
+
 def test_the_backlog_of_an_unreachable_broker_is_unknown(outbox_settings):
     backend = "django_outbox.publishers.rabbitmq.RabbitMQPublisher"
     outbox_settings(
