@@ -58,7 +58,7 @@ from shop.tasks import start, update_in_steps
 
 start(range(40))
 start([])
-start([-1, -2], patience=1)
+start([-1, -2])
 steps = PriceUpdate.objects.create(total=250, remaining=250)
 update_in_steps.enqueue(steps.pk, [47, *range(101, 350)])
 """
@@ -95,9 +95,9 @@ def test_each_member_and_each_final_task_takes_effect_once(tmp_path, django_db_b
         project.write("settings.py", SETTINGS + OUTBOX)
         project.write("shop/prices.py", PRICES)
         page = (DOCS / "howto/task-groups.md").read_text("utf-8")
-        Reader(tmp_path).do(page.replace("django.tasks", PACKAGE))
+        Reader(tmp_path).do(page.replace("django.tasks", PACKAGE).replace("minutes=1", "seconds=1"))
         project.write("shop/models.py", (tmp_path / "shop/models.py").read_text() + MODELS)
-        project.run("$ makemigrations shop", "$ migrate", START, AN_HOUR_PASSES)
+        project.run("$ makemigrations shop", "$ migrate", START)
         with psycopg.connect(project.env["DATABASE_URL"], autocommit=True) as database:
 
             def values(query):
