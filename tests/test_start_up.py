@@ -144,7 +144,7 @@ def among(modules: set[str], parts: set[str]) -> list[str]:
 def test_start_up_imports_little_more_than_the_models(project: Project) -> None:
     _, modules = project.run()
     assert "django_outbox.admin.messages" in modules
-    later = ours("checks.settings databases.base producer")
+    later = ours("checks.settings databases.base databases.lifecycle keys producer")
     assert among(modules, OPTIONAL | PAGES | PROCESSES | later) == []
 
 

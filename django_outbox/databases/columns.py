@@ -1,4 +1,4 @@
-"""Model fields that adapt their column to each database.
+"""The types of columns: a message's status, and model fields that adapt to each database.
 
 Migrations import this module, so do not move it.
 """
@@ -9,7 +9,8 @@ import json
 from typing import TYPE_CHECKING, Any
 
 from django.db.backends.base.base import BaseDatabaseWrapper
-from django.db.models import CharField, JSONField, TextField
+from django.db.models import CharField, JSONField, TextChoices, TextField
+from django.utils.translation import gettext_lazy as _
 
 from django_outbox.databases import compat
 from django_outbox.databases.mysql_json import JSONText
@@ -24,6 +25,15 @@ else:
 def exact_collation(connection: BaseDatabaseWrapper) -> str:
     """Return the collation of MySQL or MariaDB in which only identical strings are equal."""
     return "utf8mb4_nopad_bin" if compat.is_mariadb(connection) else "utf8mb4_0900_bin"
+
+
+class Status(TextChoices):
+    """The status of a message. A message in flight is pending and has a lease."""
+
+    PENDING = "pending", _("pending")
+    PUBLISHED = "published", _("published")
+    DEAD = "dead", _("dead")
+    DISCARDED = "discarded", _("discarded")
 
 
 class ExactCharField(_CharField):

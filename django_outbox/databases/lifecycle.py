@@ -41,27 +41,16 @@ from operator import itemgetter
 from typing import Any, NamedTuple, assert_never
 from uuid import UUID
 
-from django.db import models
 from django.db.models import Case, F, Q, QuerySet, TextField, Value, When
 from django.db.models.functions import Concat, Least
-from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import CAUSE_LENGTH, Cause
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.columns import Status
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.logs.text import storable_text
 from django_outbox.messages.batches import Dead, Expired, Published, Released, Retry, Settlement
 from django_outbox.messages.routing import Kind
-
-
-class Status(models.TextChoices):
-    """The status of a message. A message in flight is pending and has a lease."""
-
-    PENDING = "pending", _("pending")
-    PUBLISHED = "published", _("published")
-    DEAD = "dead", _("dead")
-    DISCARDED = "discarded", _("discarded")
-
 
 # Values of ``last_error`` that a claim reads. They are stored and written into SQL: do not change them.
 

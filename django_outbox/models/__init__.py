@@ -1,6 +1,6 @@
 """The models of the outbox, the inbox and the database transport, and those used to operate them."""
 
-from django_outbox.databases.lifecycle import Status
+from django_outbox.databases.columns import Status
 from django_outbox.models.deliveries import (
     Delivery,
     DeliveryQuerySet,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Any
+from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
 from django.core.serializers.json import DjangoJSONEncoder
@@ -17,13 +17,14 @@ from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import ExactCharField, ExactJSONField, UnicodeTextField
+from django_outbox.databases.columns import ExactCharField, ExactJSONField, Status, UnicodeTextField
 from django_outbox.databases.indexes import VendorIndex
-from django_outbox.databases.lifecycle import Status
 from django_outbox.databases.parking import is_parked
-from django_outbox.keys import KeyOutcome
 from django_outbox.messages.routing import Kind
 from django_outbox.models.features import DATABASE_FEATURES
+
+if TYPE_CHECKING:
+    from django_outbox.keys import KeyOutcome
 
 
 class IsBlocked(Expression):
