@@ -76,7 +76,7 @@ ACTIONS: Final = {
             is_discardable(),
             gettext_lazy("Discard"),
             gettext_lazy(
-                "These messages will not be handled here, unless you replay them later. Other"
+                "These messages will not be handled here, unless you replay them to this consumer. Other"
                 " consumers still get them. Messages that they were blocking will be handled."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),

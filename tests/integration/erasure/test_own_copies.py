@@ -116,4 +116,4 @@ def test_an_export_by_an_impossible_id_fails():
 
 def test_an_export_of_an_unknown_person_warns(capsys):
     call_command("outbox_export", f"patient:{uuid4()}")
-    assert "Nothing is stored" in capsys.readouterr().err
+    assert "not_searched" in capsys.readouterr().err

@@ -42,6 +42,6 @@ class Command(BaseCommand):
                 action.count = 1
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
-        if not any(exported["data"].values()):
-            self.stderr.write("Nothing is stored for this person. Check that the id is right.")
+        if not exported["data"] and not exported["erased"]:
+            self.stderr.write("Nothing was found. Check the id, and the stores in 'not_searched'.")
         self.stdout.write(json.dumps(exported, indent=2))
