@@ -29,7 +29,7 @@ def check_schedules(**kwargs: Any) -> Iterator[checks.CheckMessage]:
         yield checks.Warning(
             f"The schedules in {package}.outbox_schedules never run, because nothing imports it.",
             hint=f"Add {package!r} to INSTALLED_APPS, or move the file into an installed app.",
-            id="django_outbox.W172",
+            id="django_outbox.W175",
         )
     problems = mistakes()
     for each in all_schedules():

@@ -47,6 +47,6 @@ def test_schedules_beside_the_settings_are_reported_unless_their_package_is_an_a
         project.write("config/settings.py", SETTINGS)
         project.write("config/outbox_schedules.py", "")
         ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
-        assert "W172" in project.run(ids)
+        assert "W175" in project.run(ids)
         project.env["APPS"] += ",config"
-        assert "W172" not in project.run(ids)
+        assert "W175" not in project.run(ids)
