@@ -39,6 +39,7 @@ from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.source import can_write_with_settle, running_delivery
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.compat import (
     FAILED,
     READY,
@@ -67,7 +68,6 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.exceptions import (
     MessageInProgress,
-    TimeLimitExceeded,
     UnknownTask,
     UnstorableReturnValue,
     is_interrupt,
@@ -246,8 +246,15 @@ def _store_error(message: Message, run: TaskRun | None, error: BaseException) ->
     is_final = is_about_erased(error) or _is_given_up(message, failed)
     with suppress(DatabaseError):  # Do not hide the attempt's own error.
         if run := run or _stored_run(message, _worker_id()):
-            _note_error(run, error, failed, is_final=is_final)
+            # A replayed task still has its old result during its first attempt.
+            is_replay = run.status == FAILED and _has_lease(message)
+            _note_error(run, error, failed, is_final=is_final, is_replay=is_replay)
     return run if is_final else None
+
+
+def _has_lease(message: Message) -> bool:
+    delivery = running_delivery(message)
+    return delivery is not None and bool(store_for(outbox_alias()).held([delivery]))
 
 
 def _missing_from_code(message: Message) -> str:
@@ -394,6 +401,8 @@ def _begin(message: Message) -> TaskRun | None:
         except IntegrityError:
             raise MessageInProgress from None
         return run
+    if run.status == FAILED and delivery is not None and not _has_lease(message):
+        raise MessageInProgress  # Another worker has taken the task over, and has given up.
     is_new_attempt = (
         runs.filter(pk=run.pk)
         .exclude(status=SUCCESSFUL)
@@ -453,7 +462,9 @@ def _refusing_return_value() -> Iterator[None]:
         raise UnstorableReturnValue(reason) from error
 
 
-def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool) -> None:
+def _note_error(
+    run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool, is_replay: bool = False
+) -> None:
     """Add the error to the task's result, and set its status to ``FAILED`` or ``READY``.
 
     The status is ``FAILED`` if ``is_final`` says that there will be no retry. A postponement or an
@@ -472,7 +483,7 @@ def _note_error(run: TaskRun, error: BaseException, failed: Failed, *, is_final:
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(runs_alias()).filter(pk=run.pk)
-    if isinstance(error, TimeLimitExceeded):  # The worker that took it over may have given up.
+    if not is_replay:  # A worker that took the task over may have given up.
         runs = runs.exclude(status=FAILED)
     runs.exclude(status=SUCCESSFUL).update(
         status=run.status, finished_at=now if is_final else None, errors=run.errors

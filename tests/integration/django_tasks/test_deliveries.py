@@ -16,6 +16,7 @@ from django_outbox import Cancellation, KeyOutcome, Replace, cancel
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
+from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks import enqueue_with_key
 from django_outbox.encryption.exceptions import SubjectErased
@@ -344,3 +345,33 @@ def test_a_task_that_only_newer_code_knows_waits_without_an_attempt(newer, setti
     OutboxMessage.objects.update(payload=known)
     consume()
     assert (refreshed(result).status, result.attempts, result.errors) == (SUCCESSFUL, 1, [])
+
+
+@on_every_database
+@pytest.mark.parametrize("earlier_attempts", [0, 1])
+def test_a_worker_that_was_frozen_leaves_a_final_result_alone(monkeypatch, earlier_attempts):
+    result, start, final = take_first.enqueue([]), DatabaseSource.start, []
+    for _ in range(earlier_attempts):
+        consume(), make_due()
+
+    def start_and_freeze(source, items):
+        start(source, items)
+        monkeypatch.setattr(DatabaseSource, "start", start)
+        Delivery.objects.update(lease_expires_at=timezone.now() - timedelta(hours=1))
+        elsewhere(consume).result()
+        final.append(TaskRun.objects.values().get())
+
+    monkeypatch.setattr(DatabaseSource, "start", start_and_freeze)
+    consume()
+    assert list(TaskRun.objects.values()) == final
+    assert refreshed(result).status == FAILED
+    assert result.finished_at is not None
+
+
+def test_a_replayed_task_that_fails_again_waits_for_its_retry():
+    result = take_first.enqueue([])
+    consume(), make_due(), consume()
+    call_command("outbox_discard", "--consumer=django-tasks", "--id", result.id, "--reason=test")
+    call_command("outbox_replay", "--id", result.id)
+    consume()
+    assert (refreshed(result).status, len(result.errors)) == (READY, 3)
