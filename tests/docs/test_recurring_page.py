@@ -38,15 +38,3 @@ def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
         schedules = tmp_path / "shop/outbox_schedules.py"
         schedules.write_text(schedules.read_text().replace("30 2 * * *", "30 25 * * *"))
         assert "django_outbox.E170" in project.run("$ check", fails=True)
-
-
-@pytest.mark.thorough
-def test_schedules_beside_the_settings_are_reported_unless_their_package_is_an_app(tmp_path):
-    with small_project(tmp_path, "sqlite", "django_outbox") as project:
-        project.env["DJANGO_SETTINGS_MODULE"] = "config.settings"
-        project.write("config/settings.py", SETTINGS)
-        project.write("config/outbox_schedules.py", "")
-        ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
-        assert "W175" in project.run(ids)
-        project.env["APPS"] += ",config"
-        assert "W175" not in project.run(ids)

@@ -9,6 +9,7 @@ from django_outbox.checks.schedules import check_schedules
 from django_outbox.schedules import schedule
 from tests.integration.schedules import tasks
 from tests.integration.schedules.conftest import no_schedules, tick
+from tests.support.small_project import SETTINGS, small_project
 from tests.support.tasks import IMMEDIATE, PACKAGE
 from tests.support.tenants import OWN_TABLES, active
 
@@ -112,3 +113,15 @@ def test_a_schedule_without_a_tenant_needs_an_outbox_outside_the_tenants(setting
 class OtherBackend(import_string(f"{PACKAGE}.backends.base.BaseTaskBackend")):
     def enqueue(self, task, args, kwargs):
         raise NotImplementedError
+
+
+@pytest.mark.thorough
+def test_schedules_beside_the_settings_are_reported_unless_their_package_is_an_app(tmp_path):
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
+        project.env["DJANGO_SETTINGS_MODULE"] = "config.settings"
+        project.write("config/settings.py", SETTINGS)
+        project.write("config/outbox_schedules.py", "")
+        ids = "from django.core.checks import run_checks; print([it.id for it in run_checks()])"
+        assert "django_outbox.W175" in project.run(ids)
+        project.env["APPS"] += ",config"
+        assert "django_outbox.W175" not in project.run(ids)
