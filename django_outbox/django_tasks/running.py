@@ -401,8 +401,6 @@ def _begin(message: Message) -> TaskRun | None:
         except IntegrityError:
             raise MessageInProgress from None
         return run
-    if run.status == FAILED and delivery is not None and not _has_lease(message):
-        raise MessageInProgress  # Another worker has taken the task over, and has given up.
     is_new_attempt = (
         runs.filter(pk=run.pk)
         .exclude(status=SUCCESSFUL)
