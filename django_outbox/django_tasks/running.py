@@ -466,7 +466,8 @@ def _note_error(
     """Add the error to the task's result, and set its status to ``FAILED`` or ``READY``.
 
     The status is ``FAILED`` if ``is_final`` says that there will be no retry. A postponement or an
-    outage is not added as an error, and a task that has succeeded is left unchanged. The
+    outage is not added as an error, and a task that has succeeded is left unchanged. A task that
+    has finally failed is changed only if ``is_replay`` says that it is running again. The
     exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
     """
     if isinstance(error, UnstorableReturnValue):
