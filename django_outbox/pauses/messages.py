@@ -58,14 +58,17 @@ def rows_of(messages: QuerySet[Any]) -> list[Row]:
     return rows
 
 
-def held_back(alias: str, rows: Sequence[Row], paused: TopicSelection) -> set[int]:
+def held_back(
+    alias: str, rows: Sequence[Row], paused: TopicSelection, locked: Collection[int] = ()
+) -> set[int]:
     """Return the ids of the messages in ``rows`` that a pause blocks.
 
     A message is blocked if its topic is in ``paused``, or if it must wait for a paused message of
-    the same aggregate.
+    the same aggregate. ``locked`` are the ids of parked messages that cannot be restored yet, which
+    count as paused.
     """
     unordered = outbox_settings().routes.topics_by_ordering(Ordering.NONE)
-    held = {row.id for row in rows if row.topic in paused}
+    held = {row.id for row in rows if row.topic in paused or row.id in locked}
     ordered = [row for row in rows if row.aggregate[1] and row.topic not in unordered]
     one_each = {row.aggregate: row.id for row in ordered if row.id not in held}
     if not one_each:
@@ -85,14 +88,25 @@ def held_back(alias: str, rows: Sequence[Row], paused: TopicSelection) -> set[in
     return held
 
 
-def move(database: Database, ids: Collection[int], *, parks: bool) -> int:
-    """Hide paused messages from claims or, if ``parks`` is false, restore their due time.
+def park(database: Database, ids: Collection[int]) -> int:
+    """Hide messages from claims, except locked ones, and return their number.
 
-    A message is hidden by moving its due time far into the future. Locked rows are skipped. Return
-    the number of changed rows. A transaction must be open.
+    A transaction must be open.
     """
-    if not ids:
-        return 0
     messages = OutboxMessage.objects.using(database.alias)
-    rows = lock_matching(messages, ids, is_movable(parks=parks))
-    return lifecycle.park(rows) if parks else lifecycle.unpark(rows)
+    return lifecycle.park(lock_matching(messages, ids, is_movable(parks=True))) if ids else 0
+
+
+def restore(database: Database, rows: Sequence[Row], paused: TopicSelection) -> tuple[int, bool]:
+    """Restore the due time of the parked ``rows`` that no pause blocks. A transaction must be open.
+
+    Return the number of restored rows, and whether another transaction has locked any. A locked row
+    stays parked. So do the later messages of its aggregate, which a claim would only park again.
+    """
+    free = {row.id for row in rows} - held_back(database.alias, rows, paused)
+    if not free:
+        return 0, False
+    ours = lock_matching(OutboxMessage.objects.using(database.alias), free, is_movable(parks=False))
+    if locked := free - set(ours.values_list("id", flat=True)):
+        ours = ours.exclude(id__in=held_back(database.alias, rows, paused, locked))
+    return lifecycle.unpark(ours), bool(locked)

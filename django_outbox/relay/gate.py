@@ -27,7 +27,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.batches import Batch, Limits
 from django_outbox.messages.routing import TopicSelection
 from django_outbox.models import OutboxMessage
-from django_outbox.pauses.messages import CHUNK, Row, held_back, move, rows_of
+from django_outbox.pauses.messages import CHUNK, Row, held_back, park, restore, rows_of
 from django_outbox.pauses.state import INTERVAL, Paused, PauseWatch, delete_pauses, locked_pauses
 
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -136,18 +136,16 @@ class PauseGate:
             )
             rows = rows_of(self._messages.filter(id__in=database.claimable_ids(wider)))
             held = held_back(database.alias, rows, paused.topics)
-            if move(database, held, parks=True):
+            if park(database, held):
                 self.has_more = True
-                if (
-                    len(held) >= limits.rows
-                ):  # There may be a large backlog, for which the sweep is faster.
+                if len(held) >= limits.rows:  # The sweep is faster for a large backlog.
                     self._due = _Sweep()
             return paused, tuple(sorted({row.id for row in rows} - held))
 
     def _park(self, paused: Paused) -> None:
         rows = self._next_rows(self._due, parked=False)
         held = held_back(self._database.alias, rows, paused.topics)
-        has_moved = move(self._database, held, parks=True) > 0
+        has_moved = park(self._database, held) > 0
         self._schedule(self._due, at_once=has_moved and len(rows) == CHUNK)
 
     def _restore(self, paused: Paused) -> None:
@@ -159,11 +157,10 @@ class PauseGate:
                 return
             sweep.has_skipped |= not moved.is_complete
         rows = self._next_rows(sweep, parked=True)
-        free = {row.id for row in rows} - held_back(database.alias, rows, paused.topics)
-        restored = move(database, free, parks=False)
+        restored, has_skipped = restore(database, rows, paused.topics)
         has_moved = restored > 0
         sweep.has_moved |= has_moved
-        sweep.has_skipped |= restored < len(free)
+        sweep.has_skipped |= has_skipped
         if sweep.after is not None:
             self._schedule(sweep, at_once=has_moved or bool(paused.ended))
             return

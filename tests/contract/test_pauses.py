@@ -20,11 +20,12 @@ from django_outbox.operations.messages import changes
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.pauses import active_pauses, pause, resume
 from django_outbox.publishers import locmem
+from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS
-from tests.support.threads import Worker, wait_until
+from tests.support.threads import Worker, elsewhere, wait_until
 
 pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 
@@ -204,3 +205,28 @@ def test_running_relays_keep_the_order_while_pauses_come_and_go():
     assert all(each == sorted(each) for each in numbers.values())
     assert len(locmem.outbox) == 240
     assert set(rows("attempts")) == {(1,)}
+
+
+@pytest.mark.parametrize("position", [0, 1, 3])
+def test_a_relay_is_idle_while_a_resumed_message_is_locked(database, position):
+    if not database.connection.features.has_select_for_update_skip_locked:
+        pytest.skip("This database does not lock rows.")
+    put("invoice.issued a", *["shipped a"] * 5, "invoice.issued b")
+    pause(topic="invoice.issued", **WHO)
+    assert drain() == []
+    resume(topic="invoice.issued", by="ada")
+
+    def claim_often():
+        gate = PauseGate(database)
+        for _ in range(20):
+            if batch := gate.claim(LIMITS, "relay"):
+                database.settle(batch.token, {each.row_id: Released() for each in batch.claimed})
+            if not gate.has_more:
+                return drain()
+        return "never idle"
+
+    with database.atomic():
+        OutboxMessage.objects.select_for_update().get(pk=rows("id")[position][0])
+        assert sorted(elsewhere(claim_often).result()) == [*range(position), 6]
+    assert drain() == list(range(position, 6))
+    assert not Pause.objects.exists()
