@@ -236,7 +236,7 @@ def _run_without_transaction(message: Message, run: TaskRun, call: _Call) -> Pro
     except DatabaseError:
         raise
     except Exception as error:  # A retry or a requeue would repeat work that is committed.
-        _note_error(run, error, failure_of(error, runs_alias()), is_final=True)
+        _note_error(message, run, error, failure_of(error, runs_alias()), is_final=True)
     return Processed.HANDLED
 
 
@@ -246,15 +246,14 @@ def _store_error(message: Message, run: TaskRun | None, error: BaseException) ->
     is_final = is_about_erased(error) or _is_given_up(message, failed)
     with suppress(DatabaseError):  # Do not hide the attempt's own error.
         if run := run or _stored_run(message, _worker_id()):
-            # A replayed task still has its old result during its first attempt.
-            is_replay = run.status == FAILED and _has_lease(message)
-            _note_error(run, error, failed, is_final=is_final, is_replay=is_replay)
+            _note_error(message, run, error, failed, is_final=is_final)
     return run if is_final else None
 
 
-def _has_lease(message: Message) -> bool:
+def _is_taken_over(message: Message) -> bool:
+    """Return whether this thread runs the task's delivery, but has lost its lease."""
     delivery = running_delivery(message)
-    return delivery is not None and bool(store_for(outbox_alias()).held([delivery]))
+    return delivery is not None and not store_for(outbox_alias()).held([delivery])
 
 
 def _missing_from_code(message: Message) -> str:
@@ -401,6 +400,8 @@ def _begin(message: Message) -> TaskRun | None:
         except IntegrityError:
             raise MessageInProgress from None
         return run
+    if run.status == FAILED and _is_taken_over(message):
+        raise MessageInProgress  # Another worker has taken the task over, and has given up.
     is_new_attempt = (
         runs.filter(pk=run.pk)
         .exclude(status=SUCCESSFUL)
@@ -419,7 +420,7 @@ def _note_abandoned(message: Message, error: Exception) -> None:
     """Add the error to the result of a task that has ignored its interruption."""
     with in_tenant_of(message):
         if run := _stored_run(message, _worker_id()):
-            _note_error(run, error, failure_of(error, runs_alias()), is_final=False)
+            _note_error(message, run, error, failure_of(error, runs_alias()), is_final=False)
 
 
 def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
@@ -461,13 +462,13 @@ def _refusing_return_value() -> Iterator[None]:
 
 
 def _note_error(
-    run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool, is_replay: bool = False
+    message: Message, run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool
 ) -> None:
     """Add the error to the task's result, and set its status to ``FAILED`` or ``READY``.
 
     The status is ``FAILED`` if ``is_final`` says that there will be no retry. A postponement or an
     outage is not added as an error, and a task that has succeeded is left unchanged. A task that
-    has finally failed is changed only if ``is_replay`` says that it is running again. The
+    has finally failed is changed only by the worker that holds its lease, after a replay. The
     exception's message is included only if ``SHOW_ERROR_DETAILS`` allows it.
     """
     if isinstance(error, UnstorableReturnValue):
@@ -478,14 +479,15 @@ def _note_error(
         text = f"{error_traceback(error)}\n"
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
     now: Any = DatabaseNow()
-    run.status = FAILED if is_final else READY
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(runs_alias()).filter(pk=run.pk)
-    if not is_replay:  # A worker that took the task over may have given up.
+    if run.status != FAILED or not running_delivery(message) or _is_taken_over(message):
         runs = runs.exclude(status=FAILED)
     runs.exclude(status=SUCCESSFUL).update(
-        status=run.status, finished_at=now if is_final else None, errors=run.errors
+        status=FAILED if is_final else READY,
+        finished_at=now if is_final else None,
+        errors=run.errors,
     )
     run.refresh_from_db(using=runs.db)
 

@@ -348,8 +348,11 @@ def test_a_task_that_only_newer_code_knows_waits_without_an_attempt(newer, setti
 
 
 @on_every_database
-def test_a_worker_that_was_frozen_leaves_a_final_result_alone(monkeypatch):
+@pytest.mark.parametrize("earlier_attempts", [0, 1])
+def test_a_worker_that_was_frozen_leaves_a_final_result_alone(monkeypatch, earlier_attempts):
     result, start, final = take_first.enqueue([]), DatabaseSource.start, []
+    for _ in range(earlier_attempts):
+        consume(), make_due()
 
     def start_and_freeze(source, items):
         start(source, items)
