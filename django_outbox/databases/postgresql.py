@@ -569,7 +569,7 @@ class PostgreSQL(Database):
         return set()
 
     def prepare_inbox(self, *, is_on: bool) -> None:
-        if is_on and self._uses_prepared:
+        if is_on and compat.uses_psycopg3():
             self._preparing_inbox.add(self.connection)
         else:
             self._preparing_inbox.discard(self.connection)
@@ -586,14 +586,12 @@ class PostgreSQL(Database):
             ):
                 return run_together(cursor, statements, params)
             try:
-                rows = run_together(cursor, self._as_prepared(statements, connection), params)
+                return self._prepared.run(cursor, statements, params)
             except DatabaseError as error:
                 if is_void_plan(error) and self._disable_prepared():
                     # The message is postponed, without an attempt.
                     raise MessageInProgress from error
                 raise
-        self._prepared.mark_prepared(connection.connection)
-        return rows
 
     @contextmanager
     def lock_timeout(self, max_wait: float = INBOX_LOCK_TIMEOUT) -> Iterator[None]:
@@ -681,20 +679,15 @@ class PostgreSQL(Database):
 
         The statements run as prepared statements if possible, unless ``is_reused`` is false.
         """
-        if not is_reused:
-            with self._transaction_for(1) as cursor:
-                return run_together(cursor, [*self._isolation(), *statements], params)
         try:
             with self._transaction_for(1) as cursor:
-                commands = self._as_prepared(statements, self.connection)
-                rows = run_together(cursor, [*self._isolation(), *commands], params)
+                if is_reused and compat.uses_psycopg3():
+                    return self._prepared.run(cursor, statements, params, self._isolation())
+                return run_together(cursor, [*self._isolation(), *statements], params)
         except DatabaseError as error:
             if is_void_plan(error) and self._disable_prepared():
                 return self._run_prepared(statements, params)
             raise
-        if self._uses_prepared:
-            self._prepared.mark_prepared(self.connection.connection)
-        return rows
 
     def _isolation(self) -> list[str]:
         """Return a list with the statement that sets READ COMMITTED, or [] inside ``atomic()``.
@@ -740,29 +733,12 @@ class PostgreSQL(Database):
                 cursor.execute(f"SELECT {max_wait}, {self._claim_lock}")
             yield cursor
 
-    def _as_prepared(self, statements: Sequence[str], connection: DatabaseWrapper) -> Sequence[str]:
-        """Return the PREPARE and EXECUTE commands that run the statements as prepared statements.
-
-        Return the statements unchanged if they cannot be prepared, for example behind a connection
-        pooler or if ``OUTBOX["WAKEUP"]`` is ``"poll"``.
-        """
-        if not self._uses_prepared:
-            return statements
-        driver = connection.connection
-        if self._prepared.is_new(driver) and not leads_to_server(connection):
-            self._prepared.give_up(driver)
-        return self._prepared.commands(driver, statements)
-
-    @property
-    def _uses_prepared(self) -> bool:
-        return self.supports_notify and outbox_settings().wakeup != "poll"
-
     def _disable_prepared(self) -> bool:
         """Stop using prepared statements on this connection, and log a warning.
 
         Return True, or return False without logging if they were already off.
         """
-        if not self._prepared.give_up(self.connection.connection):
+        if not self._prepared.give_up(self.connection):
             return False
         logger.warning(
             "The relay's prepared statements on the database %r are no longer valid, "

@@ -13,15 +13,19 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
 from itertools import count
 from typing import Any, Final
 from weakref import WeakKeyDictionary
 
+from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.utils import CursorWrapper
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import compat
+from django_outbox.databases.connecting import leads_to_server
 
 _CHANGE: Final = re.compile(r'(?:INSERT INTO|UPDATE|DELETE FROM) "\w+"')
 
@@ -45,60 +49,58 @@ def run_together(
 
 
 class PreparedStatements:
-    """A record of the statements that have been prepared on each database connection.
+    """Runs statements as prepared statements, and remembers which each connection has.
 
-    Use this only for direct connections to the server. A connection pooler could send the next
-    statement to a session in which it is not prepared, and would leave prepared statements in
-    sessions that other clients use.
+    Nothing is prepared behind a connection pooler, which could send the next statement to a session
+    in which it is not prepared, and would leave prepared statements in sessions that other clients
+    use. ``WAKEUP = "poll"`` is taken as a sign of a pooler.
     """
 
     def __init__(self) -> None:
         self._sessions: WeakKeyDictionary[Any, _Session] = WeakKeyDictionary()
 
-    def is_new(self, connection: Any) -> bool:
-        """Return whether this object has no record of the connection yet."""
-        return connection not in self._sessions
+    def run(
+        self,
+        cursor: CursorWrapper,
+        statements: Sequence[str],
+        params: Sequence[Any],
+        before: Sequence[str] = (),
+    ) -> list[tuple[Any, ...]]:
+        """Do the same as ``run_together()``, with PREPARE and EXECUTE if that is possible.
 
-    def commands(self, connection: Any, statements: Sequence[str]) -> list[str]:
-        """Return the PREPARE and EXECUTE commands to send instead of the statements.
-
-        The commands take the same parameters in the same order. Call ``mark_prepared()`` after all
-        of them have succeeded. After ``give_up()`` for this connection, the statements are returned
-        unchanged.
+        The commands in ``before`` run first, and are not prepared.
         """
-        session = self._session(connection)
-        if session.is_given_up:
-            return list(statements)
+        session = None if outbox_settings().wakeup == "poll" else self._session(cursor.db)
+        if session is None or session.is_given_up:
+            return run_together(cursor, [*before, *statements], params)
         if session.new:  # The last commands failed, so it is unknown which were prepared.
             session.failures += 1
             session.new.clear()
-        return [command for sql in statements for command in session.commands(sql)]
-
-    def mark_prepared(self, connection: Any) -> None:
-        """Record that the statements of the last ``commands()`` call are now prepared."""
-        session = self._sessions[connection]
+        commands = [command for sql in statements for command in session.commands(sql)]
+        rows = run_together(cursor, [*before, *commands], params)
         session.known |= session.new
         session.new.clear()
+        return rows
 
-    def give_up(self, connection: Any) -> bool:
-        """Stop preparing statements on this connection.
-
-        Return False if preparing had already been stopped, and True otherwise.
-        """
-        session = self._session(connection)
+    def give_up(self, connection: BaseDatabaseWrapper) -> bool:
+        """Stop preparing statements on this connection, and return whether it has been doing so."""
+        session = self._sessions.setdefault(connection.connection, _Session())
         was_preparing, session.is_given_up = not session.is_given_up, True
         return was_preparing
 
-    def _session(self, connection: Any) -> _Session:
-        return self._sessions.get(connection) or self._sessions.setdefault(connection, _Session())
+    def _session(self, connection: BaseDatabaseWrapper) -> _Session:
+        if (session := self._sessions.get(connection.connection)) is None:
+            session = _Session(is_given_up=not leads_to_server(connection))
+            self._sessions[connection.connection] = session
+        return session
 
 
+@dataclass(slots=True)
 class _Session:
-    def __init__(self) -> None:
-        self.known: set[str] = set()
-        self.new: set[str] = set()
-        self.failures = 0
-        self.is_given_up = False
+    known: set[str] = field(default_factory=set)
+    new: set[str] = field(default_factory=set)
+    failures: int = 0
+    is_given_up: bool = False
 
     def commands(self, sql: str) -> list[str]:
         name, prepare, execute = _as_commands(sql, self.failures)

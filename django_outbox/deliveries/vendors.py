@@ -20,7 +20,6 @@ from django_outbox.databases import Database, compat, database_for, mysql, outbo
 from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.databases.clock import MICROSECONDS
-from django_outbox.databases.connecting import leads_to_server
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
@@ -416,20 +415,16 @@ class PostgreSQLStore(DeliveryStore):
         is_ours = not compat.in_atomic_block(connection)
         self.database.require_autocommit()
         with connection.cursor() as cursor:
-            driver = connection.connection
-            commands = self._commands(
-                connection, [settings, *statements] if is_ours else statements
-            )
             try:
-                rows = run_together(
-                    cursor, [_READ_COMMITTED, *commands] if is_ours else commands, params
+                if not is_ours:
+                    return self._prepared.run(cursor, statements, params)
+                return self._prepared.run(
+                    cursor, [settings, *statements], params, [_READ_COMMITTED]
                 )
             except DatabaseError as error:
-                if is_void_plan(error) and self._prepared.give_up(driver) and is_ours:
+                if is_void_plan(error) and self._prepared.give_up(connection) and is_ours:
                     return self._run(statements, params, settings)
                 raise
-        self._prepared.mark_prepared(driver)
-        return rows
 
     def _run_in_handler(
         self, connection: BaseDatabaseWrapper, statements: Sequence[str], params: Sequence[Any]
@@ -439,26 +434,14 @@ class PostgreSQLStore(DeliveryStore):
         Return the rows of the last statement.
         """
         with connection.cursor() as cursor:
-            driver = connection.connection
-            if compat.prepares_statements(driver):
+            if compat.prepares_statements(connection.connection):
                 return run_together(cursor, [*_BY_ID, *statements], params)
             try:
-                commands = self._commands(connection, statements)
-                rows = run_together(cursor, [*_BY_ID, *commands], params)
+                return self._prepared.run(cursor, statements, params, _BY_ID)
             except DatabaseError as error:
                 if is_void_plan(error):
-                    self._prepared.give_up(driver)
+                    self._prepared.give_up(connection)
                 raise
-        self._prepared.mark_prepared(driver)
-        return rows
-
-    def _commands(self, connection: BaseDatabaseWrapper, statements: Sequence[str]) -> list[str]:
-        """Return the commands that run the statements, as prepared statements if possible."""
-        driver = connection.connection
-        # Poolers are the reason for WAKEUP = "poll", and they do not keep prepared statements.
-        if self._prepared.is_new(driver) and not (self._notifies and leads_to_server(connection)):
-            self._prepared.give_up(driver)
-        return self._prepared.commands(driver, statements)
 
     @contextmanager
     def _transaction(self) -> Iterator[CursorWrapper]:
