@@ -45,7 +45,28 @@ FAULTS = {
     "outage-counts-as-an-attempt": Fault(
         "relay", "WHEN attempts > 0 THEN attempts - 1", "WHEN attempts > 0 THEN attempts"
     ),
+    "deliveries-are-started-without-the-token": Fault(
+        "worker",
+        "AND lease_token = %s {{skip_locked}})) RETURNING id",
+        "AND %s::uuid IS NOT NULL {{skip_locked}})) RETURNING id",
+    ),
+    "next-delivery-is-started-without-the-token": Fault(
+        "worker",
+        "id = %s AND lease_token = %s {{skip_locked}}",
+        "id = %s AND %s IS NOT NULL {{skip_locked}}",
+    ),
+    "effects-commit-without-the-lease": Fault("worker", "if not is_acked:", "if False:"),
+    "crashes-of-workers-are-not-noted": Fault("worker", "(was_interrupted OR is_running)", "FALSE"),
     # Order.
+    "pending-deliveries-do-not-block": Fault("worker", " AND pending_id IS NULL", ""),
+    "successors-run-after-a-failure": Fault(
+        "worker", "is_stored=is_stored, blocks=True", "is_stored=is_stored, blocks=False"
+    ),
+    "requeued-deliveries-are-not-blocked": Fault(
+        "worker",
+        "default=Value(DeliveryStatus.BLOCKED.value)",
+        "default=Value(DeliveryStatus.PENDING.value)",
+    ),
     "ordered-deliveries-are-inserted-as-pending": Fault(
         "worker", "IS NULL THEN 'pending' ELSE 'blocked'", "IS NULL THEN 'pending' ELSE 'pending'"
     ),
@@ -55,7 +76,7 @@ FAULTS = {
     "dead-deliveries-do-not-block": Fault("worker", "dead_id IS NULL OR dead_id > next_id", "TRUE"),
     # Pauses.
     "relay-ignores-topic-pauses": Fault(
-        "relay", "{row.id for row in rows if row.topic in paused}", "set()"
+        "relay", "row.topic in paused or row.id in locked", "row.id in locked"
     ),
     "deliveries-ignore-topic-pauses": Fault(
         "worker", "(each.message and each.message.topic in topics)", "False"
@@ -86,6 +107,22 @@ FAULTS = {
         "        return {values[0]}\n\n    def prepare_inbox",
     ),
     # Operators.
+    "messages-in-flight-are-discardable": Fault(
+        "relay",
+        "rows.not_leased().filter(status__in=UNPUBLISHED)",
+        "rows.filter(status__in=UNPUBLISHED)",
+    ),
+    "discarded-messages-keep-their-token": Fault(
+        "relay",
+        '_TAKEN_AWAY = {"available_at": DatabaseNow(), "lease_token": None, "lease_expires_at": None}',
+        '_TAKEN_AWAY = {"available_at": DatabaseNow()}',
+    ),
+    "discarding-unblocks-nothing": Fault(
+        "worker", "then=False), default=True),", "then=False), default=False),"
+    ),
+    "requeued-messages-keep-their-attempts": Fault(
+        "relay", 'Status.PENDING, "attempts": 0, "unr', 'Status.PENDING, "unr'
+    ),
     "running-deliveries-are-discardable": Fault(
         "worker", "State.DEAD.condition | _NOT_RUNNING", "State.DEAD.condition | _OPEN"
     ),
