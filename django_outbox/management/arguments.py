@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, ArgumentTypeError, _ArgumentGroup
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
@@ -14,10 +14,10 @@ from uuid import UUID
 
 from django.core.management.base import CommandError, OutputWrapper
 from django.db import Error as DatabaseError
-from django.db import InterfaceError, OperationalError
+from django.db import InterfaceError, OperationalError, connections
 from django.db.models import Q
 
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
@@ -25,7 +25,7 @@ from django_outbox.logs import messages_in_words
 from django_outbox.logs.times import moment_or_age
 from django_outbox.management.output import OutboxCommand
 from django_outbox.messages.routing import pattern_regex
-from django_outbox.models import Status
+from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.search import Search
@@ -65,14 +65,27 @@ def outbox_errors_in_words() -> Iterator[None]:
 
 
 @contextmanager
-def interruption_in_words() -> Iterator[None]:
-    """Convert Ctrl-C into a ``CommandError``, for commands that commit their work in chunks."""
+def errors_in_words() -> Iterator[None]:
+    """Convert both kinds of error and Ctrl-C, for commands that commit their work in chunks."""
     try:
-        yield
+        with database_errors_in_words(), outbox_errors_in_words():
+            yield
     except KeyboardInterrupt:
         raise CommandError(
             "Interrupted. The changes made so far have been saved.", returncode=INTERRUPTED
         ) from None
+
+
+def add_database_argument(parser: ArgumentParser) -> None:
+    """Add the option ``--database``."""
+    parser.add_argument(
+        "--database", choices=list(connections), help="The alias of the outbox's database."
+    )
+
+
+def chosen_database(options: Mapping[str, Any]) -> AbstractContextManager[object]:
+    """Return a context manager that directs queries to the outbox in ``--database``, if it is given."""
+    return serving(options["database"]) if options["database"] else nullcontext()
 
 
 # The options that select messages.
@@ -283,14 +296,10 @@ class ActionCommand(OutboxCommand):
         )
         parser.add_argument("--reason", default="", help=self.reason_help)
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = selection_from(options, self.action.statuses)
-        with (
-            outbox_errors_in_words(),
-            interruption_in_words(),
-            ProgressLine(self.stderr, options["verbosity"]) as progress,
-        ):
+        with ProgressLine(self.stderr, options["verbosity"]) as progress:
             self.run(selection, progress, options)
 
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
@@ -303,7 +312,10 @@ class ActionCommand(OutboxCommand):
         if options["dry_run"]:
             self._preview(selection, search, options)
             return
-        done = self._apply_audited(selection, search, progress, options)
+        which = self.describe(selection, options)
+        with audited(f"messages.{self.action.name}", which, reason=options["reason"]) as entry:
+            done = self.apply(search, progress.counting_in(entry), options)
+            entry.count, entry.skipped = done.changed, done.in_flight
         progress.end()
         if not done.changed and not done.in_flight:
             self._say_nothing_matches(selection, options)
@@ -317,20 +329,6 @@ class ActionCommand(OutboxCommand):
                 " this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
-
-    def _apply_audited(
-        self, selection: Selection, search: Search, progress: Progress, options: dict[str, Any]
-    ) -> Changed:
-        which, reason = self.describe(selection, options), options.get("reason", "")
-        with audited(f"messages.{self.action.name}", which, reason=reason) as entry:
-
-            def count(seen: int) -> None:
-                entry.count = seen  # This is what remains if the command is interrupted.
-                progress(seen)
-
-            done = self.apply(search, count, options)
-            entry.count, entry.skipped = done.changed, done.in_flight
-        return done
 
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:
         """Return the description of the selected messages for the audit log, with personal values masked."""
@@ -414,6 +412,15 @@ class ProgressLine:
     def __call__(self, seen: int) -> None:
         """Report the number of messages processed so far."""
         self._write(messages_in_words(seen))
+
+    def counting_in(self, entry: AuditEntry) -> Progress:
+        """Return a callback that also counts in the audit entry, in case the command is interrupted."""
+
+        def count(seen: int) -> None:
+            entry.count = seen
+            self(seen)
+
+        return count
 
     def rows(self, number: int) -> None:
         """Report the number of rows deleted so far."""

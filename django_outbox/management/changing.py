@@ -63,12 +63,7 @@ class ChangingCommand(ActionCommand):
             return
         reason, logged = options["reason"], f"{described(selection)}, only for {name}"
         with audited(f"messages.{self.action.name}", logged, reason=reason) as entry:
-
-            def count(changed: int) -> None:
-                entry.count = changed  # This is what remains if the command is interrupted.
-                progress(changed)
-
-            done = selected.apply(reason, count)
+            done = selected.apply(reason, progress.counting_in(entry))
             entry.skipped = done.in_flight
         progress.end()
         self.stdout.write(f"{self.done} {_in_words(done.changed)} {which}.")

@@ -5,15 +5,13 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from argparse import ArgumentParser
 from collections.abc import Iterator
-from contextlib import nullcontext
 from dataclasses import replace
 from typing import Any, ClassVar
 
-from django.db import connections
-
-from django_outbox.databases import serving
 from django_outbox.logs.times import with_zone
 from django_outbox.management.arguments import (
+    add_database_argument,
+    chosen_database,
     database_errors_in_words,
     not_empty,
     outbox_errors_in_words,
@@ -57,15 +55,12 @@ class PauseCommand(OutboxCommand, ABC):
             metavar="NAME",
             help="Who is doing this. The default is the operating system's user and host.",
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_database_argument(parser)
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         target = {kind: options[kind] for kind in PauseKind.values if options[kind] is not None}
-        given = options["database"]
-        with outbox_errors_in_words(), serving(given) if given else nullcontext():
+        with outbox_errors_in_words(), chosen_database(options):
             actor = Actor.of_command()
             self.run(target, replace(actor, name=options["by"] or actor.name), options)
 

@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import Any, Final
 
 from django.core.management.base import CommandError
-from django.db import connections
 
 from django_outbox import __version__
 from django_outbox.conf import outbox_settings
@@ -35,7 +34,11 @@ from django_outbox.deliveries.workers import DeliveryWorkers, Workers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import messages_in_words
 from django_outbox.logs.pika import quiet_pika
-from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
+from django_outbox.management.arguments import (
+    add_database_argument,
+    database_errors_in_words,
+    outbox_errors_in_words,
+)
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
@@ -143,9 +146,7 @@ class Command(ProcessCommand):
         parser.add_argument(
             "--once", action="store_true", help="Handle the messages that are due, then exit."
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_database_argument(parser)
         parser.add_argument(
             "--prefetch",
             type=int,

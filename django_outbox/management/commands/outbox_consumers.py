@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from contextlib import nullcontext
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import connections
 
-from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import store_consumers, unstored_patterns
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.management.arguments import (
     ProgressLine,
-    database_errors_in_words,
-    interruption_in_words,
+    add_database_argument,
+    chosen_database,
+    errors_in_words,
     not_empty,
-    outbox_errors_in_words,
     topic_pattern,
 )
 from django_outbox.management.output import OutboxCommand
@@ -102,26 +100,19 @@ class Command(OutboxCommand):
             action="store_true",
             help="With --remove or --reset-sequences: show what would be changed.",
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_database_argument(parser)
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         for name, needed in _NEEDS.items():
             if options[name] and not any(options[each] for each in needed):
                 flags = " or ".join(map(_flag, needed))
                 raise CommandError(f"{_flag(name)} can only be used with {flags}.")
-        given = options["database"]
-        with (
-            outbox_errors_in_words(),
-            interruption_in_words(),
-            serving(given) if given else nullcontext(),
-        ):
+        with chosen_database(options):
             if options["reset_sequences"]:
                 self._reset(options["reset_sequences"].strip(), options)
                 return
-            alias = store_for(given or outbox_alias()).database.alias
+            alias = store_for(options["database"] or outbox_alias()).database.alias
             if options["store"]:
                 with audited("consumers.store", "all declared consumers"):
                     store_consumers(using=alias)

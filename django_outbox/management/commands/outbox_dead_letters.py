@@ -5,10 +5,11 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from typing import Any, Final
 
 from django.core.management.base import CommandError
@@ -19,9 +20,7 @@ from django_outbox.logs.times import in_words, shown
 from django_outbox.management.arguments import (
     ProgressLine,
     add_shared_filters,
-    database_errors_in_words,
-    interruption_in_words,
-    outbox_errors_in_words,
+    errors_in_words,
     shared_selection,
 )
 from django_outbox.management.output import OutboxCommand, lines
@@ -29,7 +28,6 @@ from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.actions import (
     FoundLetters,
-    SearchableStore,
     content,
     dead_letters,
     shortfall,
@@ -119,40 +117,28 @@ class Command(OutboxCommand):
             help="A note that is logged with the action. Do not include personal data.",
         )
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = _selection(options)
-        with outbox_errors_in_words(), interruption_in_words():
-            names = options["queue"] or ()
-            if options["move"]:
-                self._move(names, selection, options)
-                return
-            is_named = any(
-                name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
-                for name in names
+        names = options["queue"] or ()
+        if options["move"]:
+            self._move(names, selection, options)
+            return
+        is_named = any(
+            name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
+            for name in names
+        )
+        stores = AllDeadLetters(needs_database=is_named)
+        queues = stores.queues(names)
+        if not queues:
+            raise CommandError(
+                "No queues are configured in the settings. Specify one with --queue."
             )
-            stores = AllDeadLetters(needs_database=is_named)
-            queues = stores.queues(names)
-            if not queues:
-                raise CommandError(
-                    "No queues are configured in the settings. Specify one with --queue."
-                )
-            decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
-            with _recorded(decision.name.lower() if decision else "", which, options) as entry:
-                failed = [
-                    problem
-                    for queue in queues
-                    if (
-                        problem := self._visit(
-                            stores.store_of(queue), queue, selection, options, entry
-                        )
-                    )
-                ]
-                _note_problems(entry, failed)
-        if not self._has_written and not failed:
+        decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
+        visit = partial(self._visit, stores, selection, options)
+        _in_each(queues, visit, decision.name.lower() if decision else "", which, options)
+        if not self._has_written:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
-        if failed:
-            raise CommandError(lines(failed))
 
     def _move(self, names: Sequence[str], selection: Selection, options: dict[str, Any]) -> None:
         if not keeps_in_table():
@@ -170,15 +156,9 @@ class Command(OutboxCommand):
                 many = "an unknown number" if number is None else messages_in_words(number)
                 self._write(f"Would move {many} from {name} to the table.")
             return
-        with _recorded("move", ", ".join(chosen), options) as entry:
-            failed = [
-                problem for name in chosen if (problem := self._move_queue(name, options, entry))
-            ]
-            _note_problems(entry, failed)
-        if failed:
-            raise CommandError(lines(failed))
+        _in_each(chosen, partial(self._move_queue, options), "move", ", ".join(chosen), options)
 
-    def _move_queue(self, name: str, options: dict[str, Any], entry: AuditEntry) -> str:
+    def _move_queue(self, options: dict[str, Any], name: str, entry: AuditEntry) -> str:
         """Move one queue's dead letters to the table. Return a problem's description, or ""."""
         queue, moved = dead_letter_queues()[name], 0
         with ProgressLine(self.stderr, options["verbosity"]) as progress:
@@ -197,17 +177,21 @@ class Command(OutboxCommand):
 
     def _visit(
         self,
-        store: SearchableStore,
-        queue: str,
+        stores: AllDeadLetters,
         selection: Selection,
         options: dict[str, Any],
+        queue: str,
         entry: AuditEntry,
     ) -> str:
         """List, show, requeue or discard the dead letters of one queue, as the options say.
 
         Return a description of any problem, or an empty string.
         """
-        decision, verbosity = options["decision"], options["verbosity"]
+        store, decision, verbosity = (
+            stores.store_of(queue),
+            options["decision"],
+            options["verbosity"],
+        )
         try:
             if decision is not None and not options["dry_run"]:
                 with ProgressLine(self.stderr, verbosity) as progress:
@@ -243,21 +227,23 @@ class Command(OutboxCommand):
         self.stdout.write(text)
 
 
-def _recorded(verb: str, which: str, options: dict[str, Any]) -> AbstractContextManager[AuditEntry]:
-    """Return a context manager that records an action in the audit log, unless it is a dry run.
+def _in_each(
+    queues: Sequence[str],
+    work: Callable[[str, AuditEntry], str],
+    verb: str,
+    which: str,
+    options: dict[str, Any],
+) -> None:
+    """Call ``work`` for each queue, and then raise a ``CommandError`` with the problems that it returned.
 
-    ``verb`` is the action, such as "requeue", and ``which`` describes the selected dead letters.
-    For a listing, ``verb`` is empty and nothing is recorded.
+    The action ``verb`` is written to the audit log, unless it is empty or this is a dry run.
     """
-    if not verb or options["dry_run"]:
-        return nullcontext(AuditEntry())
-    return audited(f"dead_letters.{verb}", which, reason=options["reason"])
-
-
-def _note_problems(entry: AuditEntry, problems: Sequence[str]) -> None:
-    if problems:
-        entry.outcome = AuditOutcome.PARTIAL if entry.count else AuditOutcome.FAILED
-        entry.details = " ".join(problems)
+    recorded = audited(f"dead_letters.{verb}", which, reason=options["reason"])
+    with recorded if verb and not options["dry_run"] else nullcontext(AuditEntry()) as entry:
+        if problems := [problem for queue in queues if (problem := work(queue, entry))]:
+            entry.outcome = AuditOutcome.PARTIAL if entry.count else AuditOutcome.FAILED
+            entry.details = " ".join(problems)
+            raise CommandError(lines(problems))
 
 
 def _selection(options: dict[str, Any]) -> Selection:

@@ -12,9 +12,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ProgressLine,
-    database_errors_in_words,
-    interruption_in_words,
-    outbox_errors_in_words,
+    errors_in_words,
 )
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.audit import audited
@@ -46,27 +44,18 @@ class Command(OutboxCommand):
             help="Convert each row to an event and count the rows, without enqueuing or deleting anything.",
         )
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         rows = _function(options["rows"])()
         event_of = _function(options["event"])
         label = rows.model._meta.label
-        with (
-            outbox_errors_in_words(),
-            interruption_in_words(),
-            ProgressLine(self.stderr, options["verbosity"]) as progress,
-        ):
+        with ProgressLine(self.stderr, options["verbosity"]) as progress:
             if options["dry_run"]:
                 number = check_rows(rows, event_of, progress)
                 self.stdout.write(f"Would import {number:,} rows of {label}.")
                 return
             with audited("messages.import", label) as entry:
-
-                def count(number: int) -> None:
-                    entry.count = number
-                    progress(number)
-
-                import_rows(rows, event_of, count)
+                import_rows(rows, event_of, progress.counting_in(entry))
                 entry.skipped = left = rows.using(outbox_alias()).count()
         self.stdout.write(f"Imported {entry.count:,} rows of {label}.")
         if left:

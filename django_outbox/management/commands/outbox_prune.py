@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from contextlib import nullcontext
 from typing import Any
 
 from django.core.management.base import BaseCommand
-from django.db import connections
 
-from django_outbox.databases import serving
 from django_outbox.management.arguments import (
     ProgressLine,
-    database_errors_in_words,
-    interruption_in_words,
-    outbox_errors_in_words,
+    add_database_argument,
+    chosen_database,
+    errors_in_words,
 )
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import audited
@@ -36,18 +33,11 @@ class Command(BaseCommand):
             default=None,
             help="Do not start deleting more rows after this many seconds.",
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_database_argument(parser)
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        alias = options["database"]
-        with (
-            outbox_errors_in_words(),
-            interruption_in_words(),
-            serving(alias) if alias else nullcontext(),
-        ):
+        with chosen_database(options):
             pruned = prune(dry_run=True) if options["dry_run"] else self._prune(options)
         verb = "Due" if options["dry_run"] else "Deleted"
         self.stdout.write(

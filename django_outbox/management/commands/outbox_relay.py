@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import os
-from argparse import ArgumentParser, ArgumentTypeError
+from argparse import ArgumentParser
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import replace
@@ -12,7 +12,6 @@ from pathlib import Path
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import connections
 
 from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
@@ -22,7 +21,11 @@ from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_pika
-from django_outbox.management.arguments import database_errors_in_words
+from django_outbox.management.arguments import (
+    add_database_argument,
+    database_errors_in_words,
+    topic_pattern,
+)
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
@@ -40,7 +43,6 @@ from django_outbox.messages.routing import (
     EVERY_TOPIC,
     TopicSelection,
     fitting_topic,
-    pattern_regex,
 )
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
@@ -73,9 +75,7 @@ class Command(ProcessCommand):
             help="Publish the messages that are due, then exit. The exit code is 1 if any of them"
             " could not be published.",
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_database_argument(parser)
         parser.add_argument(
             "--batch-size", type=positive, help="The maximum number of messages in one batch."
         )
@@ -83,7 +83,7 @@ class Command(ProcessCommand):
         served.add_argument(
             "--topics",
             nargs="+",
-            type=_pattern,
+            type=topic_pattern,
             metavar="PATTERN",
             help="Publish only these topics. '*' matches one word and '#' matches any number of"
             " words, as in 'invoice.*'.",
@@ -233,11 +233,3 @@ def _topics(options: Mapping[str, Any]) -> TopicSelection:
         queues = [fitting_topic(DJANGO_TASKS, queue) for queue in options["tasks"]]
         return TopicSelection.only(f"{topic}.#" for topic in queues or [DJANGO_TASKS])
     return TopicSelection.only(options["topics"]) if options["topics"] else EVERY_TOPIC
-
-
-def _pattern(text: str) -> str:
-    try:
-        pattern_regex(text)
-    except ValueError as error:
-        raise ArgumentTypeError(str(error)) from None
-    return text

@@ -57,14 +57,14 @@ class Command(ActionCommand):
             " define it.",
         )
 
+    @outbox_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         if options["queue"] and not options["new_consumer"]:
             raise CommandError("--queue can only be used with --new-consumer NAME.")
         if options["force"] and not options["new_consumer"]:
             raise CommandError("--force can only be used with --consumer NAME.")
         if options["force"]:
-            with outbox_errors_in_words():
-                consumer_named(options["new_consumer"])
+            consumer_named(options["new_consumer"])
         super().handle(*args, **options)
 
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:

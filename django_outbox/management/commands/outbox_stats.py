@@ -22,7 +22,7 @@ from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Level, diagnose, headline
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import FlowRow
-from django_outbox.operations.monitoring.stats import FailureGroup, RelaySeen, Stats
+from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
 
 #: The exit code if a message or an external request has waited longer than --max-age.
@@ -153,9 +153,7 @@ def _failures(stats: Stats) -> Iterator[str]:
         what_to_do = advice_for(group.cause)
         if what_to_do not in explained:
             explained.add(what_to_do)
-            yield from textwrap.wrap(
-                what_to_do, _WIDTH, initial_indent=" " * 18, subsequent_indent=" " * 18
-            )
+            yield from _wrapped(what_to_do, 18)
     if stats.has_more_failures:
         yield "                … and maybe others: these are the most frequent"
 
@@ -163,10 +161,7 @@ def _failures(stats: Stats) -> Iterator[str]:
 def _failure(group: FailureGroup) -> Iterator[str]:
     number = f"{group.count:,}{'+' if group.is_estimate else ''}"
     yield f"{number:>14}  {group.state:<10}  {group.topic}"[:_WIDTH]
-    error = group.error or "no error was recorded"
-    yield from textwrap.wrap(
-        printable(error), _WIDTH, initial_indent=" " * 16, subsequent_indent=" " * 16
-    )
+    yield from _wrapped(group.error or "no error was recorded", 16)
 
 
 def _relays(stats: Stats) -> Iterator[str]:
@@ -174,13 +169,9 @@ def _relays(stats: Stats) -> Iterator[str]:
     alive = stats.relays_alive
     yield f"Relays: {len(alive) or 'none'} running"
     for relay in alive:
-        yield from _relay(relay)
-
-
-def _relay(relay: RelaySeen) -> Iterator[str]:
-    yield f"  {relay.name}, since {with_zone(relay.started_at)}"[:_WIDTH]
-    for alias, reason in relay.open_breakers.items():
-        yield from _wrapped(f"{alias} is down: {reason}", 4)
+        yield f"  {relay.name}, since {with_zone(relay.started_at)}"[:_WIDTH]
+        for alias, reason in relay.open_breakers.items():
+            yield from _wrapped(f"{alias} is down: {reason}", 4)
 
 
 _COLUMNS: Final = "  {:>9} {:>11} {:>9} {:>8} {:>9} {:>12} {:>11}"

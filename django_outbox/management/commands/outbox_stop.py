@@ -3,21 +3,18 @@
 from __future__ import annotations
 
 from argparse import ArgumentParser
-from contextlib import nullcontext
 from datetime import timedelta
 from typing import Any
 
 from django.core.management.base import CommandError
-from django.db import connections
 
-from django_outbox.databases import serving
 from django_outbox.logs.times import duration
 from django_outbox.management.arguments import (
-    database_errors_in_words,
-    interruption_in_words,
+    add_database_argument,
+    chosen_database,
+    errors_in_words,
     message_id,
     not_empty,
-    outbox_errors_in_words,
 )
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.audit import Actor
@@ -52,18 +49,11 @@ class Command(OutboxCommand):
             metavar="DURATION",
             help="How long to wait for the worker's answer, before exiting with code 3. Default: 10s.",
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_database_argument(parser)
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        given = options["database"]
-        with (
-            interruption_in_words(),
-            outbox_errors_in_words(),
-            serving(given) if given else nullcontext(),
-        ):
+        with chosen_database(options):
             outcome = stop(
                 options["message_id"],
                 by=Actor.of_command(),

@@ -19,16 +19,8 @@ from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, Finding, State
 from django_outbox.publishers.registry import configured_brokers
 
-_WORDS = {
-    State.EXISTS: "exists",
-    State.CREATED: "created",
-    State.MISSING: "missing",
-    State.BOUND: "bound",
-    State.UNKNOWN: "to bind",
-    State.CONFLICT: "CONFLICT",
-    State.REFUSED: "REFUSED",
-    State.KEPT: "kept",
-}
+#: The words for the states that are not printed as their name in lower case.
+_WORDS = {State.UNKNOWN: "to bind", State.CONFLICT: "CONFLICT", State.REFUSED: "REFUSED"}
 _NO_EVENT_TYPES = (
     "No event type is registered, so the topics that this project sends were not checked."
 )
@@ -73,7 +65,8 @@ class Command(OutboxCommand):
         for finding in broker.declare(dry_run=dry_run):
             findings.append(finding)
             reason = f" ({finding.reason})" if finding.reason else ""
-            self.stdout.write(f"{_WORDS[finding.state]:<9} {finding.item}{reason}")
+            word = _WORDS.get(finding.state, finding.state.name.lower())
+            self.stdout.write(f"{word:<9} {finding.item}{reason}")
             if finding.is_bad:
                 bad.append(finding.state)
         if bad:
