@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from django_outbox.operations.messages import changes
-from django_outbox.operations.messages.changes import CHUNK, Messages, Progress
+from django_outbox.operations.messages.changes import CHUNK, REQUEUE, Messages, Progress
 
 __all__ = ["requeue"]
 
@@ -40,5 +39,5 @@ def requeue(
     :returns: An object with three counts: ``requeued``, ``in_flight`` (skipped because a relay is
         publishing them) and ``not_failed`` (skipped for any other reason).
     """
-    done = changes.requeue(messages, chunk=chunk, progress=progress)
+    done = REQUEUE.apply(messages, chunk=chunk, progress=progress)
     return Requeued(done.changed, done.in_flight, done.others)

@@ -11,7 +11,7 @@ from django.utils import timezone
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import InvalidSchedule
 from django_outbox.models import CapturedMessage, OutboxMessage
-from django_outbox.operations.messages.changes import replay
+from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
 from tests.conftest import EVERY_DATABASE
@@ -76,7 +76,7 @@ def test_a_replay_goes_the_way_that_the_route_leads_today(database, outbox_setti
     assert Relay(database).drain().published == 1
     outbox_settings(ROUTES=BY_DEBEZIUM)
     before = OutboxMessage.objects.get()
-    assert replay(OutboxMessage.objects.all()).changed == 1
+    assert REPLAY.apply(OutboxMessage.objects.all()).changed == 1
     again = OutboxMessage.objects.get()
     assert (again.kind, again.status) == ("debezium", "published")
     assert again.published_at > before.published_at
@@ -85,7 +85,7 @@ def test_a_replay_goes_the_way_that_the_route_leads_today(database, outbox_setti
     assert not Relay(database).drain().claimed
 
     outbox_settings(ROUTES=[("#", {})])
-    assert replay(OutboxMessage.objects.all()).changed == 1
+    assert REPLAY.apply(OutboxMessage.objects.all()).changed == 1
     assert Relay(database).drain().published == 1
 
 

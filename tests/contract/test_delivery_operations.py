@@ -201,8 +201,8 @@ def test_what_has_just_finished_is_pruned_if_nothing_is_kept(outbox_settings):
 
 def test_a_discarded_message_stays_for_its_open_delivery():
     publish(1)
-    changes.replay(OutboxMessage.objects.all())
-    changes.discard(OutboxMessage.objects.all())
+    changes.REPLAY.apply(OutboxMessage.objects.all())
+    changes.DISCARD.apply(OutboxMessage.objects.all())
     OutboxMessage.objects.update(available_at=DatabaseNow() - timedelta(days=100))
     assert prune().discarded == 0
 
@@ -217,7 +217,7 @@ def test_a_new_route_does_not_delete_a_message_that_has_deliveries(outbox_settin
         ROUTES=[("#", {"publisher": "b"})],
         RETENTION={"published": 0},
     )
-    changes.replay(OutboxMessage.objects.all())
+    changes.REPLAY.apply(OutboxMessage.objects.all())
     Relay().drain()
     publish(2)
     assert OutboxMessage.objects.get().payload == {"n": 1}

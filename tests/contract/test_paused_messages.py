@@ -76,7 +76,7 @@ def test_a_requeue_neither_counts_nor_releases_a_parked_message(database):
     park()
     assert messages.paused().get().attempts == 1
     assert messages.filter(changes.REQUEUE.takes).get().aggregate_id == "b"
-    assert changes.requeue(messages) == changes.Changed(changed=1, others=1)
+    assert changes.REQUEUE.apply(messages) == changes.Changed(changed=1, others=1)
     assert drain() == []
     assert sorted(after_the_pause()) == [0, 1]
 

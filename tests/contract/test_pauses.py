@@ -125,7 +125,7 @@ def test_a_retrying_message_keeps_its_attempts_and_its_place(database):
     pause(topic="invoice.issued", **WHO)
     assert drain() == []
     assert OutboxMessage.objects.paused().count() == 2
-    assert changes.requeue(OutboxMessage.objects.all()).changed == 0
+    assert changes.REQUEUE.apply(OutboxMessage.objects.all()).changed == 0
     resume(topic="invoice.issued", by="ada")
     assert drain() == [0, 1]
     assert rows("attempts") == [(2,), (1,)]
@@ -145,7 +145,7 @@ def test_discarding_the_paused_message_frees_its_aggregate():
     put("invoice.issued a", "shipped a")
     pause(topic="invoice.issued", **WHO)
     assert drain() == []
-    changes.discard(OutboxMessage.objects.filter(topic="invoice.issued"))
+    changes.DISCARD.apply(OutboxMessage.objects.filter(topic="invoice.issued"))
     assert drain() == [1]
 
 

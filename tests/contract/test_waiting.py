@@ -18,7 +18,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.exceptions import DuplicateMessageId, InvalidPayload
 from django_outbox.messages.batches import Dead, Published, Released, Retry
 from django_outbox.models import MessageKey, OutboxMessage
-from django_outbox.operations.messages.changes import replay, requeue
+from django_outbox.operations.messages.changes import REPLAY, REQUEUE
 from django_outbox.operations.prune import prune
 from tests.conftest import EVERY_DATABASE
 from tests.support.rows import LIMITS, statements
@@ -102,9 +102,9 @@ HISTORIES = {
     "released": lambda db: attempt(db, Released()),
     "retrying": lambda db: attempt(db, Retry(HOUR, "refused")),
     "dead": lambda db: attempt(db, Dead("refused")),
-    "requeued": lambda db: (attempt(db, Dead("")), requeue(OutboxMessage.objects.all())),
+    "requeued": lambda db: (attempt(db, Dead("")), REQUEUE.apply(OutboxMessage.objects.all())),
     "published": lambda db: attempt(db, Published()),
-    "replayed": lambda db: (attempt(db, Published()), replay(OutboxMessage.objects.all())),
+    "replayed": lambda db: (attempt(db, Published()), REPLAY.apply(OutboxMessage.objects.all())),
     "published and deleted": lambda db: attempt(db, Published(), delete_published=True),
 }
 

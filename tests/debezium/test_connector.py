@@ -21,7 +21,7 @@ from django_outbox.brokers.kafka.records import KafkaRecord, from_kafka, headers
 from django_outbox.databases.capturing import heartbeat_topic
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.messages.changes import replay
+from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.relay.loop import Relay
 from tests.acceptance.example import consuming, manage, manage_well
 from tests.acceptance.test_example_project import ISSUE
@@ -157,10 +157,10 @@ def test_rabbitmq_gets_the_same_messages_whoever_publishes_them(
             "an idle outbox holds no log",
             every=0.2,
         )
-        assert replay(OutboxMessage.objects.all()).changed == 2
+        assert REPLAY.apply(OutboxMessage.objects.all()).changed == 2
         assert received(2) == by_debezium
     outbox_settings(ROUTES=BY_RELAY)
-    replay(OutboxMessage.objects.all())
+    REPLAY.apply(OutboxMessage.objects.all())
     assert Relay(logical_database).drain().published == 2
     assert received(2) == by_debezium
 
@@ -217,7 +217,7 @@ def test_kafka_gets_the_same_messages_whoever_publishes_them(
         call_command("outbox_debezium", "--check", stdout=StringIO())
         assert kafka.records(heartbeat_topic("default"), 1)
     outbox_settings(ROUTES=BY_RELAY)
-    replay(OutboxMessage.objects.all())
+    REPLAY.apply(OutboxMessage.objects.all())
     assert Relay(logical_database).drain().published == 3
     records = kafka.records(topic, 6)
     messages = []

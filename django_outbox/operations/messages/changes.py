@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import TypeAlias
+from typing import Any, TypeAlias
 
-from django.db.models import Q
+from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, lifecycle
@@ -44,38 +44,24 @@ class Changed:
 Record: TypeAlias = Callable[[Changed], object]
 
 
-def requeue(
-    messages: Messages,
-    *,
-    chunk: int = CHUNK,
-    progress: Progress | None = None,
-    record: Record | None = None,
-) -> Changed:
-    """Make the dead, retrying and postponed messages among ``messages`` due immediately.
+def _requeue(rows: OutboxMessageQuerySet, reason: str) -> int:
+    """Make the dead, retrying and postponed messages among ``rows`` due immediately.
 
     Dead messages become pending again, and their attempt count is reset. Retrying messages keep
     their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
     it still shows why the message failed. Messages that a pause holds back are skipped.
     """
-    return _change(messages, lifecycle.requeue, chunk, progress, record)
+    return lifecycle.requeue(rows)
 
 
-def discard(
-    messages: Messages,
-    *,
-    reason: str = "",
-    chunk: int = CHUNK,
-    progress: Progress | None = None,
-    record: Record | None = None,
-) -> Changed:
-    """Discard the dead and pending messages among ``messages``, which unblocks later messages.
+def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
+    """Discard the dead and pending messages among ``rows``, which unblocks later messages.
 
     Messages that a relay is publishing are skipped. The reason is appended to ``last_error`` on a
     new line, so it must not contain personal data. The retention period of a discarded message
     starts now.
     """
-    line = discard_line(reason)
-    return _change(messages, lambda rows: lifecycle.discard(rows, line), chunk, progress, record)
+    return lifecycle.discard(rows, discard_line(reason))
 
 
 def discard_line(reason: str) -> str:
@@ -83,14 +69,8 @@ def discard_line(reason: str) -> str:
     return f"discarded: {' '.join(reason.split())[:REASON_LENGTH]}" if reason.strip() else ""
 
 
-def replay(
-    messages: Messages,
-    *,
-    chunk: int = CHUNK,
-    progress: Progress | None = None,
-    record: Record | None = None,
-) -> Changed:
-    """Make the published messages among ``messages`` pending, so that they are sent again.
+def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
+    """Make the published messages among ``rows`` pending, so that they are sent again.
 
     The messages keep their ids, so a consumer skips those that are still recorded in its inbox.
     They are sent in their original order, but after any messages that have been published since.
@@ -98,63 +78,7 @@ def replay(
     webhook endpoints do not. Messages on a Debezium route are handed to Debezium again instead of
     becoming pending.
     """
-    delivers = has_deliveries(every_message().db)
-    return _change(messages, lambda rows: _replay(rows, delivers), chunk, progress, record)
-
-
-def id_chunks(messages: Messages, size: int = CHUNK) -> Iterator[list[int]]:
-    """Yield the primary keys of the messages in ascending order, at most ``size`` at a time.
-
-    Each chunk is queried on demand and starts after the last id of the previous chunk. No row is
-    therefore skipped if the caller's changes remove earlier rows from the selection.
-    """
-    if isinstance(messages, Search):
-        yield from messages.id_chunks(size)
-        return
-    last, ordered = 0, messages.order_by("id")
-    while ids := list(ordered.filter(id__gt=last).values_list("id", flat=True)[:size]):
-        yield ids
-        last = ids[-1]
-
-
-def _change(
-    messages: Messages,
-    change: Callable[[OutboxMessageQuerySet], int],
-    chunk: int,
-    progress: Progress | None,
-    record: Record | None,
-) -> Changed:
-    """Apply ``change`` to the messages in chunks. ``change`` returns the number of changed rows.
-
-    Each chunk commits separately, so locks are held only briefly, and an interruption does not undo
-    completed chunks. If the database aborts a transaction, the chunk is retried.
-    """
-    changed = in_flight = seen = 0
-    database = database_for(every_message().db)
-    for ids in id_chunks(messages, chunk):
-        rows = every_message().filter(id__in=ids)
-
-        def work(rows: OutboxMessageQuerySet = rows, size: int = len(ids)) -> tuple[int, int]:
-            # Do not run at the same time as a claim. If a claim skipped these locked rows and this
-            # transaction then rolled back, they would be published after their successors.
-            with database.transaction_between_claims():
-                # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
-                counts = change(rows), len(rows.in_flight().values_list("id"))
-                if record is not None:
-                    record(Changed(*counts, max(size - sum(counts), 0)))
-                return counts
-
-        changed_now, in_flight_now = database.retrying(work)
-        changed, in_flight, seen = changed + changed_now, in_flight + in_flight_now, seen + len(ids)
-        if progress is not None:
-            progress(seen)
-    if changed:
-        database.wake_relays()
-    return Changed(changed, in_flight, seen - changed - in_flight)
-
-
-def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
-    if delivers:
+    if has_deliveries(rows.db):
         clear_for_replay(list(rows.published().values_list("message_id", flat=True)), rows.db)
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
     routes = outbox_settings().routes
@@ -170,13 +94,29 @@ def _replay(rows: OutboxMessageQuerySet, delivers: bool) -> int:
     return len(captured) + lifecycle.replay(rows.exclude(id__in=captured))
 
 
+def id_chunks(messages: QuerySet[Any] | Search, size: int = CHUNK) -> Iterator[list[int]]:
+    """Yield the primary keys of messages or deliveries in ascending order, at most ``size`` at a time.
+
+    Each chunk is queried on demand and starts after the last id of the previous chunk. No row is
+    therefore skipped if the caller's changes remove earlier rows from the selection.
+    """
+    if isinstance(messages, Search):
+        yield from messages.id_chunks(size)
+        return
+    last, ordered = 0, messages.order_by("id")
+    while ids := list(ordered.filter(id__gt=last).values_list("id", flat=True)[:size]):
+        yield ids
+        last = ids[-1]
+
+
 @dataclass(frozen=True, slots=True)
 class Action:
     """A description of the requeue, discard or replay operation, for the commands and the admin."""
 
     name: str
     """The name that is used in the command and the permission, as in ``requeue_outboxmessage``."""
-    run: Callable[..., Changed]
+    change: Callable[[OutboxMessageQuerySet, str], int]
+    """A function that takes one chunk and the reason, and returns the number of changed rows."""
     takes: Q
     """The condition for messages that the action changes, unless they are in flight."""
     statuses: tuple[Status, ...]
@@ -184,7 +124,6 @@ class Action:
     """
     is_for_tried: bool = False
     """Whether the action skips the pending messages that no relay has claimed yet."""
-    keeps_reason: bool = False
     reruns_tasks: bool = False
     """Whether the action runs a Celery task again. Task messages are not deduplicated by an inbox.
     """
@@ -212,6 +151,7 @@ class Action:
         messages: Messages,
         *,
         reason: str = "",
+        chunk: int = CHUNK,
         progress: Progress | None = None,
         record: Record | None = None,
     ) -> Changed:
@@ -219,13 +159,36 @@ class Action:
 
         ``reason`` is stored only by a discard. ``record`` is called with each chunk's counts inside
         its transaction, and ``progress`` after it with the number of messages inspected so far.
+        Locks are held only briefly, and an interruption does not undo completed chunks. If the
+        database aborts a transaction, the chunk is retried.
         """
-        given = {"reason": reason} if self.keeps_reason else {}
-        return self.run(messages, progress=progress, record=record, **given)
+        changed = in_flight = seen = 0
+        database = database_for(every_message().db)
+        for ids in id_chunks(messages, chunk):
+            rows = every_message().filter(id__in=ids)
+
+            def work(rows: OutboxMessageQuerySet = rows, size: int = len(ids)) -> tuple[int, int]:
+                # Do not run at the same time as a claim. If a claim skipped these locked rows and this
+                # transaction then rolled back, they would be published after their successors.
+                with database.transaction_between_claims():
+                    # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
+                    counts = self.change(rows, reason), len(rows.in_flight().values_list("id"))
+                    if record is not None:
+                        record(Changed(*counts, max(size - sum(counts), 0)))
+                    return counts
+
+            changed_now, in_flight_now = database.retrying(work)
+            changed, in_flight = changed + changed_now, in_flight + in_flight_now
+            seen += len(ids)
+            if progress is not None:
+                progress(seen)
+        if changed:
+            database.wake_relays()
+        return Changed(changed, in_flight, seen - changed - in_flight)
 
 
-REQUEUE = Action("requeue", requeue, lifecycle.CAN_REQUEUE, UNPUBLISHED, is_for_tried=True)
-DISCARD = Action("discard", discard, Q(status__in=UNPUBLISHED), UNPUBLISHED, keeps_reason=True)
+REQUEUE = Action("requeue", _requeue, lifecycle.CAN_REQUEUE, UNPUBLISHED, is_for_tried=True)
+DISCARD = Action("discard", _discard, Q(status__in=UNPUBLISHED), UNPUBLISHED)
 REPLAY = Action(
-    "replay", replay, Q(status=Status.PUBLISHED), (Status.PUBLISHED,), reruns_tasks=True
+    "replay", _replay, Q(status=Status.PUBLISHED), (Status.PUBLISHED,), reruns_tasks=True
 )

@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 import shlex
 import uuid
-from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -329,14 +328,13 @@ def test_what_no_longer_matches_when_its_turn_comes_is_left_alone(browse, monkey
     dead = [make() for _ in range(2)]
     client = browse("view", "discard")
     page = everything(client, "discard", "?state=dead")
-    discard = ACTIONS["discard"]
+    apply = Action.apply
 
-    def requeued_first(messages: Any, **options: Any) -> Changed:
+    def requeued_first(action: Action, messages: Any, **options: Any) -> Changed:
         OutboxMessage.objects.filter(pk=dead[1].pk).update(status=Status.PENDING)
-        return discard.action.run(messages, **options)
+        return apply(action, messages, **options)
 
-    action = replace(discard.action, run=requeued_first)
-    monkeypatch.setitem(ACTIONS, "discard", replace(discard, action=action))
+    monkeypatch.setattr(Action, "apply", requeued_first)
     confirm(client, "discard", page)
     assert statuses(*dead) == [Status.DISCARDED, Status.PENDING]
 

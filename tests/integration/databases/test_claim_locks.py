@@ -17,7 +17,7 @@ from django.db import connection, transaction
 from django_outbox.databases import Database, base, mysql, postgresql
 from django_outbox.messages.batches import Batch, Limits, Published
 from django_outbox.models import OutboxMessage
-from django_outbox.operations.messages.changes import discard, requeue
+from django_outbox.operations.messages.changes import DISCARD, REQUEUE
 from tests.support.isolation import isolation
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
@@ -163,7 +163,7 @@ def test_a_discard_that_is_taken_back_leaves_the_order_as_it_was(
 
     def discard_in_vain() -> None:
         with suppress(ConnectionAbortedError):
-            discard(OutboxMessage.objects.filter(pk=first.pk))
+            DISCARD.apply(OutboxMessage.objects.filter(pk=first.pk))
 
     with held(discard_in_vain, after="UPDATE", then=ConnectionAbortedError) as (discarding, ended):
         claiming = elsewhere(lambda: database.claim(LIMITS, "relay"))
@@ -181,7 +181,7 @@ def test_who_holds_a_row_that_is_to_be_discarded_holds_up_no_relay(
     write(database, new_message(aggregate=("t", "a")), new_message(aggregate=("t", "b")))
     with transaction.atomic():
         first = OutboxMessage.objects.select_for_update().order_by("id")[0]
-        discarding = elsewhere(lambda: discard(OutboxMessage.objects.filter(pk=first.pk)))
+        discarding = elsewhere(lambda: DISCARD.apply(OutboxMessage.objects.filter(pk=first.pk)))
         elsewhere(wait_for_a_waiting_connection).result(LONG)
         batch = elsewhere(lambda: database.claim(LIMITS, "relay")).result(LONG)
     assert batch is not None
@@ -196,7 +196,7 @@ def test_a_requeue_waits_for_no_row_that_it_is_not_about(database: Database) -> 
     chosen = OutboxMessage.objects.filter(pk__in=[*others, failed])
     with transaction.atomic():
         OutboxMessage.objects.select_for_update().get(pk=in_flight)
-        assert elsewhere(lambda: requeue(chosen)).result(LONG).changed == 1
+        assert elsewhere(lambda: REQUEUE.apply(chosen)).result(LONG).changed == 1
 
 
 @BOTH_LEVELS

@@ -24,7 +24,7 @@ from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect, is_transient
 from django_outbox.exceptions import EffectUndone, NotInTransaction
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from django_outbox.operations.messages.changes import discard, replay, requeue
+from django_outbox.operations.messages.changes import DISCARD, REPLAY, REQUEUE
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.publishers import locmem
@@ -224,11 +224,11 @@ def test_people_can_do_with_messages_what_they_can_elsewhere(database: Database)
             enqueue("invoice.issued", {"number": number}, aggregate=("invoice", number))
     assert Relay().drain().published == 3
     assert collect_stats().counts["published"].number == 3
-    assert replay(OutboxMessage.objects.all()).changed == 3
+    assert REPLAY.apply(OutboxMessage.objects.all()).changed == 3
     assert collect_stats().counts["ready"].number == 3
     OutboxMessage.objects.update(status="dead", last_error="no queue")
-    assert requeue(OutboxMessage.objects.all()).changed == 3
-    assert discard(OutboxMessage.objects.all(), reason="a test").changed == 3
+    assert REQUEUE.apply(OutboxMessage.objects.all()).changed == 3
+    assert DISCARD.apply(OutboxMessage.objects.all(), reason="a test").changed == 3
     OutboxMessage.objects.update(available_at="2020-01-01T00:00:00Z")
     assert prune().discarded == 3
     assert len(locmem.outbox) == 3

@@ -15,7 +15,7 @@ from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.policy import Failure
 from django_outbox.databases.errors import is_disconnect
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from django_outbox.operations.messages.changes import discard, replay, requeue
+from django_outbox.operations.messages.changes import DISCARD, REPLAY, REQUEUE
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
@@ -129,9 +129,9 @@ def test_everything_works_whatever_the_connection_prefers_to_read(database, opti
         assert Relay().drain().published == 1
         assert collect_stats().counts["published"].number == 1
         call_command("outbox_stats", stdout=StringIO())
-        assert replay(Selection(topics=("invoice.*",)).search()).changed == 1
-        assert requeue(OutboxMessage.objects.all()).changed == 0
-        assert discard(OutboxMessage.objects.all()).changed == 1
+        assert REPLAY.apply(Selection(topics=("invoice.*",)).search()).changed == 1
+        assert REQUEUE.apply(OutboxMessage.objects.all()).changed == 0
+        assert DISCARD.apply(OutboxMessage.objects.all()).changed == 1
         assert prune().discarded == 0
         assert process_once("ledger", message(), lambda _: None) is Processed.HANDLED
         assert once_outside(message(), lambda key: 7) == 7

@@ -11,7 +11,7 @@ from django.db import connection
 
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import OutboxMessage, TaskRun
-from django_outbox.operations.messages.changes import discard, requeue
+from django_outbox.operations.messages.changes import DISCARD, REQUEUE
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.prune import prune
 from tests.integration.django_tasks import tasks
@@ -138,17 +138,17 @@ def test_a_dead_task_that_is_requeued_is_ready_again_and_one_that_is_discarded_h
     outbox_settings(MAX_ATTEMPTS=1)
     result = tasks.book_and_fail.enqueue("ledger")
     relay_all()
-    requeue(OutboxMessage.objects.all())
+    REQUEUE.apply(OutboxMessage.objects.all())
     result.refresh()
     assert result.status == READY
-    discard(OutboxMessage.objects.all())
+    DISCARD.apply(OutboxMessage.objects.all())
     result.refresh()
     assert result.status == FAILED
 
 
 def test_a_task_that_is_discarded_before_it_has_run_has_failed_and_says_why():
     result = tasks.book.enqueue("ledger")
-    discard(OutboxMessage.objects.all(), reason="merged into 43")
+    DISCARD.apply(OutboxMessage.objects.all(), reason="merged into 43")
     result.refresh()
     assert result.status == FAILED
     assert "discarded: merged into 43" in result.errors[0].traceback

@@ -183,7 +183,7 @@ def test_a_stopped_task_does_not_run_again_after_its_worker_was_killed():
     consume()
     assert story(OutboxMessage.objects.get())["consumer django-tasks"] == "stopped"
     assert (stopped(result.id), booked()) == (StopOutcome.ROLLED_BACK, [])
-    changes.replay(OutboxMessage.objects.all())
+    changes.REPLAY.apply(OutboxMessage.objects.all())
     consume()
     assert booked() == [], "only a replay that names the consumer undoes a stop"
     call_command("outbox_replay", "--consumer", "django-tasks", "--id", result.id)

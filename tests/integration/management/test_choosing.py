@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-from dataclasses import replace
 from io import StringIO
 
 import pytest
@@ -12,7 +11,6 @@ from django.db import connection
 from django.utils import timezone
 
 from django_outbox.management import arguments
-from django_outbox.management.commands import outbox_requeue
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages import changes
 from tests.support.bulk_rows import fill
@@ -168,14 +166,14 @@ def test_what_was_done_before_an_interruption_stays_done(database, monkeypatch):
     for _ in range(3):
         stored(Status.DEAD)
 
-    def interrupted(messages, **options):
-        return changes.requeue(messages, chunk=2, progress=stop)
+    def interrupted(action, messages, **options):
+        return apply(action, messages, chunk=2, progress=stop)
 
     def stop(seen):
         raise KeyboardInterrupt
 
-    action = replace(changes.REQUEUE, run=interrupted)
-    monkeypatch.setattr(outbox_requeue.Command, "action", action)
+    apply = changes.Action.apply
+    monkeypatch.setattr(changes.Action, "apply", interrupted)
     with pytest.raises(CommandError, match="Interrupted") as raised:
         run("outbox_requeue", "--all")
     assert raised.value.returncode == 130

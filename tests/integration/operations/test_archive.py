@@ -16,7 +16,7 @@ from django_outbox.exceptions import ArchiveFailed, ImproperlyConfiguredOutbox
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations import prune as pruning
 from django_outbox.operations.archive import ArchivedMessage
-from django_outbox.operations.messages.changes import replay
+from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.prune import prune
 from tests.conftest import EVERY_DATABASE
@@ -39,7 +39,7 @@ def keep(rows):
 def keep_and_replay(rows):
     """While the archive works, somebody replays the messages."""
     batches.append(list(rows))
-    replay(every_message())
+    REPLAY.apply(every_message())
 
 
 async def keep_some_day(rows):

@@ -4,7 +4,7 @@ import pytest
 
 from django_outbox.messages.batches import Published
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.messages.changes import discard
+from django_outbox.operations.messages.changes import DISCARD
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
@@ -17,7 +17,7 @@ everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 @everywhere
 def test_dead_and_pending_messages_are_set_aside(database):
     rows = [stored(Status.DEAD), stored(), scheduled(), backing_off(), lapsed()]
-    assert discard(every_message()).changed == len(rows)
+    assert DISCARD.apply(every_message()).changed == len(rows)
     assert set(OutboxMessage.objects.discarded()) == set(rows)
     assert Relay().drain().claimed == 0
 
@@ -28,7 +28,7 @@ def test_what_is_in_flight_or_settled_is_left_alone_and_counted(database):
     stored(Status.PUBLISHED)
     stored(Status.DISCARDED)
     before = list(OutboxMessage.objects.order_by("id").values())
-    done = discard(every_message(), reason="no longer wanted")
+    done = DISCARD.apply(every_message(), reason="no longer wanted")
     assert (done.changed, done.in_flight, done.others) == (0, 1, 2)
     assert list(OutboxMessage.objects.order_by("id").values()) == before
 
@@ -36,7 +36,7 @@ def test_what_is_in_flight_or_settled_is_left_alone_and_counted(database):
 @everywhere
 def test_the_reason_is_kept_below_the_last_error(database):
     dead, fresh = stored(Status.DEAD, last_error="nack"), stored()
-    discard(every_message(), reason="customer\n was  merged")
+    DISCARD.apply(every_message(), reason="customer\n was  merged")
     dead.refresh_from_db()
     fresh.refresh_from_db()
     assert dead.last_error == "nack\ndiscarded: customer was merged"
@@ -50,7 +50,7 @@ def test_what_a_discarded_message_held_back_goes_on(database, outbox_settings):
     publisher = ScriptedPublisher()
     relay = Relay(publisher_for=lambda alias: publisher)
     assert relay.drain().claimed == 0
-    discard(every_message().filter(pk=head.pk))
+    DISCARD.apply(every_message().filter(pk=head.pk))
     relay.drain()
     assert [message.id for message in publisher.received] == [second.message_id]
 
@@ -60,7 +60,7 @@ def test_a_relay_that_comes_back_to_a_discarded_message_has_lost_its_lease(datab
     """It had stood still until its lease was over; what it publishes then changes nothing here."""
     row = lapsed()
     token = row.lease_token
-    discard(every_message())
+    DISCARD.apply(every_message())
     assert database.settle(token, {row.pk: Published()}) == {row.pk}
     row.refresh_from_db()
     assert row.status == Status.DISCARDED
@@ -70,7 +70,7 @@ def test_a_relay_that_comes_back_to_a_discarded_message_has_lost_its_lease(datab
 def test_retention_counts_from_the_discard(database):
     row = stored(Status.DEAD)
     before = row.available_at
-    discard(every_message())
+    DISCARD.apply(every_message())
     row.refresh_from_db()
     assert row.available_at > before
 
@@ -79,5 +79,5 @@ def test_progress_tells_how_many_were_looked_at(database):
     for _ in range(5):
         stored(Status.DEAD)
     seen = []
-    discard(every_message(), chunk=2, progress=seen.append)
+    DISCARD.apply(every_message(), chunk=2, progress=seen.append)
     assert seen == [2, 4, 5]

@@ -13,7 +13,7 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.models import OutboxMessage, ProcessedMessage, Status
-from django_outbox.operations.messages.changes import discard
+from django_outbox.operations.messages.changes import DISCARD
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
@@ -80,7 +80,7 @@ def test_with_no_retention_nothing_is_pruned(database, outbox_settings):
 def test_what_is_discarded_is_kept_from_then_on(database, outbox_settings):
     outbox_settings(RETENTION={"discarded": timedelta(days=30)})
     row = aged(Status.DEAD, 400)
-    discard(every_message())
+    DISCARD.apply(every_message())
     prune()
     assert kept() == {row}
 

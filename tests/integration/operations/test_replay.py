@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.operations.messages.changes import replay
+from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
@@ -16,7 +16,7 @@ everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 @everywhere
 def test_a_published_message_goes_out_again_under_its_id(database):
     first, second = [stored(Status.PUBLISHED, aggregate=("t", "1")) for _ in range(2)]
-    assert replay(every_message()).changed == 2
+    assert REPLAY.apply(every_message()).changed == 2
     publisher = ScriptedPublisher()
     Relay(publisher_for=lambda alias: publisher).drain()
     assert [message.id for message in publisher.received] == [first.message_id, second.message_id]
@@ -30,6 +30,6 @@ def test_only_the_published_are_replayed(database):
         stored(status)
     in_flight()
     before = list(OutboxMessage.objects.order_by("id").values())
-    done = replay(every_message())
+    done = REPLAY.apply(every_message())
     assert (done.changed, done.in_flight, done.others) == (0, 1, 3)
     assert list(OutboxMessage.objects.order_by("id").values()) == before

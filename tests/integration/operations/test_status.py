@@ -37,7 +37,7 @@ from django_outbox.models import (
 )
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
-from django_outbox.operations.messages.changes import requeue
+from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.operations.monitoring import backlog, stats, status, subscriptions
 from django_outbox.operations.monitoring.extensions import (
     Gauge,
@@ -226,7 +226,7 @@ def test_a_report_of_a_newer_version_is_read_and_its_text_stays_text(browse):
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_requeueing_old_messages_does_not_fail_the_health_check():
     make(aggregate_type="invoice", aggregate_id="7", created_at=timezone.now() - hours(72))
-    requeue(OutboxMessage.objects.all())
+    REQUEUE.apply(OutboxMessage.objects.all())
     assert health() == {}
     make("pending", available_at=timezone.now() - hours(1))
     assert list(health()) == ["too_old"]

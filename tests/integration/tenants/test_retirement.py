@@ -24,7 +24,7 @@ from django_outbox.idempotency.calls import once_outside
 from django_outbox.idempotency.http import idempotent_request
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.audit import audited, entries
-from django_outbox.operations.messages.changes import requeue
+from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop, stop_on_signals
@@ -67,7 +67,7 @@ def test_waiting_messages_stay_dead_and_block_nothing(settings, use_tz, caplog):
     assert retire("acme").messages == 1
     new = enqueued("acme", **same)
     Relay().drain()
-    assert requeue(OutboxMessage.objects.all()).changed == 1
+    assert REQUEUE.apply(OutboxMessage.objects.all()).changed == 1
     Relay().drain()
 
     assert [each.id for each in locmem.outbox] == [other.message_id, new.message_id]
