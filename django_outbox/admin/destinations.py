@@ -16,8 +16,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.databases import outbox_alias
-from django_outbox.models import Destination, DestinationKind
+from django_outbox.models import Destination
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
@@ -37,11 +36,9 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Destination]:
         """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
-        from django_outbox.deliveries.destinations import has_deliveries
+        from django_outbox.operations.messages.deliveries import operable_destinations
 
-        kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
-        rows = Destination.objects.using(outbox_alias()).filter(kind__in=kinds)
-        return rows if has_deliveries(rows.db) else rows.none()
+        return operable_destinations()
 
     def get_urls(self) -> list[URLPattern]:
         """Return Django's URL patterns, preceded by the one for the page that removes a destination

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
-from django_outbox.deliveries.destinations import has_deliveries, routed_consumers, uses_deliveries
+from django_outbox.deliveries.destinations import routed_consumers, uses_deliveries
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import (
     Delivery,
@@ -17,7 +17,8 @@ from django_outbox.models import (
     DestinationKind,
     RelayProcess,
 )
-from django_outbox.operations.messages.changes import CHUNK
+from django_outbox.operations.messages.changes import id_chunks
+from django_outbox.operations.messages.deliveries import operable_destinations
 
 _FINISHED = (DeliveryStatus.DONE, DeliveryStatus.DISCARDED)
 
@@ -54,12 +55,7 @@ def stored_destinations(using: str | None = None) -> list[Stored]:
     """Return each consumer and publisher in the ``Destination`` table, and whether it is still in
     use.
     """
-    alias = using or outbox_alias()
-    if not has_deliveries(alias):
-        return []
-    kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
-    rows = Destination.objects.using(alias).filter(kind__in=kinds).order_by("kind", "name")
-    return [compared(each) for each in rows]
+    return [compared(each) for each in operable_destinations(using)]
 
 
 def compared(destination: Destination) -> Stored:
@@ -164,14 +160,13 @@ def remove(
     """
     check_removal(stored, with_deliveries=with_deliveries)
     remove_patterns(stored, stored.undeclared_patterns)
-    database, deleted, last = database_for(stored.deliveries.db), 0, 0
+    database, deleted = database_for(stored.deliveries.db), 0
     deletable = (
         stored.deliveries if with_deliveries else stored.deliveries.filter(status__in=_FINISHED)
     )
-    ordered = deletable.order_by("id").values_list("id", flat=True)
-    while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
+    for ids in id_chunks(deletable):
         database.retrying(deletable.filter(id__in=ids).only("id").delete)
-        deleted, last = deleted + len(ids), ids[-1]
+        deleted += len(ids)
         progress(deleted)
 
     def delete_the_rest() -> int:

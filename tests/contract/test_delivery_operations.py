@@ -57,7 +57,7 @@ def age_messages(days=10):
 
 
 def test_dead_deliveries_are_counted_by_reason_and_shown(monkeypatch):
-    monkeypatch.setattr(dead_deliveries, "PAGE", 2)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 2)
     messages = publish(*range(4), 4711)
     end(to("ledger")[:4], "dead", error="ValueError")
     end(to("ledger")[4:], "dead", error="KeyError")

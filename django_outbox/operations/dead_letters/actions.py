@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import json
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
-from typing import Final, Protocol
+from time import monotonic
+from typing import Any, Final, Protocol
+
+from django.db.models import Count, Max, QuerySet
 
 from django_outbox.brokers.celery.format import from_task_message, is_task_message
+from django_outbox.databases.clock import as_utc
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.logs import messages_in_words
@@ -222,6 +226,48 @@ class BrokerQueues:
         return visit
 
 
+# What the two kinds of dead letter in the database have in common.
+
+
+def page_of(matching: QuerySet[Any], selection: Selection) -> tuple[list[Any], int]:
+    """Return the rows of the selected page, and the id after which the next page starts, or 0."""
+    rest = matching.filter(id__gt=selection.after).order_by("id")
+    if selection.message_ids:
+        return list(rest), 0
+    rows = list(rest[: PAGE + 1])
+    return rows[:PAGE], rows[PAGE - 1].id if len(rows) > PAGE else 0
+
+
+def groups_of(matching: QuerySet[Any], *, error: str, dead_at: str) -> tuple[Group, ...]:
+    """Return the largest groups of rows with the same topic and error. The keywords name columns."""
+    grouped = matching.values_list("topic", error).annotate(number=Count("id"), latest=Max(dead_at))
+    return tuple(
+        Group(topic, reason, number, latest and as_utc(latest))
+        for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
+    )
+
+
+def chunks_of(
+    matching: QuerySet[Any], size: int, visit: Visit, seconds: float | None
+) -> Iterator[list[int]]:
+    """Yield the ids after ``visit.last`` in chunks, and count them in ``visit``.
+
+    No further chunk is yielded after ``seconds``, or once the caller has set ``visit.interruption``.
+    """
+    ordered, began = matching.order_by("id").values_list("id", flat=True), monotonic()
+    while ids := list(ordered.filter(id__gt=visit.last)[:size]):
+        is_late = visit.seen and seconds is not None and monotonic() - began > seconds
+        if is_late or visit.interruption:
+            visit.total += matching.filter(id__gt=visit.last).count()
+            return
+        visit.total, visit.seen = visit.total + len(ids), visit.seen + len(ids)
+        yield ids
+        visit.last = visit.last if visit.interruption else ids[-1]
+
+
+# The results of a change.
+
+
 def log_change(queue: str, visit: Visit, reason: str) -> None:
     """Log how many of the queue's dead letters were requeued or discarded, as ``visit`` counts them.
 
@@ -239,11 +285,6 @@ def log_change(queue: str, visit: Visit, reason: str) -> None:
                 "reason": reason,
             },
         )
-    log_discarded(queue, visit, reason)
-
-
-def log_discarded(queue: str, visit: Visit, reason: str) -> None:
-    """Log how many dead letters were discarded, if a reason was given."""
     if visit.discarded and reason:
         # Use the warning level, so that the line appears even if logging is not configured.
         logger.warning(

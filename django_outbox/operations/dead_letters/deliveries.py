@@ -5,13 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from time import monotonic
 from uuid import UUID
 
-from django.db.models import Count, Max
+from django.db.models import Count
 
 from django_outbox.databases.clock import as_utc
-from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
@@ -19,17 +17,18 @@ from django_outbox.models import (
     Delivery,
     DeliveryQuerySet,
     Destination,
-    DestinationKind,
     OutboxMessage,
 )
 from django_outbox.operations.dead_letters.actions import (
     GROUPS,
-    PAGE,
     FoundLetters,
-    Group,
+    chunks_of,
+    groups_of,
     log_change,
+    page_of,
 )
 from django_outbox.operations.messages.changes import CHUNK, discard_line
+from django_outbox.operations.messages.deliveries import operable_destinations
 from django_outbox.operations.messages.replay_to_consumer import messages_of
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
@@ -54,12 +53,7 @@ class DeadDeliveries:
 
         It has no queues if the database has no table of deliveries.
         """
-        if not has_deliveries(alias):
-            return cls(alias, {})
-        stored = Destination.objects.using(alias).filter(
-            kind__in=(DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
-        )
-        return cls(alias, {queue_of(each): each.id for each in stored.order_by("kind", "name")})
+        return cls(alias, {queue_of(each): each.id for each in operable_destinations(alias)})
 
     def queues(self, names: Sequence[str] = ()) -> tuple[str, ...]:
         """Return the names of all queues of dead deliveries, or only of those in ``names``.
@@ -82,23 +76,13 @@ class DeadDeliveries:
     def find(self, queue: str, selection: Selection, *, with_bodies: bool = False) -> FoundLetters:
         """Return one page of the matching dead deliveries, and count all of them by topic and reason."""
         matching = self.matching(queue, selection)
-        rest = matching.filter(id__gt=selection.after).order_by("id")
-        rows = list(rest if selection.message_ids else rest[: PAGE + 1])
-        has_more = not selection.message_ids and len(rows) > PAGE
-        if has_more:
-            rows.pop()
+        rows, next_after = page_of(matching, selection)
         messages: dict[UUID, Message] = {}
         if with_bodies:
             stored = OutboxMessage.objects.using(self.alias)
             wanted = stored.filter(message_id__in=[row.message_id for row in rows])
             messages = {each.id: each for each in messages_of(wanted)}
-        grouped = matching.values_list("topic", "last_error").annotate(
-            number=Count("id"), latest=Max("finished_at")
-        )
-        groups = tuple(
-            Group(topic, reason, number, latest and as_utc(latest))
-            for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
-        )
+        groups = groups_of(matching, error="last_error", dead_at="finished_at")
         total = sum(each.number for each in groups) if len(groups) < GROUPS else matching.count()
         return FoundLetters(
             queue,
@@ -106,7 +90,7 @@ class DeadDeliveries:
             Visit(total, seen=total),
             groups=groups,
             matching=total,
-            next_after=rows[-1].id if has_more else 0,
+            next_after=next_after,
         )
 
     def change(
@@ -125,20 +109,13 @@ class DeadDeliveries:
         called with the number of deliveries read so far. No further chunk starts once ``seconds``
         have passed.
         """
-        matching = self.matching(queue, selection)
-        ordered = matching.order_by("id").values_list("id", flat=True)
-        visit, last, began = Visit(total=0), selection.after, monotonic()
-        while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
-            if visit.seen and seconds is not None and monotonic() - began > seconds:
-                visit.total += matching.filter(id__gt=last).count()
-                break
+        visit = Visit(total=0, last=selection.after)
+        for ids in chunks_of(self.matching(queue, selection), CHUNK, visit, seconds):
             chunk = Delivery.objects.using(self.alias).dead().filter(id__in=ids)
             if decision is Decision.REQUEUE:
                 visit.requeued += store_for(self.alias).requeue(chunk)
             elif decision is Decision.DISCARD:
                 visit.discarded += store_for(self.alias).discard(chunk, discard_line(reason))
-            last, visit.total, visit.seen = ids[-1], visit.total + len(ids), visit.seen + len(ids)
-            visit.last = last
             progress(visit.seen)
         log_change(queue, visit, reason)
         return visit

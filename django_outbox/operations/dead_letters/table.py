@@ -8,7 +8,6 @@ from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
-from time import monotonic
 from typing import Final, NoReturn
 from uuid import UUID
 
@@ -24,10 +23,11 @@ from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import (
     GROUPS,
-    PAGE,
     FoundLetters,
-    Group,
+    chunks_of,
+    groups_of,
     log_change,
+    page_of,
     read,
 )
 from django_outbox.operations.dead_letters.content import raw_in
@@ -104,18 +104,8 @@ class DeadLetterTable:
         pair of topic and reason. Message bodies are loaded only if ``with_bodies`` is true.
         """
         matching = self.matching(queue, selection)
-        rest = matching.filter(id__gt=selection.after).order_by("id")
-        rest = rest if with_bodies else rest.defer("content")
-        rows = list(rest if selection.message_ids else rest[: PAGE + 1])
-        has_more = not selection.message_ids and len(rows) > PAGE
-        if has_more:
-            rows.pop()
-        grouped = matching.values_list("topic", "reason").annotate(
-            number=Count("id"), latest=Max("dead_at")
-        )
-        groups = tuple(
-            Group(topic, reason, number, as_utc(latest))
-            for topic, reason, number, latest in grouped.order_by("-number", "topic")[:GROUPS]
+        rows, next_after = page_of(
+            matching if with_bodies else matching.defer("content"), selection
         )
         by_cause = list(matching.values_list("cause").annotate(Count("id"), Max("changed_at")))
         causes = Counter({cause: number for cause, number, _ in by_cause})
@@ -124,10 +114,10 @@ class DeadLetterTable:
             queue,
             tuple(self._with_body(queue, row) if with_bodies else _letter(row) for row in rows),
             Visit(total, seen=total),
-            groups=groups,
+            groups=groups_of(matching, error="reason", dead_at="dead_at"),
             matching=total,
             causes=tuple(causes.most_common(GROUPS)),
-            next_after=rows[-1].id if has_more else 0,
+            next_after=next_after,
             moved_until=max((as_utc(moved_at) for *_, moved_at in by_cause), default=None),
         )
 
@@ -150,23 +140,16 @@ class DeadLetterTable:
         rows = StoredDeadLetter.objects.using(self.alias)
         newest = rows.order_by("-id").values_list("id", flat=True).first() or 0
         matching = self.matching(queue, selection).filter(id__lte=newest)
-        ordered = matching.order_by("id").values_list("id", flat=True)
-        visit, began = Visit(total=0, last=selection.after), monotonic()
+        visit = Visit(total=0, last=selection.after)
         with ExitStack() as stack:
             send: SendBack | None = None
-            while ids := list(ordered.filter(id__gt=visit.last)[:STEP]):
-                is_late = visit.seen and seconds is not None and monotonic() - began > seconds
-                if is_late or visit.interruption:
-                    visit.total += matching.filter(id__gt=visit.last).count()
-                    break
+            for ids in chunks_of(matching, STEP, visit, seconds):
                 step = rows.filter(id__in=ids, status=DeadLetterStatus.DEAD)
                 if decision is Decision.REQUEUE:
                     send = send or stack.enter_context(self._returning(queue))
                     self._requeue(queue, step, send, visit)
                 elif decision is Decision.DISCARD:
                     visit.discarded += self._mark(step, DeadLetterStatus.DISCARDED)
-                visit.total, visit.seen = visit.total + len(ids), visit.seen + len(ids)
-                visit.last = visit.last if visit.interruption else ids[-1]
                 progress(visit.seen)
         log_change(queue, visit, reason)
         return visit
@@ -175,11 +158,12 @@ class DeadLetterTable:
         """Return the queue's stored dead letters that match the selection and have the status
         ``dead``.
         """
-        rows = _dead(self.alias).filter(queue=self._keys[queue])
-        rows = rows.filter(
+        rows = StoredDeadLetter.objects.using(self.alias).filter(
             selection.dead_letter_filter(
                 self.alias, error="reason", cause="cause", dead_at="dead_at"
-            )
+            ),
+            status=DeadLetterStatus.DEAD,
+            queue=self._keys[queue],
         )
         if selection.moved_until is not None:
             rows = rows.filter(
@@ -301,10 +285,6 @@ def expired(status: DeadLetterStatus, alias: str) -> QuerySet[StoredDeadLetter] 
         return None
     rows = StoredDeadLetter.objects.using(alias).filter(status=status)
     return rows.filter(changed_at__lt=DatabaseNow() - age).order_by("changed_at")
-
-
-def _dead(alias: str) -> QuerySet[StoredDeadLetter]:
-    return StoredDeadLetter.objects.using(alias).filter(status=DeadLetterStatus.DEAD)
 
 
 def _letter(row: StoredDeadLetter) -> DeadLetter:

@@ -13,14 +13,21 @@ from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind, Status
-from django_outbox.operations.messages.changes import CHUNK, DISCARD, Action, Changed, discard_line
+from django_outbox.operations.messages.changes import (
+    DISCARD,
+    Action,
+    Changed,
+    discard_line,
+    id_chunks,
+)
 from django_outbox.operations.messages.selection import Selection
 
 
-def operable_destinations() -> QuerySet[Destination]:
+def operable_destinations(using: str | None = None) -> QuerySet[Destination]:
     """Return the stored consumers, and the publishers of routes that have several."""
     kinds = (DestinationKind.CONSUMER, DestinationKind.PUBLISHER)
-    return Destination.objects.using(outbox_alias()).filter(kind__in=kinds)
+    rows = Destination.objects.using(using or outbox_alias()).filter(kind__in=kinds)
+    return rows.order_by("kind", "name") if has_deliveries(rows.db) else rows.none()
 
 
 def option_value(kind: str, name: str) -> str:
@@ -30,8 +37,7 @@ def option_value(kind: str, name: str) -> str:
 
 def consumer_named(name: str) -> Destination:
     """Return the stored consumer, or the publisher for ``publisher:ALIAS``, or raise ``OutboxError``."""
-    has_table = has_deliveries(outbox_alias())
-    stored = list(operable_destinations().order_by("kind", "name")) if has_table else []
+    stored = list(operable_destinations())
     for each in stored:
         if name in (option_value(each.kind, each.name), f"{each.kind}:{each.name}"):
             return each
@@ -76,15 +82,13 @@ class SelectedDeliveries:
     def apply(self, reason: str, progress: Callable[[int], object]) -> Changed:
         """Apply the action in chunks, and call ``progress`` with the number changed after each."""
         store, rows = store_for(), self.changeable()
-        ordered = rows.order_by("id").values_list("id", flat=True)
-        changed = last = 0
-        while ids := list(ordered.filter(id__gt=last)[:CHUNK]):
+        changed = 0
+        for ids in id_chunks(rows):
             chunk = rows.filter(id__in=ids)
             if self.action is DISCARD:
                 changed += store.discard(chunk, discard_line(reason))
             else:
                 changed += store.retry_now(chunk) + store.requeue(chunk)
-            last = ids[-1]
             progress(changed)
         return Changed(changed, self.running())
 

@@ -210,7 +210,7 @@ def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
     browse, plant, outbox_settings, monkeypatch
 ):
     outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
-    monkeypatch.setattr("django_outbox.operations.dead_letters.table.PAGE", 1)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 1)
     rare = make_message(topic="invoice.paid")
     give_up(plant, make_message(), make_message(), rare, **{"x-outbox-cause": "missing_key"})
     call_command("outbox_dead_letters", "--move", stdout=StringIO())
@@ -234,7 +234,7 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
         call_command("outbox_dead_letters", "--move", stdout=StringIO())
 
     outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
-    monkeypatch.setattr("django_outbox.operations.dead_letters.table.PAGE", 1)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 1)
     client, failed_again, late = browse("view", "discard"), make_message(), make_message()
     move(failed_again, make_message(), make_message())
     StoredDeadLetter.objects.filter(message_id=failed_again.id).update(status="requeued")

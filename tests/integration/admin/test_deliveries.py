@@ -27,7 +27,7 @@ def project(database, outbox_settings):
 
 @pytest.mark.slow
 def test_all_matching_dead_deliveries_are_requeued_but_no_later_ones(browse, monkeypatch):
-    monkeypatch.setattr(dead_deliveries, "PAGE", 2)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 2)
     publish(*range(5))
     end(to("ledger")[:3], "dead", days_ago=1, error="<b>ValueError</b>")
     end(to("ledger")[3:4], "dead", days_ago=1, error="KeyError")

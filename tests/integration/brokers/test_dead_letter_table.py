@@ -71,7 +71,7 @@ def wait_for(plant, queue, number):
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_letters_are_moved_searched_counted_requeued_discarded_and_pruned(plant, monkeypatch):
     monkeypatch.setattr(dead_letter_table, "STEP", 2)
-    monkeypatch.setattr(dead_letter_table, "PAGE", 2)
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 2)
     queue, issued = plant.dead_letter_queue, make_messages(3)
     paid = make_message(topic="invoice.paid", body='{"n": 4711}')
     give_up(plant, *issued, **{"x-outbox-cause": "missing_key"})
