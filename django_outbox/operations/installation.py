@@ -9,7 +9,7 @@ from django.apps import apps
 from django_outbox.models import DeadLetterStatus
 from django_outbox.operations.dead_letters.status import StoredLettersStatus
 from django_outbox.operations.monitoring.extensions import add_extension
-from django_outbox.operations.prunable import register_cleanup, register_expired
+from django_outbox.operations.prunable import register_expired
 from django_outbox.operations.schedules.extension import ScheduleStatus
 from django_outbox.startup.lazy import on_use
 
@@ -22,7 +22,6 @@ def install() -> None:
         name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
         register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))
     register_expired("audit_entries", on_use("operations.audit.expired"))
-    register_cleanup(on_use("operations.bulk.cancel_abandoned"))
     if apps.is_installed("django_tenants"):
         from django_outbox.operations.tenants import watch_tenants
 
@@ -35,18 +34,11 @@ def _install_encryption() -> None:
     from django_outbox.encryption.audit import action_starting
     from django_outbox.encryption.rotation import register_source
     from django_outbox.operations.personal_data import erasure
-    from django_outbox.operations.personal_data.answer_reencryption import (
-        DeadLetterSource,
-        OutcomeSource,
-        ResponseSource,
-        TracebackSource,
-    )
+    from django_outbox.operations.personal_data.answer_reencryption import SOURCES
     from django_outbox.operations.personal_data.reencryption import PayloadSource
 
     register_source(PayloadSource())
-    register_source(ResponseSource())
-    register_source(OutcomeSource())
-    register_source(DeadLetterSource())
-    register_source(TracebackSource())
+    for source in SOURCES:
+        register_source(source)
     erasure.install()
     action_starting.connect(on_use("operations.audit.record_report"))

@@ -18,11 +18,3 @@ def register_expired(name: str, expired: Callable[[str], QuerySet[Any] | None]) 
         of the rows to delete, ordered by indexed columns, or None to delete nothing.
     """
     expired_rows[name] = expired
-
-
-cleanups: set[Callable[[str], None]] = set()
-
-
-def register_cleanup(clean: Callable[[str], None]) -> None:
-    """Make pruning call a function with the alias of the outbox's database, except in a dry run."""
-    cleanups.add(clean)

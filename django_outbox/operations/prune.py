@@ -12,7 +12,6 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from datetime import datetime, timedelta
-from functools import partial
 from itertools import count
 from time import monotonic
 from typing import Any
@@ -57,6 +56,7 @@ from django_outbox.models import (
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.signals import send_messages_pruned
+from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import current_tenant
 
 logger = get_logger(__name__)
@@ -147,9 +147,30 @@ def prune(
     archive = configured_archive()
     counts = Counter[str]()
     others_at_work, is_complete, partitions = False, True, 0
-    delete = partial(
-        _delete, chunk=chunk, most=max_chunks, ends=ends, counts=counts, progress=progress
-    )
+
+    def delete(rows: _DueRows) -> bool:
+        """Delete the rows in chunks and count them. Return False if a limit was reached first."""
+        if dry_run:
+            counts[rows.name] += rows.due.count()
+            return True
+        every_row = rows.due
+        for _ in count() if max_chunks is None else range(max_chunks):
+            if ends is not None and monotonic() >= ends:
+                break
+            if rows.resumes_at:
+                first = _first_values(rows.due, rows.resumes_at, 1)
+                if not first:
+                    return True
+                # SQLite compares times as text, and stores fewer digits than a parameter has.
+                start = first[0] - _MILLISECOND if isinstance(first[0], datetime) else first[0]
+                rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": start}))
+            gone, may_find_more = _delete_chunk(rows, chunk)
+            counts[rows.name] += gone
+            if progress is not None:
+                progress(counts.total())
+            if gone == 0 or not may_find_more:
+                return True
+        return False
 
     def prune_database(alias: str) -> None:
         nonlocal others_at_work, is_complete, partitions
@@ -157,15 +178,12 @@ def prune(
             if not is_alone:
                 others_at_work = True
                 return
-            for clean in prunable.cleanups if alias == outbox_alias() and not dry_run else ():
-                clean(alias)
+            if alias == outbox_alias() and not dry_run:
+                on_use("operations.bulk.cancel_abandoned")(alias)
             delivers = alias == outbox_alias() and has_deliveries(alias)
             # Deliveries go first, because a message stays for as long as it has any.
             for rows in _due_deliveries(alias) if delivers else ():
-                if dry_run:
-                    counts[rows.name] += rows.due.count()
-                else:
-                    is_complete &= delete(rows)
+                is_complete &= delete(rows)
             months, dropped = _months(alias), _NONE
             if months is not None:
                 names = _drop_months(months, archive is not None, dry_run=dry_run)
@@ -174,12 +192,10 @@ def prune(
             for due_rows in _due_rows(alias, archive, is_partitioned=months is not None):
                 is_message = due_rows.due.model is OutboxMessage
                 rows = _not_needed(due_rows, dry_run) if is_message and delivers else due_rows
-                if dry_run:
+                if dry_run and is_message:
                     # Do not count rows that would be removed by dropping their partition.
-                    due = rows.due.exclude(dropped) if is_message else rows.due
-                    counts[rows.name] += due.count()
-                else:
-                    is_complete &= delete(rows)
+                    rows = replace(rows, due=rows.due.exclude(dropped))
+                is_complete &= delete(rows)
 
     try:
         _in_each_database(prune_database)
@@ -258,12 +274,8 @@ def _aliases() -> list[str]:
 def _has_inbox(alias: str) -> bool:
     if not router.allow_migrate_model(alias, ProcessedMessage):
         return False
-    connection = connections[alias]
     try:
-        with connection.cursor() as cursor:
-            is_there = ProcessedMessage._meta.db_table in connection.introspection.table_names(
-                cursor
-            )
+        is_there = ProcessedMessage._meta.db_table in connections[alias].introspection.table_names()
         return is_there and not database_for(alias).is_read_only
     except DatabaseError as error:
         logger.info(
@@ -380,40 +392,6 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
     # Dead and discarded messages have no timestamp of their own, so their last due time is used.
     column = "published_at" if status is Status.PUBLISHED else "available_at"
     return {f"{column}__lt": DatabaseNow() - age}
-
-
-def _delete(
-    rows: _DueRows,
-    *,
-    chunk: int,
-    most: int | None,
-    ends: float | None,
-    counts: Counter[str],
-    progress: Callable[[int], object] | None,
-) -> bool:
-    """Delete the expired rows in chunks, and add their number to ``counts``.
-
-    Return False if ``most`` chunks or the ``monotonic()`` time ``ends`` were reached first, and True
-    otherwise.
-    """
-    every_row = rows.due
-    for _ in count() if most is None else range(most):
-        if ends is not None and monotonic() >= ends:
-            break
-        if rows.resumes_at:
-            first = _first_values(rows.due, rows.resumes_at, 1)
-            if not first:
-                return True
-            # SQLite compares times as text, and stores fewer digits than a parameter has.
-            start = first[0] - _MILLISECOND if isinstance(first[0], datetime) else first[0]
-            rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": start}))
-        gone, may_find_more = _delete_chunk(rows, chunk)
-        counts[rows.name] += gone
-        if progress is not None:
-            progress(counts.total())
-        if gone == 0 or not may_find_more:
-            return True
-    return False
 
 
 def _first_values(due: QuerySet[Any], column: str, most: int) -> list[Any]:

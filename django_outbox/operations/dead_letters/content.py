@@ -6,18 +6,10 @@ import json
 from base64 import b64decode, b64encode
 from typing import Any
 
-from django.apps import apps
-
-from django_outbox.encryption.conf import DEFAULT, encryption_settings
+from django_outbox.consumers.failures import has_keyring
 from django_outbox.idempotency.sealing import Binding, token_in
 from django_outbox.models import StoredDeadLetter
 from django_outbox.transports.dead_letters import RawLetter
-
-
-def encrypts() -> bool:
-    """Return whether dead letters are stored encrypted, which they are if a keyring is configured."""
-    is_installed = apps.is_installed("django_outbox.encryption")
-    return is_installed and DEFAULT in encryption_settings().providers
 
 
 def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
@@ -30,7 +22,7 @@ def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
     __traceback_hide__ = True
     parts = [[name, None if value is None else b64encode(value).decode()] for name, value in raw]
     content = {"parts": parts}
-    return _binding(fingerprint).encrypt(json.dumps(content)) if encrypts() else content
+    return _binding(fingerprint).encrypt(json.dumps(content)) if has_keyring() else content
 
 
 def raw_in(row: StoredDeadLetter) -> RawLetter:

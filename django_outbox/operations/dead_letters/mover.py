@@ -16,6 +16,7 @@ from django.db import connections
 from django.db.models import F
 
 from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, read_clock
 from django_outbox.databases.connecting import own_connection
@@ -29,7 +30,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, storable_text
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.operations.dead_letters.actions import read
-from django_outbox.operations.dead_letters.content import content_of, encrypts
+from django_outbox.operations.dead_letters.content import content_of
 from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of, raw_letter
 from django_outbox.operations.dead_letters.queues import (
     ON_REDIS,
@@ -283,7 +284,7 @@ def _prepare(alias: str) -> None:
         raise DeadLettersUnavailable(
             f"{hint}the database {alias!r} has no table for dead letters. Run migrate."
         )
-    if encrypts():
+    if has_keyring():
         verify_key(alias)
 
 

@@ -43,7 +43,7 @@ from django_outbox.models import (
     StoredFailure,
     StoredResponse,
 )
-from django_outbox.operations.dead_letters.content import content_of, encrypts, raw_in
+from django_outbox.operations.dead_letters.content import content_of, raw_in
 
 #: The number of rows that one query reads, and the most values that are decrypted to test one key.
 #: It is small because responses can be large.
@@ -231,7 +231,7 @@ class DeadLetterSource(_AnswerSource):
         """Return whether dead letters should be encrypted, which they are if a keyring is
         configured.
         """
-        return encrypts()
+        return has_keyring()
 
     def read(self, row: Any) -> Any:
         """Return the dead letter's content in the broker's format, decrypted if necessary."""
@@ -258,3 +258,6 @@ class TracebackSource(_AnswerSource):
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the traceback with the current key, and return the new value of ``traceback``."""
         return {"traceback": encrypted_traceback(row, self.read(row))}
+
+
+SOURCES = (ResponseSource(), OutcomeSource(), DeadLetterSource(), TracebackSource())
