@@ -11,7 +11,7 @@ from django_outbox.operations.diagnoses import Diagnosis, diagnose
 from django_outbox.operations.monitoring.extensions import Gauge, extensions
 from django_outbox.operations.monitoring.figures import Count, in_seconds
 from django_outbox.operations.monitoring.flow import FlowRow
-from django_outbox.operations.monitoring.stats import OpenCalls, Stats
+from django_outbox.operations.monitoring.stats import Stats
 
 
 def gauges(stats: Stats) -> Iterator[Gauge]:
@@ -31,7 +31,7 @@ def described() -> Iterator[Gauge]:
 
     Gauges that optional apps add are left out. This reads neither the settings nor the database.
     """
-    empty = Stats(datetime.now(UTC), {}, None, None, None, (), (), OpenCalls(Count(0), None))
+    empty = Stats(datetime.now(UTC), {})
     yield from _of_outbox(empty, ())
     yield from _of_flow(empty)
     yield from _of_deliveries(empty)

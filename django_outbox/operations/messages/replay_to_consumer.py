@@ -120,8 +120,6 @@ class Sent:
     sent: int = 0
     not_taken: int = 0
     """The number of messages skipped because the consumer does not handle their topic."""
-    not_published: int = 0
-    """The number of messages skipped because they are not published, or their kind is not for consumers."""
 
 
 def replay_to_consumer(
@@ -166,7 +164,7 @@ def replay_to_consumer(
             seen += len(ids)
             if progress is not None:
                 progress(seen)
-    return Sent(sent, not_taken, seen - sent - not_taken)
+    return Sent(sent, not_taken)
 
 
 def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:

@@ -67,11 +67,6 @@ def add_extension(extension: StatusExtension) -> None:
     _extensions[type(extension)] = extension
 
 
-def remove_extension(extension: StatusExtension) -> None:
-    """Unregister a ``StatusExtension``, so that it no longer adds to the statistics."""
-    _extensions.pop(type(extension), None)
-
-
 def extensions() -> tuple[StatusExtension, ...]:
     """Return the ``StatusExtension`` objects that apps have registered."""
     return tuple(_extensions.values())

@@ -7,7 +7,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import datetime, timedelta
-from typing import Any, Protocol, TypeVar
+from typing import Any, TypeVar
 
 from django_outbox.conf import outbox_settings
 
@@ -46,18 +46,21 @@ def in_seconds(duration: timedelta | None) -> float | None:
     return None if duration is None else duration.total_seconds()
 
 
-class _Process(Protocol):
-    @property
-    def started_at(self) -> datetime: ...
-    @property
-    def seen_at(self) -> datetime: ...
-    @property
-    def is_alive(self) -> bool: ...
-    @property
-    def has_stopped(self) -> bool: ...
+@dataclass(frozen=True, slots=True)
+class ProcessSeen:
+    """The part of their status that relays and consumer processes both report."""
+
+    name: str
+    """The process's ``host:pid``, with which the ``leased_by`` column begins, or ``Celery beat``."""
+    started_at: datetime
+    seen_at: datetime
+    is_alive: bool
+    """Whether the process has sent a heartbeat recently and has not stopped."""
+    has_stopped: bool
+    """Whether the process shut down. If it is neither alive nor stopped, it was killed or its host is down."""
 
 
-_P = TypeVar("_P", bound=_Process)
+_P = TypeVar("_P", bound=ProcessSeen)
 
 
 def missing_processes(processes: Sequence[_P], now: datetime) -> tuple[_P, ...]:

@@ -17,7 +17,13 @@ from django_outbox.causes import Cause
 from django_outbox.consumers.activity import REDELIVERY_GRACE, SENDER, Report
 from django_outbox.databases.clock import as_moment
 from django_outbox.models import ConsumerProcess
-from django_outbox.operations.monitoring.figures import MISSED, Count, in_seconds, missing_processes
+from django_outbox.operations.monitoring.figures import (
+    MISSED,
+    Count,
+    ProcessSeen,
+    in_seconds,
+    missing_processes,
+)
 
 #: The maximum number of consumer processes that are read, most recently seen first.
 _PROCESSES: Final = 500
@@ -30,16 +36,9 @@ PUBLISHER: Final = "publisher"
 
 
 @dataclass(frozen=True, slots=True)
-class ConsumerSeen:
+class ConsumerSeen(ProcessSeen):
     """The status that one consumer process last reported."""
 
-    name: str
-    """The process's ``host:pid``."""
-    started_at: datetime
-    seen_at: datetime
-    is_alive: bool
-    has_stopped: bool
-    """Whether the process shut down. If it is neither alive nor stopped, it was killed or its host is down."""
     is_connected: bool
     problem: str
     handled: int

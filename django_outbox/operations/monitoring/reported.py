@@ -143,7 +143,6 @@ def _cohort(state: State, seconds: float, example: Example | None = None) -> Coh
         cause="",
         number=1,
         age=age,
-        oldest_id=0,
         since_first_attempt=age,
         since_last_attempt=age,
         example=example,

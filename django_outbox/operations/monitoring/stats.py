@@ -39,6 +39,7 @@ from django_outbox.operations.messages.states import MessageState, blocking_the_
 from django_outbox.operations.monitoring.figures import (
     COUNTED,
     Count,
+    ProcessSeen,
     in_seconds,
     missing_processes,
 )
@@ -278,20 +279,9 @@ _RELAYS = 1_000
 
 
 @dataclass(frozen=True, slots=True)
-class RelaySeen:
+class RelaySeen(ProcessSeen):
     """The status that one relay process last reported."""
 
-    name: str
-    """The process's ``host:pid``, with which the ``leased_by`` column begins, or ``Celery beat``."""
-    started_at: datetime
-    seen_at: datetime
-    is_alive: bool
-    """Whether the relay was seen within the last minute and has not stopped."""
-    has_stopped: bool = False
-    """Whether the relay shut down cleanly.
-
-    If a relay is neither alive nor stopped, it was killed or its host is down.
-    """
     open_breakers: Mapping[str, str] = field(default_factory=dict)
     """The publishers whose circuit breaker is open, each mapped to the reason."""
     open_since: Mapping[str, datetime] = field(default_factory=dict)
@@ -324,6 +314,9 @@ class OpenCalls:
     count: Count
     oldest: timedelta | None
     """The time since the oldest unresolved call was last updated, or None if there is none."""
+
+
+_NO_CALLS = OpenCalls(Count(0), None)
 
 
 @dataclass(frozen=True, slots=True)
@@ -370,20 +363,20 @@ class Stats:
     ``paused``, ``other_kind``, ``dead``, ``published`` and ``discarded``. Messages counted as ``blocked`` are
     also counted as ready, scheduled or retrying.
     """
-    oldest_due: timedelta | None
+    oldest_due: timedelta | None = None
     """How long the oldest due message has been due, or None if no message is due."""
-    published_per_minute: float | None
+    published_per_minute: float | None = None
     """The number of messages published in the last minute.
 
     It is None if messages are deleted as soon as they are published, so that none can be counted.
     """
-    latency: Latency | None
+    latency: Latency | None = None
     """The latency of recently published messages, or None if none of them has a measurable one."""
-    failures: tuple[FailureGroup, ...]
+    failures: tuple[FailureGroup, ...] = ()
     """The dead and retrying messages, grouped by topic and error, with the largest group first."""
-    relays: tuple[RelaySeen, ...]
+    relays: tuple[RelaySeen, ...] = ()
     """The relays that were seen within the last day, with the most recently seen first."""
-    calls: OpenCalls
+    calls: OpenCalls = _NO_CALLS
     """A summary of the external requests of ``once_outside`` whose outcome is unknown."""
     oldest_blocked_by: int | None = None
     """The primary key of the failed message that blocks the oldest due message, if there is one."""
@@ -505,8 +498,7 @@ class Stats:
             "broker_down": list(self.broker_down),
             "relays_missing": [relay.name for relay in self.relays_missing],
             "calls_unresolved": {
-                "number": self.calls.count.number,
-                "is_estimate": self.calls.count.is_estimate,
+                **self.calls.count.as_json(),
                 "oldest_seconds": in_seconds(self.calls.oldest),
             },
             "pauses": [each.as_json() for each in self.pauses],
@@ -552,7 +544,7 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
         failures=failure_groups(messages),
         relays=_relays(alias),
         pauses=pauses,
-        calls=_open_calls(taken_at) if with_calls else OpenCalls(Count(0), None),
+        calls=_open_calls(taken_at) if with_calls else _NO_CALLS,
     )
 
 
@@ -569,16 +561,7 @@ def stats_of_due(alias: str, ids: Sequence[Any] | None, now: datetime) -> Stats:
     counts = {state.value: Count(0, is_estimate=True) for state in MessageState}
     counts["ready"] = Count(list(due.values_list("attempts", flat=True)).count(0))
     since = _due_since(due)
-    return Stats(
-        taken_at=now,
-        counts=counts,
-        oldest_due=None if since is None else max(now - since, timedelta(0)),
-        published_per_minute=None,
-        latency=None,
-        failures=(),
-        relays=(),
-        calls=OpenCalls(Count(0, is_estimate=True), None),
-    )
+    return Stats(now, counts, None if since is None else max(now - since, timedelta(0)))
 
 
 def _pauses(alias: str) -> tuple[PauseSeen, ...]:

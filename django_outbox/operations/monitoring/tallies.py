@@ -113,7 +113,6 @@ class Cohort:
     """The ``Cause`` of the last attempt that has a result."""
     number: int
     age: timedelta
-    oldest_id: int
     since_first_attempt: timedelta
     """The time since the earliest attempt of any of them began, or 0 if there was none."""
     since_last_attempt: timedelta
@@ -134,8 +133,6 @@ class Tally:
     for running ones, from the first attempt for retrying and postponed ones, from the creation for
     paused ones, and from the last failure for dead ones.
     """
-    oldest_id: int | None = None
-    """The primary key of that delivery."""
 
     def as_json(self) -> dict[str, Any]:
         """Return the count and the age as a JSON-serialisable dictionary."""
@@ -168,10 +165,7 @@ class Tallies:
         """Return the tally of the cohorts for which ``matches`` returns true."""
         found = [each for each in self.cohorts if matches(each)]
         count = Count(sum(each.number for each in found), is_estimate)
-        if not found:
-            return Tally(count)
-        first = max(found, key=lambda each: (each.age, -each.oldest_id))
-        return Tally(count, first.age, first.oldest_id)
+        return Tally(count, max((each.age for each in found), default=None))
 
     def cause_of(self, *states: State) -> str:
         """Return the most frequent ``Cause`` of the deliveries in these states, or an empty string."""
@@ -198,9 +192,7 @@ def _states_of(state: str, *, is_paused: bool) -> tuple[State, ...]:
     return (STATES[state], *(waiting if is_paused and state == "paused" else ()))
 
 
-def deliveries_of(
-    kind: str, name: str, state: str | None = None, *, database: str | None = None
-) -> QuerySet[Delivery]:
+def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[Delivery]:
     """Return the deliveries that a tally counts.
 
     :param kind: ``consumer``, ``publisher`` or ``task``.
@@ -208,7 +200,7 @@ def deliveries_of(
     :param state: One of the ``STATES``. The default is every delivery, including finished ones.
     :param database: The database alias. The default is the outbox's database.
     """
-    alias = database or outbox_alias()
+    alias = outbox_alias()
     rows: QuerySet[Delivery] = Delivery.objects.using(alias)
     if kind == TASK:
         topic = Concat(
@@ -236,7 +228,7 @@ def _consumer_pauses(alias: str) -> QuerySet[Pause]:
 
 
 def count_deliveries(
-    *, database: str | None = None, consumer: str | None = None, among: Sequence[int] | None = None
+    *, database: str | None = None, among: Sequence[int] | None = None
 ) -> dict[tuple[str, str], Tallies]:
     """Return the tallies of each stored consumer and publisher, and of each task with recent deliveries.
 
@@ -245,20 +237,17 @@ def count_deliveries(
     many dead deliveries are counted for each destination.
 
     :param database: The database alias. The default is the outbox's database.
-    :param consumer: Count only the deliveries of this consumer.
     :param among: Count only the deliveries with these ids.
     """
     alias = database or outbox_alias()
     if not uses_sql(connections[alias]):
         return {}
     stored = Destination.objects.using(alias).filter(kind__in=_KINDS)
-    if consumer is not None:
-        stored = stored.filter(kind=DestinationKind.CONSUMER, name=consumer)
     destinations = list(_with_sizes(stored, is_known=among is not None))
     if not destinations:
         return {}
     paused = set(_consumer_pauses(alias).values_list("name", flat=True))
-    cohorts, blocked = _cohorts(alias, destinations, among, is_one=consumer is not None)
+    cohorts, blocked = _cohorts(alias, destinations, among)
     found = {}
     for each in destinations:
         capped = {"dead"} if each.many_dead else set()
@@ -297,9 +286,7 @@ def _with_sizes(destinations: QuerySet[Destination], *, is_known: bool) -> _Rows
     return found.values_list("id", "kind", "name", "now", *sizes, named=True)
 
 
-def _parts(
-    alias: str, destinations: Sequence[Any], among: Sequence[int] | None, *, is_one: bool
-) -> Iterator[_Rows]:
+def _parts(alias: str, destinations: Sequence[Any], among: Sequence[int] | None) -> Iterator[_Rows]:
     """Yield querysets that together select the deliveries to count, each from one index."""
     tasks = [each.id for each in destinations if each.name == TASK_CONSUMER]
     deliveries = _described(Delivery.objects.using(alias), tasks)
@@ -317,8 +304,7 @@ def _parts(
         if few:
             yield deliveries.filter(status=status, destination_id__in=few)
     # No index lists the blocked deliveries of one destination.
-    blocked = deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")
-    yield (blocked.filter(destination_id=destinations[0].id) if is_one else blocked)[:_BLOCKED]
+    yield deliveries.filter(status=DeliveryStatus.BLOCKED).order_by("finished_at")[:_BLOCKED]
     yield deliveries.filter(status=DeliveryStatus.DONE).order_by("-finished_at")[:_DONE]
 
 
@@ -375,7 +361,7 @@ def _described(deliveries: _Rows, task_destinations: Collection[int]) -> _Rows:
 
 
 def _cohorts(
-    alias: str, destinations: Sequence[Any], among: Sequence[int] | None, *, is_one: bool
+    alias: str, destinations: Sequence[Any], among: Sequence[int] | None
 ) -> tuple[dict[int, dict[str, list[Cohort]]], int]:
     """Return the cohorts by destination and task name, and the number of blocked rows that were read."""
     connection = connections[alias]
@@ -384,7 +370,7 @@ def _cohorts(
     def age(moment: Any) -> timedelta:
         return max(now - as_moment(moment, connection), timedelta(0)) if moment else timedelta(0)
 
-    parts = list(_parts(alias, destinations, among, is_one=is_one))
+    parts = list(_parts(alias, destinations, among))
     columns = (*_KEY, "since", "id", "number", "first_attempt", "last_attempt")
     rows = [
         dict(zip(columns, row, strict=True))
@@ -403,7 +389,6 @@ def _cohorts(
             cause=row["cause"],
             number=row["number"],
             age=age(row["since"]),
-            oldest_id=row["id"],
             since_first_attempt=age(row["first_attempt"]),
             since_last_attempt=age(row["last_attempt"]),
             example=examples.get(row["id"]),

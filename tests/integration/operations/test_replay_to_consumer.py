@@ -74,7 +74,7 @@ def test_the_consumers_queue_gets_what_it_takes_as_it_was_sent_before(
     in_flight()
     before = list(OutboxMessage.objects.order_by("id").values())
     sent = replay_to_consumer(every_message(), "ledger")
-    assert (sent.sent, sent.not_taken, sent.not_published) == (1, 1, 2)
+    assert (sent.sent, sent.not_taken) == (1, 1)
     assert list(OutboxMessage.objects.order_by("id").values()) == before
     [delivery] = received(plant, 1)
     message = from_amqp(delivery.properties, delivery.body)

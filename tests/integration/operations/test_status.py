@@ -42,8 +42,8 @@ from django_outbox.operations.monitoring import backlog, stats, status, subscrip
 from django_outbox.operations.monitoring.extensions import (
     Gauge,
     StatusExtension,
+    _extensions,
     add_extension,
-    remove_extension,
 )
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.stats import Count
@@ -301,7 +301,7 @@ def test_an_extension_reaches_every_front_end(browse, request):
             )
 
     add_extension(hooks := Hooks())
-    request.addfinalizer(lambda: remove_extension(hooks))
+    request.addfinalizer(lambda: _extensions.pop(type(hooks)))
     deliver(available_at=timezone.now() - hours(1))
     assert problems() == [("endpoints_disabled", "warning", ""), ("paused", "info", "ledger")]
     assert "partners" in browse("view").get(f"{LIST}dashboard/").content.decode()

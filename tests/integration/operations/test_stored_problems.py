@@ -25,8 +25,8 @@ from django_outbox.models import (
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.monitoring.extensions import (
     StatusExtension,
+    _extensions,
     add_extension,
-    remove_extension,
 )
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause
@@ -324,7 +324,7 @@ def test_a_live_outage_comes_before_dead_letters(request):
             yield Diagnosis("no_webhook_sender", Level.ERROR, "webhooks", "No sender is running.")
 
     add_extension(outage := Outage())
-    request.addfinalizer(lambda: remove_extension(outage))
+    request.addfinalizer(lambda: _extensions.pop(type(outage)))
     make("dead")
     deliver(status="dead")
     assert [code for code, *_ in problems()] == ["no_webhook_sender", "dead", "dead_letters"]

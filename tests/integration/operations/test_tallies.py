@@ -54,9 +54,8 @@ def test_each_state_has_a_count_an_age_and_a_list():
     assert [tally.count.number for _, tally in tallies.items()] == [2, 1, 3, 4, 5, 6, 7]
     assert [round(tally.oldest / HOUR) for _, tally in tallies.items()] == [1, 2, 3, 4, 5, 6, 7]
     for state, tally in tallies.items():
-        listed = deliveries_of("consumer", "ledger", state).order_by("id")
-        assert (listed.count(), listed[0].id) == (tally.count.number, tally.oldest_id)
-    assert list(count_deliveries(consumer="other")) == [("consumer", "other")]
+        listed = deliveries_of("consumer", "ledger", state)
+        assert listed.count() == tally.count.number
 
 
 def test_an_empty_state_has_no_age():
