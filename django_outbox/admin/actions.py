@@ -16,7 +16,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from uuid import uuid4
 
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.db.models import Exists, OuterRef, Q
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
@@ -25,7 +25,7 @@ from django.utils.translation import gettext_lazy, ngettext, ngettext_lazy
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.bulk import MessagesBulkAction
 from django_outbox.admin.choosing import NAMED, Choice, Preview, ReasonForm, with_skipped
 from django_outbox.admin.lists import query_string, selection_in
 from django_outbox.databases.clock import DatabaseNow, as_utc
@@ -210,22 +210,14 @@ def _among(matches: Sequence[Match], counted: Sequence[int]) -> Sequence[Match]:
     return [match for match in matches if match.id in known] if known else matches
 
 
-class BulkOnMessages(BulkAction):
+class BulkOnMessages(MessagesBulkAction):
     """The admin's bulk action that requeues, discards or replays messages.
 
     It changes the messages in chunks. Each chunk commits together with the record of the action's
     progress.
     """
 
-    admin: MessagesAdmin
-
-    def __init__(self, admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -> None:
-        super().__init__(admin, request, f"messages.{action.name}")
-        self.action = action
-
-    def is_permitted(self) -> bool:
-        """Return whether the user has the action's permission."""
-        return self.admin.may(self.request, self.action.name)
+    subject = "messages"
 
     def work(self, step: Step) -> bool:
         """Apply the action to the next chunks of matching messages, and return whether it is
@@ -239,7 +231,7 @@ class BulkOnMessages(BulkAction):
             return True
         selection = Selection.from_json(step.plan[SELECTION])
         rest = replace(selection, after=after, before=step.plan["last"] + 1)
-        search = rest.search(self.action.takes_now(selection), among=among)
+        search = rest.search(ACTIONS[self.name].takes_now(selection), among=among)
         for batch in search.batches(most=_PER_STEP, seconds=step.seconds_left):
             ids = [match.id for match in _among(batch.matches, step.plan.get("counted", ()))]
             if ids and "first" not in step.plan:
@@ -257,12 +249,12 @@ class BulkOnMessages(BulkAction):
             step.record(done.changed, skipped, after=max(ids), in_flight=done.in_flight)
 
         chunk = among.filter(pk__in=ids)
-        self.action.action.apply(chunk, reason=step.plan["reason"], record=record)
+        ACTIONS[self.name].action.apply(chunk, reason=step.plan["reason"], record=record)
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
         in_flight = (entry.plan or {}).get("in_flight", 0)
-        return self.action.report(Changed(entry.count, in_flight, entry.skipped - in_flight))
+        return ACTIONS[self.name].report(Changed(entry.count, in_flight, entry.skipped - in_flight))
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL path of the message list, from which this action is started."""
@@ -370,7 +362,7 @@ def _apply(
         }
         which = _("everything that matches: %s") % selection.describe()
         write = partial(audit_selection, request, which, title, reason)
-    return BulkOnMessages(admin, request, action).start(
+    return BulkOnMessages(admin, request, action.name).start(
         plan,
         selection if selection != Selection() else "no existing message",
         reason=reason,
@@ -380,8 +372,7 @@ def _apply(
 
 
 def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -> Chosen:
-    if not admin.may(request, action.name):
-        raise PermissionDenied
+    admin.require(request, action.name)
     if request.POST.get("select_across") == "1" and "filters" not in request.POST:
         # Django's "select all" link was used, so take the filters from the list's URL.
         chosen = Chosen(selection=selection_in(request.GET.urlencode()) or Selection())

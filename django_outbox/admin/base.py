@@ -165,6 +165,11 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
         permission = f"{self.opts.app_label}.{what}_{self.opts.model_name}"
         return not self.is_closed_to_tenant() and request.user.has_perm(permission)
 
+    def require(self, request: HttpRequest, what: str) -> None:
+        """Raise ``PermissionDenied`` unless ``may()`` allows the action."""
+        if not self.may(request, what):
+            raise PermissionDenied
+
     def is_closed_to_tenant(self) -> bool:
         """Return whether the pages are refused, because they would show other tenants' rows.
 

@@ -13,7 +13,12 @@ from django.utils.translation import gettext as _
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
-from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_pause, end_pause
+from django_outbox.admin.pause_pages import (
+    OptionalReasonForm,
+    PauseTermsForm,
+    create_pause,
+    end_pause,
+)
 from django_outbox.admin.steps import KINDS
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.exceptions import PauseRefused
@@ -60,7 +65,7 @@ def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> Http
         admin.message_user(request, _("Select at least one row."), messages.WARNING)
         return HttpResponseRedirect(links.page("consumers"))
     back = links.consumer(*selected[0]) if len(selected) == 1 else links.page("consumers")
-    form_class = PauseTermsForm if name == "pause" else ResumeForm
+    form_class = PauseTermsForm if name == "pause" else OptionalReasonForm
     form = form_class(request.POST if "confirmed" in request.POST else None)
     if form.is_valid():
         apply = _pause_selected if name == "pause" else _resume_selected

@@ -11,7 +11,6 @@ from collections.abc import Sequence
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
-from django.utils.cache import add_never_cache_headers
 from django.utils.translation import gettext as _
 
 from django_outbox.admin.base import MessagesAdmin
@@ -53,7 +52,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "panel_seconds": SECONDS,
         "other_pages": other_pages(admin.admin_site, request),
     }
-    return _respond(admin, request, "dashboard.html", context | _figures(admin, request))
+    return admin.respond(request, "dashboard.html", context | _figures(admin, request))
 
 
 def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -64,16 +63,8 @@ def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     if "brief" in request.GET:
         level, sentence = headline(diagnose(visible_status()))
         context = {"level": level, "sentence": sentence, "is_brief": True}
-        return _respond(admin, request, "status.html", context)
-    return _respond(admin, request, "panel.html", _figures(admin, request))
-
-
-def _respond(
-    admin: MessagesAdmin, request: HttpRequest, template: str, context: dict[str, Any]
-) -> HttpResponse:
-    response = admin.respond(request, template, context)
-    add_never_cache_headers(response)
-    return response
+        return admin.respond(request, "status.html", context)
+    return admin.respond(request, "panel.html", _figures(admin, request))
 
 
 def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:

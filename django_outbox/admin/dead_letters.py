@@ -7,7 +7,7 @@ of other services.
 from __future__ import annotations
 
 from contextlib import suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -18,11 +18,10 @@ from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
-from django.urls import reverse
-from django.utils.functional import Promise
 from django.utils.translation import gettext as _
-from django.utils.translation import gettext_lazy, ngettext_lazy
+from django.utils.translation import gettext_lazy
 
+from django_outbox.admin import actions
 from django_outbox.admin.arguments import (
     WITH_ARGUMENTS,
     arguments_html,
@@ -31,8 +30,9 @@ from django_outbox.admin.arguments import (
 )
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.bulk import MessagesBulkAction
 from django_outbox.admin.choosing import ReasonForm
+from django_outbox.admin.links import Links
 from django_outbox.admin.lists import FilterForm
 from django_outbox.admin.payload import masked_html, revealed_html
 from django_outbox.admin.story import failures_of_letters
@@ -60,30 +60,8 @@ from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.transports.dead_letters import Decision
 
-
-@dataclass(frozen=True, slots=True)
-class LetterAction:
-    """An action on dead letters, together with the texts that the admin shows for it."""
-
-    decision: Decision
-    title: Promise
-    done: Promise
-    """The success message, with a placeholder for the number of dead letters."""
-
-
-#: The actions by permission name. Dead letters use the same permissions as outbox messages.
-ACTIONS = {
-    "requeue": LetterAction(
-        Decision.REQUEUE,
-        gettext_lazy("Requeue"),
-        ngettext_lazy("%d message requeued.", "%d messages requeued."),
-    ),
-    "discard": LetterAction(
-        Decision.DISCARD,
-        gettext_lazy("Discard"),
-        ngettext_lazy("%d message discarded.", "%d messages discarded."),
-    ),
-}
+#: The actions by permission name. Dead letters use the same permissions and texts as outbox messages.
+ACTIONS = {name: actions.ACTIONS[name] for name in ("requeue", "discard")}
 
 
 class LetterForm(FilterForm):
@@ -125,30 +103,22 @@ def _stores() -> AllDeadLetters:
     return AllDeadLetters(needs_database=True, is_bounded=True, with_brokers=with_brokers)
 
 
-class BulkOnLetters(BulkAction):
+class BulkOnLetters(MessagesBulkAction):
     """The admin's bulk action that requeues or discards the dead letters of one queue, on a broker
     or in the database.
     """
 
-    admin: MessagesAdmin
-
-    def __init__(self, admin: MessagesAdmin, request: HttpRequest, name: str) -> None:
-        super().__init__(admin, request, f"dead_letters.{name}")
-        self.name, self.action = name, ACTIONS[name]
-
-    def is_permitted(self) -> bool:
-        """Return whether the user has the action's permission."""
-        return self.admin.may(self.request, self.name)
+    subject = "dead_letters"
 
     def work(self, step: Step) -> bool:
         """Requeue or discard the next dead letters, and return whether the action is complete."""
-        plan, queue = step.plan, step.plan["queue"]
+        plan, queue, decision = step.plan, step.plan["queue"], Decision[self.name.upper()]
         stores = _stores()
         if queue not in stores.queues():
             return True  # A queue that is not in the settings is listed only while it has dead letters.
         selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
         visit = stores.store_of(queue).change(
-            queue, selection, self.action.decision, reason=plan["reason"], seconds=step.seconds_left
+            queue, selection, decision, reason=plan["reason"], seconds=step.seconds_left
         )
         changed, problem = visit.requeued + visit.discarded, shortfall(queue, visit)
         if visit.interruption:
@@ -177,12 +147,11 @@ class BulkOnLetters(BulkAction):
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many dead letters were changed."""
-        return str(self.action.done % entry.count)
+        return str(ACTIONS[self.name].done % entry.count)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the path of the page of dead letters."""
-        name = "admin:django_outbox_outboxmessage_dead_letters"
-        return reverse(name, current_app=self.admin.admin_site.name)
+        return Links(self.admin.admin_site, self.request).page("dead_letters")
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
@@ -305,8 +274,7 @@ def _audit_reveal(
     admin: MessagesAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
 ) -> None:
     """Check the permission to reveal a dead letter's personal fields, and write the audit log."""
-    if not admin.may(request, _REVEAL):
-        raise PermissionDenied
+    admin.require(request, _REVEAL)
     if letter_id is None:
         raise BadRequest("The id of the dead letter is missing.")
     with audited(

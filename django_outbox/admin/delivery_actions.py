@@ -16,7 +16,7 @@ from uuid import uuid4
 
 from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.core.exceptions import BadRequest, PermissionDenied
+from django.core.exceptions import BadRequest
 from django.db import connections
 from django.db.models import Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
@@ -26,7 +26,7 @@ from django.utils.translation import gettext_lazy, ngettext_lazy
 
 from django_outbox.admin.audit import audit_rows, audit_selection
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.bulk import BulkAction
+from django_outbox.admin.bulk import MessagesBulkAction
 from django_outbox.admin.choosing import NAMED, Choice, Preview, ReasonForm, row_id, with_skipped
 from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, visible
 from django_outbox.admin.links import Links
@@ -160,21 +160,13 @@ class Chosen(Choice):
         return f"{self.kind} {self.name}: {which}{' with one failure' * bool(self.source.fault)}"
 
 
-class BulkOnDeliveries(BulkAction):
+class BulkOnDeliveries(MessagesBulkAction):
     """The admin's bulk action that retries or discards deliveries.
 
     Each chunk commits together with the record of the action's progress.
     """
 
-    admin: MessagesAdmin
-
-    def __init__(self, admin: MessagesAdmin, request: HttpRequest, action: DeliveryAction) -> None:
-        super().__init__(admin, request, f"deliveries.{action.name}")
-        self.action = action
-
-    def is_permitted(self) -> bool:
-        """Return whether the user has the action's permission."""
-        return self.admin.may(self.request, self.action.name)
+    subject = "deliveries"
 
     def work(self, step: Step) -> bool:
         """Change the next chunks of deliveries, and return whether the action is complete."""
@@ -192,16 +184,16 @@ class BulkOnDeliveries(BulkAction):
 
     def _rest(self, rows: QuerySet[Delivery], plan: dict[str, Any]) -> QuerySet[Delivery]:
         """Return the deliveries that the action has not reached yet, in the order of its chunks."""
-        if not self.action.is_dangerous:
+        if not ACTIONS[self.name].is_dangerous:
             return rows.filter(id__gt=plan["after"]).order_by("id")
         # Discarding a delivery moves the next one of its aggregate into the list. That one has a
         # higher id, so the action has already passed it if it starts with the newest.
         return (rows.filter(id__lt=plan["before"]) if "before" in plan else rows).order_by("-id")
 
     def _change(self, step: Step, rows: QuerySet[Delivery], number: int, reached: int) -> None:
-        store, rows = store_for(rows.db), rows.filter(self.action.applies)
+        store, rows = store_for(rows.db), rows.filter(ACTIONS[self.name].applies)
         with store.database.transaction():
-            if self.action.is_dangerous:
+            if ACTIONS[self.name].is_dangerous:
                 changed = store.discard(rows, discard_line(step.plan["reason"]))
                 # The progress bar takes "after" as the number of ids that the action has passed.
                 position = {"before": reached, "after": step.plan["last"] - reached}
@@ -212,7 +204,7 @@ class BulkOnDeliveries(BulkAction):
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many deliveries were changed and skipped."""
-        return with_skipped(str(self.action.done % entry.count), entry.skipped)
+        return with_skipped(str(ACTIONS[self.name].done % entry.count), entry.skipped)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL of the list from which the action was started."""
@@ -226,8 +218,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
     if name not in ACTIONS:
         raise Http404
     action, links, posted = ACTIONS[name], Links(admin.admin_site, request), request.POST.copy()
-    if not admin.may(request, name):
-        raise PermissionDenied
+    admin.require(request, name)
     if request.method != "POST":  # A redirect to the login page loses the POST data.
         return HttpResponseRedirect(links.page("consumers"))
     is_empty = "everything" not in posted and ACTION_CHECKBOX_NAME not in posted
@@ -257,7 +248,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         write = partial(audit_rows, request, named, what, reason)
     stored = asdict(chosen)
     del stored["total"]  # The previous release may continue this action, and does not know the key.
-    return BulkOnDeliveries(admin, request, action).start(
+    return BulkOnDeliveries(admin, request, action.name).start(
         chosen.plan(reason) | {"chosen": stored},
         chosen.describe(),
         reason=reason,

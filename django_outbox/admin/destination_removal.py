@@ -7,7 +7,6 @@ from typing import Any
 
 from django import forms
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -55,8 +54,7 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
     If the project still uses it, only the topic patterns that the code no longer declares are
     removed. If there are none, an error is shown.
     """
-    if not site.may(request, "delete"):
-        raise PermissionDenied
+    site.require(request, "delete")
     destination = site.get_queryset(request).filter(pk=pk).first()
     if destination is None:
         raise Http404

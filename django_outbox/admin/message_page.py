@@ -318,8 +318,7 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
     """
     if request.method != "POST":
         return HttpResponseRedirect(admin.page_address(pk))
-    if not admin.may(request, "reveal"):
-        raise PermissionDenied
+    admin.require(request, "reveal")
     message = _read_message(admin.get_queryset(request), str(pk))
     if message is None:
         raise Http404

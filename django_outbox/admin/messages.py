@@ -52,7 +52,6 @@ class OutboxMessageAdmin(MessagesAdmin):
     actions = ("requeue_selected", "discard_selected", "replay_selected")
 
     class Media:
-        css = {"all": ["django_outbox/admin.css"]}
         js = ["django_outbox/dashboard.js"]
 
     def __init__(self, model: type[OutboxMessage], admin_site: admin.AdminSite) -> None:

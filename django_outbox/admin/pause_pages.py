@@ -7,7 +7,6 @@ from typing import Any
 
 from django import forms
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
@@ -28,8 +27,8 @@ _TEXT = {"class": "vTextField", "autocomplete": "off"}
 _REASON_HELP = gettext_lazy("Other operators see the reason. Do not include personal data.")
 
 
-class ResumeForm(forms.Form):
-    """The form that confirms the end of a pause, and asks for an optional reason."""
+class OptionalReasonForm(forms.Form):
+    """The form for an action that needs no reason, such as resuming."""
 
     reason = forms.CharField(
         label=gettext_lazy("Reason"),
@@ -90,8 +89,7 @@ def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
 
 def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     """Show the form for pausing a topic, a consumer or a queue, and create the pause on POST."""
-    if not site.may(request, "operate"):
-        raise PermissionDenied
+    site.require(request, "operate")
     form = PauseForm(request.POST if request.method == "POST" else None, initial=request.GET.dict())
     if form.is_valid():
         given = form.cleaned_data
@@ -111,13 +109,12 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
 
 def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     """Show a pause with a confirmation form, and end the pause on POST."""
-    if not site.may(request, "operate"):
-        raise PermissionDenied
+    site.require(request, "operate")
     stored = next((each for each in active_pauses() if each.pk == pk), None)
     if stored is None:
         site.message_user(request, _("This pause has ended or was replaced."), messages.WARNING)
         return HttpResponseRedirect(site.list_address())
-    form = ResumeForm(request.POST if request.method == "POST" else None)
+    form = OptionalReasonForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
         end_pause(request, stored, form.cleaned_data["reason"])
         site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)

@@ -7,18 +7,15 @@ from uuid import UUID
 from django.http import HttpRequest, HttpResponse
 
 from django_outbox.admin import actions, bulk, dead_letters, delivery_actions
-from django_outbox.admin.actions import ACTIONS
 from django_outbox.admin.base import MessagesAdmin
 
 
 def progress_page(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Show, continue or cancel a bulk action on messages or dead letters."""
-    offered = [
-        *(actions.BulkOnMessages(admin, request, each) for each in ACTIONS.values()),
-        *(dead_letters.BulkOnLetters(admin, request, name) for name in dead_letters.ACTIONS),
-        *(
-            delivery_actions.BulkOnDeliveries(admin, request, each)
-            for each in delivery_actions.ACTIONS.values()
-        ),
-    ]
+    kinds = (
+        (actions.BulkOnMessages, actions.ACTIONS),
+        (dead_letters.BulkOnLetters, dead_letters.ACTIONS),
+        (delivery_actions.BulkOnDeliveries, delivery_actions.ACTIONS),
+    )
+    offered = [kind(admin, request, name) for kind, names in kinds for name in names]
     return bulk.progress_page(request, key, offered)

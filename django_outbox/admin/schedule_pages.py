@@ -6,16 +6,15 @@ from uuid import uuid4
 
 from django import forms
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext
 
 from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.pause_pages import OptionalReasonForm
 from django_outbox.admin.schedules import ScheduleAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.operations.audit import Actor
-from django_outbox.operations.pauses import TEXT_LENGTH
 from django_outbox.operations.schedules.actions import ExtraRun, pause, resume, run_now
 from django_outbox.operations.schedules.status import schedules_seen
 from django_outbox.schedules.registry import schedule_named
@@ -28,17 +27,10 @@ _TITLES = {
 }
 
 
-class ConfirmationForm(forms.Form):
+class ConfirmationForm(OptionalReasonForm):
     """The form that confirms an action on a schedule, and asks for an optional reason."""
 
     key = forms.UUIDField(widget=forms.HiddenInput, initial=uuid4)
-    reason = forms.CharField(
-        label=gettext_lazy("Reason"),
-        required=False,
-        max_length=TEXT_LENGTH,
-        help_text=gettext_lazy("Other operators see the reason. Do not include personal data."),
-        widget=forms.TextInput(attrs={"class": "vTextField", "autocomplete": "off"}),
-    )
 
 
 def list_page(site: ScheduleAdmin, request: HttpRequest) -> HttpResponse:
@@ -49,8 +41,7 @@ def list_page(site: ScheduleAdmin, request: HttpRequest) -> HttpResponse:
 
 def action_page(site: ScheduleAdmin, request: HttpRequest, name: str, action: str) -> HttpResponse:
     """Show a confirmation form, and run, pause or resume the schedule on POST."""
-    if not site.may(request, "operate"):
-        raise PermissionDenied
+    site.require(request, "operate")
     seen = next((each for each in schedules_seen(outbox_alias()) if each.name == name), None)
     if seen is None or action not in _TITLES:
         raise Http404

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from django.contrib import messages
-from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 
@@ -21,8 +20,7 @@ from django_outbox.operations.stopping import StopOutcome, stop
 
 def page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     """Ask for a reason, then stop the handler of the delivery ``pk`` and report the outcome."""
-    if not admin.may(request, "stop"):
-        raise PermissionDenied
+    admin.require(request, "stop")
     rows = Delivery.objects.using(outbox_alias()).select_related("destination")
     rows = rows.filter(pk=pk, destination__kind=DestinationKind.CONSUMER)
     delivery = rows.first() if has_deliveries(rows.db) else None
