@@ -11,6 +11,7 @@ from typing import Any, ClassVar, Final, Protocol, runtime_checkable
 from uuid import UUID
 
 from django_outbox.causes import Cause
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import Traceback
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
@@ -202,6 +203,44 @@ class InProcessPublisher:
             for name in options
             if name not in cls.option_names
         ]
+
+
+class ConsumersPublisher(InProcessPublisher):
+    """The base class of publishers whose messages go to this project's own consumers.
+
+    The option ``WITHOUT_CONSUMER`` decides what happens to a message that no consumer handles.
+    """
+
+    option_names = ("WITHOUT_CONSUMER",)
+
+    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
+        super().__init__(alias, options)
+        if problems := _wrong_choice(alias, options):
+            raise ImproperlyConfiguredOutbox(" ".join(problems[0]))
+        self._confirms_unhandled = options.get("WITHOUT_CONSUMER") == "confirm"
+
+    @classmethod
+    def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
+        """Return a (problem, hint) pair for each unknown or invalid option."""
+        return super().check(alias, options) + _wrong_choice(alias, options)
+
+    def _unhandled(self, message: Message, reason: str) -> Receipt:
+        """Return the receipt for a message that no consumer handles."""
+        if self._confirms_unhandled:
+            return Receipt(message.id, Outcome.CONFIRMED)
+        reason += f", or set OUTBOX['PUBLISHERS'][{self.alias!r}]['WITHOUT_CONSUMER'] to 'confirm'"
+        return Receipt(message.id, Outcome.REJECTED, reason, Cause.UNHANDLED, is_unroutable=True)
+
+
+def _wrong_choice(alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
+    if options.get("WITHOUT_CONSUMER", "reject") in ("reject", "confirm"):
+        return []
+    problem = f"OUTBOX['PUBLISHERS'][{alias!r}]['WITHOUT_CONSUMER'] must be 'reject' or 'confirm'."
+    hint = (
+        "With 'reject', a message without a matching consumer stays in the outbox. With"
+        " 'confirm', it is marked as published."
+    )
+    return [(problem, hint)]
 
 
 # Receipts for a publisher that raised an unexpected exception.

@@ -6,12 +6,11 @@ these deliveries.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from typing import Any, ClassVar
+from collections.abc import Iterable, Sequence
+from typing import ClassVar
 
 from django.db import Error as DatabaseError
 
-from django_outbox.causes import Cause
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
 from django_outbox.deliveries.vendors import store_for
@@ -20,15 +19,12 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.messages.routing import subscribes
 from django_outbox.models import DestinationKind, OutboxMessage
-from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.publishers.base import ConsumersPublisher, Outcome, Receipt
 
 __all__ = ["DatabasePublisher"]
 
-_OPTION = "WITHOUT_CONSUMER"
-_CHOICES = ("reject", "confirm")
 
-
-class DatabasePublisher(InProcessPublisher):
+class DatabasePublisher(ConsumersPublisher):
     """A publisher that writes one delivery row for each consumer of a message, instead of using a
     broker.
 
@@ -39,15 +35,8 @@ class DatabasePublisher(InProcessPublisher):
     after ``OUTBOX["UNROUTABLE_TIMEOUT"]``. The option ``{"WITHOUT_CONSUMER": "confirm"}`` drops them instead.
     """
 
-    option_names = (_OPTION,)
     creates_deliveries: ClassVar[bool] = True
     """Tells the relay to hand over a whole batch in one call, and to keep the messages in the outbox."""
-
-    def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
-        super().__init__(alias, options)
-        self._choice = options.get(_OPTION, "reject")
-        if self._choice not in _CHOICES:
-            raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Create the deliveries of all messages, and return a receipt per message.
@@ -69,22 +58,11 @@ class DatabasePublisher(InProcessPublisher):
         """Return the ids of the consumers that would get the message if it were published now."""
         return _subscribed(store_for(using).destinations(DestinationKind.CONSUMER), message.topic)
 
-    @classmethod
-    def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Validate the options, and return a ``(problem, hint)`` pair for each error."""
-        problems = super().check(alias, options)
-        if options.get(_OPTION, "reject") not in _CHOICES:
-            problems.append(_wrong_choice(alias))
-        return problems
-
     def _receipt(self, message: Message, has_consumers: bool) -> Receipt:
-        if has_consumers or self._choice == "confirm":
+        if has_consumers:
             return Receipt(message.id, Outcome.CONFIRMED)
-        reason = (
-            "no stored consumer handles the topic: declare one in consumers.py and run migrate,"
-            f" or set OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'"
-        )
-        return Receipt(message.id, Outcome.REJECTED, reason, Cause.UNHANDLED, is_unroutable=True)
+        reason = "no stored consumer handles the topic: declare one in consumers.py and run migrate"
+        return self._unhandled(message, reason)
 
 
 def _subscribed(stored: Iterable[tuple[int, Iterable[str]]], topic: str) -> list[int]:
@@ -106,10 +84,3 @@ def _reason(error: Exception) -> str:
     if is_unmigrated(error):
         return "the tables for deliveries do not exist: run migrate"
     return f"the deliveries could not be written ({class_name(error.__cause__ or error)})"
-
-
-def _wrong_choice(alias: str) -> tuple[str, str]:
-    return (
-        f"OUTBOX['PUBLISHERS'][{alias!r}][{_OPTION!r}] must be 'reject' or 'confirm'.",
-        "'reject' keeps a message that no consumer handles, and 'confirm' drops it.",
-    )

@@ -26,10 +26,8 @@ from django_outbox.history.recorder import count_attempt
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS
-from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
+from django_outbox.publishers.base import ConsumersPublisher, Outcome, Receipt
 
-_OPTION = "WITHOUT_CONSUMER"
-_CHOICES = ("reject", "confirm")
 #: If a consumer takes at least this many seconds to fail because a service is down, it is assumed
 #: to have waited for a timeout.
 SLOW_OUTAGE = 1.0
@@ -39,7 +37,7 @@ SLOW_OUTAGE = 1.0
 _PAUSE_FACTOR, _LONGEST_PAUSE = 5, 300.0
 
 
-class LocalPublisher(InProcessPublisher):
+class LocalPublisher(ConsumersPublisher):
     """Calls every consumer of a message's topic, and confirms the message if all of them succeed.
 
     Consumers run in the relay's own thread, because they use its database connection and SQLite
@@ -53,8 +51,6 @@ class LocalPublisher(InProcessPublisher):
     are postponed.
     """
 
-    option_names = (_OPTION,)
-
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         super().__init__(alias, options)
         self._slow_outages: dict[tuple[str, str], tuple[Failed, float]] = {}
@@ -63,9 +59,6 @@ class LocalPublisher(InProcessPublisher):
         Each is stored with the monotonic time until which the consumer is not called for that
         topic.
         """
-        self._choice = options.get(_OPTION, "reject")
-        if self._choice not in _CHOICES:
-            raise ImproperlyConfiguredOutbox(" ".join(_wrong_choice(alias)))
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
         """Call the consumers of each message one after another, and return a receipt per message.
@@ -73,14 +66,6 @@ class LocalPublisher(InProcessPublisher):
         If one consumer fails, the others are still called.
         """
         return [self._receipt(message) for message in messages]
-
-    @classmethod
-    def check(cls, alias: str, options: Mapping[str, Any]) -> list[tuple[str, str]]:
-        """Return a ``(problem, hint)`` pair for each unknown option and for a bad ``WITHOUT_CONSUMER``."""
-        problems = super().check(alias, options)
-        if options.get(_OPTION, "reject") not in _CHOICES:
-            problems.append(_wrong_choice(alias))
-        return problems
 
     def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
         """Return the relay's retry policy ``default``, with a Django task's own options applied."""
@@ -103,7 +88,8 @@ class LocalPublisher(InProcessPublisher):
         except ImproperlyConfiguredOutbox as error:
             return Receipt(message.id, Outcome.REJECTED, str(error), is_unroutable=True)
         if not consumers:
-            return self._without_consumers(message)
+            reason = "no consumer of this process handles the topic: declare one in consumers.py"
+            return self._unhandled(message, reason)
         # Call every consumer even if one fails. On a retry, those that succeeded skip the message.
         received = message.identified()
         results = [(consumer.name, self._attempt(consumer, received)) for consumer in consumers]
@@ -159,18 +145,6 @@ class LocalPublisher(InProcessPublisher):
             self._slow_outages.pop(key, None)
         return result
 
-    def _without_consumers(self, message: Message) -> Receipt:
-        if self._choice == "confirm":
-            return Receipt(message.id, Outcome.CONFIRMED)
-        return Receipt(
-            message.id,
-            Outcome.REJECTED,
-            "no consumer of this process handles the topic: declare one in consumers.py, or set"
-            f" OUTBOX['PUBLISHERS'][{self.alias!r}][{_OPTION!r}] to 'confirm'",
-            Cause.UNHANDLED,
-            is_unroutable=True,
-        )
-
 
 #: If consumers fail in different ways, the receipt gets the outcome that is last in this list.
 _PRECEDENCE = [Outcome.REJECTED, Outcome.FAILED, Outcome.POSTPONED]
@@ -184,16 +158,6 @@ def _is_outbox_down() -> bool:
     database = database_for(outbox_alias())
     # A connection that broke has been closed by now.
     return database.connection.connection is None and not database_answers(database.alias)
-
-
-def _wrong_choice(alias: str) -> tuple[str, str]:
-    return (
-        f"OUTBOX['PUBLISHERS'][{alias!r}][{_OPTION!r}] must be 'reject' or 'confirm'.",
-        (
-            "With 'reject', a message without a matching consumer stays in the outbox. With"
-            " 'confirm', it is marked as published."
-        ),
-    )
 
 
 def _outcome(failure: Failure) -> Outcome:
