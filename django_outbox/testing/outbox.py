@@ -10,7 +10,7 @@ from __future__ import annotations
 import pprint
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import replace
+from dataclasses import dataclass, field, replace
 from datetime import UTC, datetime, timedelta
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, ClassVar
@@ -533,55 +533,47 @@ def _rolled_back(messages: Sequence[Message], publisher: Publisher) -> Iterator[
         yield
 
 
+@dataclass(eq=False)
 class _Recorder(InProcessPublisher):
     """A publisher wrapper that simulates delivery problems and records each message's outcome."""
 
-    def __init__(
-        self,
-        publisher: Publisher,
-        *,
-        twice: bool,
-        late: timedelta,
-        out_of_order: bool,
-        failing_first: bool,
-    ) -> None:
-        self._publisher = publisher
-        self.creates_deliveries = creates_deliveries(publisher)
-        self._twice, self._late = twice, late
-        self._out_of_order, self._failing_first = out_of_order, failing_first
+    publisher: Publisher
+    twice: bool = False
+    late: timedelta = timedelta(0)
+    out_of_order: bool = False
+    failing_first: bool = False
+    failures: list[str] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        self.creates_deliveries = creates_deliveries(self.publisher)
         self._held: list[Message] = []
         self.published: list[Message] = []
-        self.failures: list[str] = []
 
     def beside(self, publisher: Publisher) -> _Recorder:
         """Return a ``_Recorder`` for another publisher, which shares this one's list of failures.
 
         The new recorder simulates no delivery problems.
         """
-        other = _Recorder(
-            publisher, twice=False, late=timedelta(0), out_of_order=False, failing_first=False
-        )
-        other.failures = self.failures
-        return other
+        return _Recorder(publisher, failures=self.failures)
 
     def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
         """Return a task's own number of attempts, with delays that never pass during a test."""
-        own = own_retry_policies(self._publisher, [message], default).get(message.id, default)
+        own = own_retry_policies(self.publisher, [message], default).get(message.id, default)
         return replace(default, max_attempts=own.max_attempts)
 
     def probe(self) -> str:
-        return self._publisher.probe()
+        return self.publisher.probe()
 
     def close(self) -> None:
-        self._publisher.close()
+        self.publisher.close()
 
     def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        if self._late:
+        if self.late:
             messages = [
-                replace(each, created_at=each.created_at and each.created_at - self._late)
+                replace(each, created_at=each.created_at and each.created_at - self.late)
                 for each in messages
             ]
-        if self._out_of_order:
+        if self.out_of_order:
             # Confirm the messages now and deliver them later, because the relay sends an
             # aggregate's next message only after the previous one is confirmed.
             self._held += messages
@@ -596,12 +588,12 @@ class _Recorder(InProcessPublisher):
         return bool(held)
 
     def _deliver(self, messages: Sequence[Message]) -> list[Receipt]:
-        if self._failing_first:
-            with _rolled_back(messages, self._publisher):
-                self._publisher.publish(messages)
-        if self._twice:
-            self._publisher.publish(messages)
-        receipts = self._publisher.publish(messages)
+        if self.failing_first:
+            with _rolled_back(messages, self.publisher):
+                self.publisher.publish(messages)
+        if self.twice:
+            self.publisher.publish(messages)
+        receipts = self.publisher.publish(messages)
         by_id: dict[UUID, Message] = {message.id: message for message in messages}
         for receipt in receipts:
             message = by_id[receipt.message_id]
