@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 
 import django_outbox
-from django_outbox import checks
+from django_outbox import admin, checks
 from tests.support.children import python_path
 
 PACKAGE = Path(django_outbox.__file__).parent
@@ -181,6 +181,8 @@ def test_every_function_that_is_imported_on_use_exists() -> None:
     ]
     paths = [call.args[0].value for call in calls if isinstance(call.args[0], ast.Constant)]
     paths += [path for each in vars(checks).values() if isinstance(each, tuple) for path in each]
+    admins = [each for each in vars(admin).values() if hasattr(each, "extra_pages")]
+    paths += [f"admin.{view}" for each in admins for _, view, _ in each.extra_pages]
     assert len(paths) > 50
     for path in paths:
         assert callable(pkgutil.resolve_name(f"django_outbox.{path}")), path

@@ -24,6 +24,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.startup.lazy import on_use
 
 Row = TypeVar("Row", bound=Model)
 
@@ -87,6 +88,10 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
     actions: tuple[str, ...] = ()
     #: Whether ``get_queryset()`` leaves out the rows of other tenants.
     filters_by_tenant = False
+    #: The admin's own pages: the route, the view's path below this package, and the URL's name.
+    extra_pages: tuple[tuple[str, str, str], ...] = ()
+    #: Whether the admin also has Django's list and detail pages.
+    has_default_pages = True
 
     def get_fieldsets(self, request: HttpRequest, obj: Row | None = None) -> Any:
         """Return the groups of fields on a row's page."""
@@ -102,6 +107,14 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         """Return the change list class that cannot be sorted by other columns."""
         return IndexedList
+
+    def get_urls(self) -> list[URLPattern]:
+        """Return the URLs of ``extra_pages``, whose views are imported on first use, and then Django's."""
+        own = [
+            self.extra_path(route, on_use(f"admin.{view}"), name)
+            for route, view, name in self.extra_pages
+        ]
+        return own + super().get_urls() if self.has_default_pages else own
 
     def extra_path(self, route: str, view: Callable[..., HttpResponse], name: str) -> URLPattern:
         """Return the URL pattern for an additional admin page that requires the view permission.

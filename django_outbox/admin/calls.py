@@ -5,7 +5,7 @@ If the outcome of a call is unknown, an operator can record whether the call too
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
 
 from django.contrib import admin
 from django.db.models import QuerySet
@@ -18,9 +18,6 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.admin.inbox import ByMessageId
 from django_outbox.models import CallState, ExternalCall, ExternalCallQuerySet
 from django_outbox.startup.lazy import on_use
-
-if TYPE_CHECKING:
-    from django.urls import URLPattern
 
 
 class CallStateFilter(admin.SimpleListFilter):
@@ -72,6 +69,7 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     readonly_fields = ("message", "idempotency_key")
     actions = ("resolve_selected",)
     change_form_template = "admin/django_outbox/externalcall/call.html"
+    extra_pages = (("resolve/", "call_resolution.resolve_page", "resolve"),)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[ExternalCall]:
         """Return the external calls without loading their stored outcomes."""
@@ -80,13 +78,6 @@ class ExternalCallAdmin(ByMessageId[ExternalCall]):
     def get_ordering(self, request: HttpRequest) -> tuple[str, ...]:
         """Order by last update, newest first, or by descending id if the state filter is "all"."""
         return ("-id",) if request.GET.get("state") == "all" else ("-updated_at",)
-
-    def get_urls(self) -> list[URLPattern]:
-        """Return Django's URL patterns, preceded by the one for the page that resolves calls."""
-        return [
-            self.extra_path("resolve/", on_use("admin.call_resolution.resolve_page"), "resolve"),
-            *super().get_urls(),
-        ]
 
     def change_view(
         self,

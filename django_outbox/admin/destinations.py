@@ -4,7 +4,7 @@ to which deliveries belong.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlencode
 
 from django.contrib import admin
@@ -17,10 +17,6 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import ReadOnlyAdmin
 from django_outbox.models import Destination
-from django_outbox.startup.lazy import on_use
-
-if TYPE_CHECKING:
-    from django.urls import URLPattern
 
 
 class DestinationAdmin(ReadOnlyAdmin[Destination]):
@@ -33,23 +29,13 @@ class DestinationAdmin(ReadOnlyAdmin[Destination]):
     ordering = ("kind", "name")
     fields = ("name", "kind", "topics", "dead_letters", "in_the_code", "created_at")
     readonly_fields = ("topics", "dead_letters", "dead_count", "in_the_code", "is_declared")
+    extra_pages = (("<int:pk>/remove/", "destination_removal.removal_page", "remove"),)
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Destination]:
         """Return the consumers and publishers. Other kinds, such as webhooks, have their own pages."""
         from django_outbox.operations.messages.deliveries import operable_destinations
 
         return operable_destinations()
-
-    def get_urls(self) -> list[URLPattern]:
-        """Return Django's URL patterns, preceded by the one for the page that removes a destination
-        or its obsolete topic patterns.
-        """
-        return [
-            self.extra_path(
-                "<int:pk>/remove/", on_use("admin.destination_removal.removal_page"), "remove"
-            ),
-            *super().get_urls(),
-        ]
 
     def get_list_display(self, request: HttpRequest) -> Any:
         """Return the list's columns, without the link to the removal if the user may not remove."""

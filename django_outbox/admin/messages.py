@@ -29,7 +29,6 @@ from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
     from django.contrib.admin.views.main import ChangeList
-    from django.urls import URLPattern
 
     from django_outbox.admin.actions import MessageAction
 
@@ -50,6 +49,22 @@ class OutboxMessageAdmin(MessagesAdmin):
     list_per_page = 100
     list_max_show_all = 0
     actions = ("requeue_selected", "discard_selected", "replay_selected")
+    extra_pages = (
+        ("dashboard/", "dashboard.page", "dashboard"),
+        ("dashboard/panel/", "dashboard.panel", "panel"),
+        ("dead-letters/", "dead_letters.page", "dead_letters"),
+        ("consumers/", "consumers.list_page", "consumers"),
+        ("running-times/", "running_times.page", "running_times"),
+        ("consumers/<slug:kind>/", "consumers.page", "consumer"),
+        ("deliveries/<slug:name>/", "delivery_actions.action_page", "deliveries"),
+        ("selected/<slug:name>/", "consumer_pauses.selected_page", "selected"),
+        ("stop/<int:pk>/", "stopping.page", "stop"),
+        ("id/<uuid:key>/", "search.by_id", "by_id"),
+        ("search/", "search.search_page", "search"),
+        ("act/<slug:name>/", "actions.action_page", "act"),
+        ("progress/<uuid:key>/", "progress.progress_page", "progress"),
+        ("<int:pk>/reveal/", "message_page.reveal", "reveal"),
+    )
 
     class Media:
         js = ["django_outbox/dashboard.js"]
@@ -101,34 +116,6 @@ class OutboxMessageAdmin(MessagesAdmin):
             self, request, object_id, extra_context or {}
         )
         return page
-
-    def get_urls(self) -> list[URLPattern]:
-        """Return Django's URL patterns, preceded by those of the outbox's additional pages."""
-        return [
-            self.extra_path("dashboard/", on_use("admin.dashboard.page"), "dashboard"),
-            self.extra_path("dashboard/panel/", on_use("admin.dashboard.panel"), "panel"),
-            self.extra_path("dead-letters/", on_use("admin.dead_letters.page"), "dead_letters"),
-            self.extra_path("consumers/", on_use("admin.consumers.list_page"), "consumers"),
-            self.extra_path("running-times/", on_use("admin.running_times.page"), "running_times"),
-            self.extra_path("consumers/<slug:kind>/", on_use("admin.consumers.page"), "consumer"),
-            self.extra_path(
-                "deliveries/<slug:name>/",
-                on_use("admin.delivery_actions.action_page"),
-                "deliveries",
-            ),
-            self.extra_path(
-                "selected/<slug:name>/", on_use("admin.consumer_pauses.selected_page"), "selected"
-            ),
-            self.extra_path("stop/<int:pk>/", on_use("admin.stopping.page"), "stop"),
-            self.extra_path("id/<uuid:key>/", on_use("admin.search.by_id"), "by_id"),
-            self.extra_path("search/", on_use("admin.search.search_page"), "search"),
-            self.extra_path("act/<slug:name>/", on_use("admin.actions.action_page"), "act"),
-            self.extra_path(
-                "progress/<uuid:key>/", on_use("admin.progress.progress_page"), "progress"
-            ),
-            self.extra_path("<int:pk>/reveal/", on_use("admin.message_page.reveal"), "reveal"),
-            *super().get_urls(),
-        ]
 
     # Permissions.
 
