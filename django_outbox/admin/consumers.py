@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections import defaultdict
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from typing import Any, Final
 
 from django.contrib import messages
@@ -178,19 +178,9 @@ def _related(steps: list[Step], step: Step, reader: tuple[str, str]) -> list[Ste
     return found
 
 
-@dataclass(frozen=True, slots=True)
-class _StoredGroup:
-    """The recent failures of a consumer without deliveries that have the same fault."""
-
-    fault: Fault
-    rows: list[StoredFailure]
-    examples: list[tuple[StoredFailure, int | None]]
-    """The latest failures, each with the primary key of its message if that is in this outbox."""
-
-
 def _stored_failures(
     admin: MessagesAdmin, request: HttpRequest, consumers: list[str], step: Step
-) -> list[_StoredGroup]:
+) -> list[dict[str, Any]]:
     """Group the latest failures of these consumers, or of the task that ``step`` stands for."""
     alias = alias_for(ProcessedMessage)
     if confined_tenant(StoredFailure) is not None or not has_table(StoredFailure, alias):
@@ -206,4 +196,7 @@ def _stored_failures(
         if step.kind != TASK or task_of(topic) == step.name:
             groups[Fault(each.exception or each.reason, each.location)].append((each, pk))
     largest = sorted(groups.items(), key=lambda each: -len(each[1]))[:_GROUPS]
-    return [_StoredGroup(fault, [row for row, _ in own], own[:_EXAMPLES]) for fault, own in largest]
+    return [
+        {"fault": fault, "rows": [row for row, _ in own], "examples": own[:_EXAMPLES]}
+        for fault, own in largest
+    ]

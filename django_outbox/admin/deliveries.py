@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from datetime import datetime, timedelta
 from typing import Any, Final
 
 from django.db.models import Exists, OuterRef, QuerySet
@@ -124,19 +123,6 @@ def blockers(links: Links, deliveries: Sequence[Delivery]) -> dict[int, Blocker]
 
 
 @dataclass(frozen=True, slots=True)
-class _Line:
-    """One row of a list."""
-
-    delivery: Delivery
-    title: str
-    url: str
-    at: datetime | None
-    fault: Fault
-    blocker: Blocker | None
-    running_time: timedelta | None
-
-
-@dataclass(frozen=True, slots=True)
 class _Group:
     """The deliveries in one state that have failed in the same way."""
 
@@ -195,15 +181,15 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "time_heading": heading,
         "is_timed": state == "handled" and step.kind != DestinationKind.PUBLISHER,
         "lines": [
-            _Line(
-                each,
-                task_of(each.topic) or each.topic,
-                links.message(each.message_id),
-                getattr(each, column),
-                fault,
-                blocking.get(each.pk),
-                running_time(each),
-            )
+            {
+                "delivery": each,
+                "title": task_of(each.topic) or each.topic,
+                "url": links.message(each.message_id),
+                "at": getattr(each, column),
+                "fault": fault,
+                "blocker": blocking.get(each.pk),
+                "running_time": running_time(each),
+            }
             for each, fault in found
         ],
         "previous_page": number - 1,

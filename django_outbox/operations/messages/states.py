@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from typing import cast
 
 from django.db.models import BooleanField, Case, Count, Q, TextChoices, When
@@ -14,6 +13,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
+from django_outbox.operations.monitoring import figures
 
 
 class MessageState(TextChoices):
@@ -118,16 +118,7 @@ def is_postponed(message: OutboxMessage) -> bool:
 COUNTED_AMONG = 100_000
 
 
-@dataclass(frozen=True, slots=True)
-class Successors:
-    """The number of pending messages that follow a given message in its aggregate."""
-
-    number: int
-    is_capped: bool
-    """Whether only some pending messages were inspected, so that ``number`` is a lower bound."""
-
-
-def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Successors | None:
+def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> figures.Count | None:
     """Count the pending ``messages`` that follow ``message`` in its aggregate.
 
     Return None if the message has no aggregate.
@@ -140,7 +131,7 @@ def waiting_behind(message: OutboxMessage, messages: OutboxMessageQuerySet) -> S
         aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id, id__gt=message.pk
     )
     found = first.aggregate(number=Count("pk", filter=later), among=Count("pk"))
-    return Successors(found["number"], found["among"] > COUNTED_AMONG)
+    return figures.Count(found["number"], found["among"] > COUNTED_AMONG)
 
 
 def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> OutboxMessage | None:

@@ -98,7 +98,7 @@ def of_ledger(state, **more):
 
 
 def listed(page):
-    return {line.delivery.message_id for line in page.context["lines"]}
+    return {line["delivery"].message_id for line in page.context["lines"]}
 
 
 def ids(*messages):
@@ -377,7 +377,7 @@ def test_a_task_has_its_own_name_and_failures(browse, tasks):
     page = client.get(step.url)
     assert {str(each) for each in listed(page)} == {each.id for each in failed}
     assert page.context["groups"][0].fault.error == "ZeroDivisionError"
-    message = client.get(page.context["lines"][0].url, follow=True)
+    message = client.get(page.context["lines"][0]["url"], follow=True)
     assert f'href="{step.url}">{render.module_path}<' in message.text
     assert resize.module_path in [each.name for each in client.get(CONSUMERS).context["steps"]]
 
@@ -450,7 +450,7 @@ def test_a_consumer_without_deliveries_has_a_page_with_its_failures(browse, outb
     (message,) = publish(1)
     page = browse("view").get(LEDGER)
     (group,) = page.context["stored"]
-    assert group.fault.error == "KeyError"
+    assert group["fault"].error == "KeyError"
     assert f'href="{LIST}{message.pk}/change/"' in page.text
 
 
