@@ -128,11 +128,7 @@ class DeadDeliveries:
         """Return the dead deliveries in this queue that match the selection's filters."""
         dead = Delivery.objects.using(self.alias).dead()
         rows = dead.filter(destination_id=self.destinations[queue])
-        return rows.filter(
-            selection.dead_letter_filter(
-                self.alias, error="last_error", cause="last_cause", dead_at="finished_at"
-            )
-        )
+        return rows.filter(selection.common_filter(self.alias, time="finished_at"))
 
 
 def queue_of(destination: Destination) -> str:

@@ -159,9 +159,7 @@ class DeadLetterTable:
         ``dead``.
         """
         rows = StoredDeadLetter.objects.using(self.alias).filter(
-            selection.dead_letter_filter(
-                self.alias, error="reason", cause="cause", dead_at="dead_at"
-            ),
+            selection.common_filter(self.alias, time="dead_at", error="reason", cause="cause"),
             status=DeadLetterStatus.DEAD,
             queue=self._keys[queue],
         )

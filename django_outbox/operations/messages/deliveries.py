@@ -100,9 +100,7 @@ class SelectedDeliveries:
         own = Selection(
             topics=selection.topics, error=selection.error, message_ids=selection.message_ids
         )
-        found: Q = own.dead_letter_filter(
-            alias, error="last_error", cause="last_cause", dead_at="finished_at"
-        )
+        found: Q = own.common_filter(alias, time="finished_at")
         of_message = replace(selection, statuses=frozenset(), topics=(), error="", message_ids=())
         if of_message != Selection():
             found &= Q(Exists(of_message.messages().filter(message_id=OuterRef("message_id"))))

@@ -5,8 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
-from functools import reduce
-from operator import or_
 from typing import TYPE_CHECKING, Any
 from uuid import UUID
 
@@ -163,11 +161,12 @@ class Selection:
         after, before = rows_of_time(among.db, self.since, self.until)
         return run(replace(self, after=after, before=before or 0))
 
-    def dead_letter_filter(self, using: str, *, error: str, cause: str, dead_at: str) -> Q:
-        """Return the condition that selects dead letters in a table of the database ``using``.
+    def common_filter(
+        self, using: str, *, time: str, error: str = "last_error", cause: str = "last_cause"
+    ) -> Q:
+        """Return the filters that messages, deliveries and stored dead letters have in common.
 
-        The other arguments name the table's columns for the error text, the cause and the time at
-        which the message became dead.
+        The keywords name the columns that hold the time for ``since`` and ``until``, the error and its cause.
         """
         found = Q()
         for pattern in self.topics:
@@ -179,9 +178,9 @@ class Selection:
         if self.message_ids:
             found &= Q(message_id__in=self.message_ids)
         if self.since is not None:
-            found &= Q((f"{dead_at}__gte", as_parameter(self.since, connections[using])))
+            found &= Q((f"{time}__gte", as_parameter(self.since, connections[using])))
         if self.until is not None:
-            found &= Q((f"{dead_at}__lt", as_parameter(self.until, connections[using])))
+            found &= Q((f"{time}__lt", as_parameter(self.until, connections[using])))
         return found
 
     def selects(self, letter: DeadLetter) -> bool:
@@ -269,17 +268,7 @@ class Selection:
 
     def _conditions(self) -> Iterator[Q]:
         """Yield a condition for each filter. Raise ``ValueError`` if a topic pattern is invalid."""
-        if self.topics:
-            yield reduce(or_, (Q(topic__regex=pattern_regex(pattern)) for pattern in self.topics))
-        if self.error:
-            yield Q(last_error__icontains=self.error)
-        connection = connections[outbox_alias()]
-        if self.since is not None:
-            yield Q(created_at__gte=as_parameter(self.since, connection))
-        if self.until is not None:
-            yield Q(created_at__lt=as_parameter(self.until, connection))
-        if self.message_ids:
-            yield Q(message_id__in=self.message_ids)
+        yield self.common_filter(outbox_alias(), time="created_at")
         if self.index_tags:
             from django_outbox.operations.personal_data.index_tags import has_one_of
 
