@@ -136,16 +136,9 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "This code does not declare the consumer. Start a worker with the code that does, or"
                 " remove the consumer with manage.py outbox_consumers --remove."
             )
-        yield Diagnosis(
-            "no_consumer",
-            level,
-            row.name,
-            summary % {"name": row.name, "number": waiting},
-            advice,
-            _processes(),
-            fate(last) if last else "",
-            **_place(row, _waiting_state(row, stats)),
-        )
+        summary %= {"name": row.name, "number": waiting}
+        state, details = _waiting_state(row, stats), fate(last) if last else ""
+        yield _problem("no_consumer", level, row, summary, advice, state, details)
 
 
 def _is_for_celery(row: FlowRow) -> bool:
@@ -163,6 +156,14 @@ def _waiting_state(row: FlowRow, stats: Stats) -> str:
     tallies = stats.tallies.get((row.kind, row.name))
     states = ("due", "blocked", "retrying") if tallies else ()
     return next((each for each in states if tallies and tallies[each].count.number), "due")
+
+
+def _problem(
+    code: str, level: Level, row: FlowRow, summary: str, advice: str, state: str, details: str = ""
+) -> Diagnosis:
+    """Return a diagnosis that links to the row's processes, and to its deliveries in ``state``."""
+    place = _place(row, state)
+    return Diagnosis(code, level, row.name, summary, advice, _processes(), details, **place)
 
 
 def _place(row: FlowRow, state: str) -> dict[str, Any]:
@@ -231,9 +232,8 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         else:
             continue
         reported |= {f"queue {row.queue}", row.name} if row.kind == CONSUMER else set()
-        place = _place(row, "retrying" if row.retrying and row.retrying.number else "dead")
-        advice = advice_for(row.cause)
-        yield Diagnosis(code, level, row.name, summary, advice, _processes(), row.error, **place)
+        state = "retrying" if row.retrying and row.retrying.number else "dead"
+        yield _problem(code, level, row, summary, advice_for(row.cause), state, row.error)
 
 
 def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -250,15 +250,9 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " UNROUTABLE_TIMEOUT. If no code will handle them, run manage.py outbox_discard --consumer"
                 " %s --status pending with a filter such as --topic."
             )
-            yield Diagnosis(
-                "unknown_to_workers",
-                Level.WARNING,
-                row.name,
-                summary % {"name": row.name, "number": count},
-                advice % row.name,
-                _processes(),
-                **_place(row, "postponed"),
-            )
+            summary %= {"name": row.name, "number": count}
+            advice %= row.name
+            yield _problem("unknown_to_workers", Level.WARNING, row, summary, advice, "postponed")
 
 
 def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -276,14 +270,9 @@ def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " run manage.py outbox_discard --consumer publisher:%s --status pending with a filter"
                 " such as --topic."
             )
-            yield Diagnosis(
-                "retrying",
-                Level.WARNING,
-                row.name,
-                summary % {"name": row.name, "number": count},
-                advice % row.name,
-                _processes(),
-            )
+            summary %= {"name": row.name, "number": count}
+            advice %= row.name
+            yield _problem("retrying", Level.WARNING, row, summary, advice, "retrying")
 
 
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -99,53 +99,34 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
     """Return the schedule's most urgent problem. ``is_new`` says that this process has just started."""
     if seen.paused_at is not None:
         return pause_of(seen)
-    if seen.next_run is None:
-        return Diagnosis(
-            "schedule_not_started",
-            Level.INFO if is_new else Level.WARNING,
-            seen.name,
-            _("No relay has started the schedule '%s'.") % seen.name,
-            _("Start a relay with this version of the code."),
-            _button(),
-        )
     is_overdue = seen.overdue is not None and seen.overdue > limits.age
-    if seen.error:
-        return Diagnosis(
-            "schedule_failing",
-            Level.ERROR if is_overdue else Level.WARNING,
-            seen.name,
-            _("The schedule '%s' cannot be enqueued.") % seen.name,
-            _("Fix the error. The relays keep trying, and will enqueue the latest occurrence."),
-            _button(),
-            seen.error,
-        )
-    if seen.overdue is not None and is_overdue:
+    if seen.next_run is None:
+        code, level = "schedule_not_started", Level.INFO if is_new else Level.WARNING
+        summary = _("No relay has started the schedule '%s'.") % seen.name
+        advice = _("Start a relay with this version of the code.")
+    elif seen.error:
+        code, level = "schedule_failing", Level.ERROR if is_overdue else Level.WARNING
+        summary = _("The schedule '%s' cannot be enqueued.") % seen.name
+        advice = _("Fix the error. The relays keep trying, and will enqueue the latest occurrence.")
+    elif seen.overdue is not None and is_overdue:
+        code, level = "schedule_overdue", Level.ERROR
         words = {"name": seen.name, "time": in_words(seen.overdue)}
-        return Diagnosis(
-            "schedule_overdue",
-            Level.ERROR,
-            seen.name,
-            _("The schedule '%(name)s' is overdue by %(time)s.") % words,
-            _(
-                "Start a relay with this version of the code. If one is running, read its log, and"
-                " check that no function that builds a scheduled event hangs."
-            ),
-            _button(),
+        summary = _("The schedule '%(name)s' is overdue by %(time)s.") % words
+        advice = _(
+            "Start a relay with this version of the code. If one is running, read its log, and"
+            " check that no function that builds a scheduled event hangs."
         )
-    if seen.unfinished_since is not None and now - seen.unfinished_since > limits.age:
+    elif seen.unfinished_since is not None and now - seen.unfinished_since > limits.age:
+        code, level = "schedule_skipping", Level.WARNING
         words = {"name": seen.name, "time": in_words(now - seen.unfinished_since)}
-        return Diagnosis(
-            "schedule_skipping",
-            Level.WARNING,
-            seen.name,
-            _("The schedule '%(name)s' was skipped, and last ran %(time)s ago.") % words,
-            _(
-                "Its previous run was unfinished. Check that a worker is running and that the run"
-                " does not keep failing. If its message was lost, run the schedule now."
-            ),
-            _button(),
+        summary = _("The schedule '%(name)s' was skipped, and last ran %(time)s ago.") % words
+        advice = _(
+            "Its previous run was unfinished. Check that a worker is running and that the run"
+            " does not keep failing. If its message was lost, run the schedule now."
         )
-    return None
+    else:
+        return None
+    return Diagnosis(code, level, seen.name, summary, advice, _button(), seen.error)
 
 
 def pause_of(seen: ScheduleSeen) -> Diagnosis:
