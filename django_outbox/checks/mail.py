@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import Any
 
-from django.apps import apps
 from django.conf import settings
 from django.core import checks
 
-from django_outbox.encryption.conf import DEFAULT, encryption_settings, settings_problems
+from django_outbox.encryption.conf import settings_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.mailers import real_backend
 from django_outbox.startup.parts import defined_mailers, outbox_mailers
@@ -40,16 +39,12 @@ def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
 
     This check runs only with ``--deploy``.
     """
+    from django_outbox.consumers.failures import has_keyring
+
     # The checks of the encryption app report invalid settings.
-    if outbox_mailers() and not settings_problems() and not _has_keyring():
+    if outbox_mailers() and not settings_problems() and not has_keyring():
         yield checks.Warning(
             "E-mail is stored in the outbox in plaintext, including links that reset a password.",
             hint="Add 'django_outbox.encryption' to INSTALLED_APPS and configure a keyring.",
             id="django_outbox.W142",
         )
-
-
-def _has_keyring() -> bool:
-    return (
-        apps.is_installed("django_outbox.encryption") and DEFAULT in encryption_settings().providers
-    )

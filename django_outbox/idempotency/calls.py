@@ -346,11 +346,7 @@ class _CallReservation:
     def _renew(self) -> None:
         """Renew the lease before the request is made. Raise ``CallInProgress`` if it was lost."""
         held = self._rows().filter(lease_token=self.token)
-        if not held.update(
-            lease_expires_at=DatabaseNow() + self.lease,
-            attempts=F("attempts") + 1,
-            updated_at=DatabaseNow(),
-        ):
+        if not held.update(**self._lease(attempts=F("attempts") + 1)):
             raise self._in_progress()
 
     def _mark_unknown(self, error: Exception) -> None:

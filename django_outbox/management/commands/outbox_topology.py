@@ -10,13 +10,13 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.management.arguments import outbox_errors_in_words
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import audited
 from django_outbox.operations.monitoring.subscriptions import record_bindings
 from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
-from django_outbox.publishers.broker import Broker, BrokerUnavailable, Finding, State
+from django_outbox.publishers.broker import Broker, Finding, State
 from django_outbox.publishers.registry import configured_brokers
 
 #: The words for the states that are not printed as their name in lower case.
@@ -49,16 +49,14 @@ class Command(OutboxCommand):
             " and report messages that would not reach a queue or a consumer.",
         )
 
+    @outbox_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        try:
-            if options["compare"]:
-                self._compare()
-            else:
-                with _recorded() as findings:
-                    for broker in configured_brokers():
-                        self._declare(broker, findings, dry_run=options["dry_run"])
-        except (BrokerUnavailable, ImproperlyConfiguredOutbox) as error:
-            raise CommandError(str(error)) from error
+        if options["compare"]:
+            self._compare()
+        else:
+            with _recorded() as findings:
+                for broker in configured_brokers():
+                    self._declare(broker, findings, dry_run=options["dry_run"])
 
     def _declare(self, broker: Broker, findings: list[Finding[object]], *, dry_run: bool) -> None:
         bad: list[State] = []

@@ -137,10 +137,6 @@ def _cohort(state: State, seconds: float, example: Example | None = None) -> Coh
     return Cohort(
         state=state,
         attempts=min(example.attempts, MANY_ATTEMPTS) if example else 0,
-        was_interrupted=False,
-        is_unknown=False,
-        is_blocking=False,
-        cause="",
         number=1,
         age=age,
         since_first_attempt=age,

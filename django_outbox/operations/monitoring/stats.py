@@ -223,35 +223,25 @@ def throughput(
     connection = connections[messages.db]
     rows = messages.published().order_by("-published_at")
     columns = ("created_at", "available_at", "attempts", "last_error", "kind", "published_at")
-    sample = [
-        (as_moment(published_at, connection), _wait(published_at, *times))
-        for *times, published_at in rows.values_list(*columns)[:SAMPLE]
-    ]
+    sample = list(rows.values_list(*columns, named=True)[:SAMPLE])
     if not sample:
         keeps_none = outbox_settings().retention.published == timedelta(0)
         return (None if keeps_none else 0.0), None
-    rate = _per_minute(rows, [published_at for published_at, _ in sample], now)
-    waits = sorted(max(wait, timedelta(0)) for _, wait in sample if wait is not None)
+    rate = _per_minute(rows, [as_moment(row.published_at, connection) for row in sample], now)
+    waits = sorted(max(wait, timedelta(0)) for wait in map(_wait, sample) if wait is not None)
     if not waits:
         return rate, None
     return rate, Latency(waits[(len(waits) - 1) // 2], waits[-(-len(waits) * 99 // 100) - 1])
 
 
-def _wait(
-    published_at: datetime,
-    created_at: datetime,
-    available_at: datetime,
-    attempts: int,
-    last_error: str,
-    kind: str,
-) -> timedelta | None:
+def _wait(row: Any) -> timedelta | None:
     """Return the latency of one message, or None if it was requeued or published by Debezium."""
-    if kind == Kind.DEBEZIUM:
+    if row.kind == Kind.DEBEZIUM:
         return None
-    if attempts > 1:  # after a failure its due time is another one
-        return published_at - created_at
-    # For a scheduled or replayed message, the time before it was due does not count as latency.
-    return None if last_error else published_at - available_at
+    # After a failure, the due time is another one. For a scheduled or replayed message, the time
+    # before it was due does not count as latency.
+    wait: timedelta = row.published_at - (row.created_at if row.attempts > 1 else row.available_at)
+    return wait if row.attempts > 1 or not row.last_error else None
 
 
 def _per_minute(

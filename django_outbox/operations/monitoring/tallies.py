@@ -103,13 +103,13 @@ class Cohort:
     state: State
     attempts: int
     """The number of attempts that each has used, up to ``MANY_ATTEMPTS``. A running attempt is included."""
-    was_interrupted: bool
+    was_interrupted: bool = False
     """Whether the last attempt that ended has no result, because its process died or lost the lease."""
-    is_unknown: bool
+    is_unknown: bool = False
     """Whether a worker or broker did not know what to do with them."""
-    is_blocking: bool
+    is_blocking: bool = False
     """Whether each has been attempted, and later deliveries of its aggregate wait for it."""
-    cause: str
+    cause: str = ""
     """The ``Cause`` of the last attempt that has a result."""
     number: int
     age: timedelta

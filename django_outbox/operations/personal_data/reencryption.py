@@ -22,6 +22,7 @@ from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.conf import INDEX, keyring
 from django_outbox.encryption.exceptions import EncryptionError, PlaintextFound, SubjectErased
 from django_outbox.encryption.jwe import (
@@ -103,11 +104,8 @@ class PayloadSource:
                 return
             for member in _own_members(row):
                 token = member.value[WRAPPER]
-                try:
-                    kid = member_kid(token)
-                except EncryptionError:
-                    continue  # It names no key, and the census counts it as damaged.
-                if tried[kid] < _CHUNK:
+                kid = _kid_of(member.value)  # Without one, the census counts the field as damaged.
+                if kid and tried[kid] < _CHUNK:
                     tried[kid] += 1
                     try:
                         place = member_place(token) or member.place(row.topic, row.message_id)
@@ -153,15 +151,13 @@ class PayloadSource:
             task.using, _candidates(task, unfinished), after or 0, task.limit, unfinished
         )
         outdated = [row.pk for row in batch if not _is_current(row, task)]
-        changed, raced, failures = 0, 0, list[UnchangedRow]()
-        if outdated and task.dry_run:
-            changed = len(outdated)
-        elif outdated:
-            changed, raced, failures = self._reencrypt(outdated, task)
         end = batch[-1].pk if batch and has_more else None
-        return Step(end, changed, raced, tuple(failures))
+        if task.dry_run or not outdated:
+            return Step(end, len(outdated))
+        changed, failures = self._reencrypt(outdated, task)
+        return Step(end, changed, len(outdated) - changed - len(failures), tuple(failures))
 
-    def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, int, list[UnchangedRow]]:
+    def _reencrypt(self, pks: list[int], task: Task) -> tuple[int, list[UnchangedRow]]:
         verify_for_writing(keyring(), task.using)
         database = database_for(task.using)
         # Skip rows that a relay has leased, and rows that another transaction has locked.
@@ -186,8 +182,7 @@ class PayloadSource:
                     update_rows(fields, changes, task.using)
             return len(sealed), failures
 
-        changed, failures = database.retrying(seal)
-        return changed, len(pks) - changed - len(failures), failures
+        return database.retrying(seal)
 
 
 def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
@@ -291,13 +286,11 @@ def _batch(
 
 def _unfinished(using: str) -> Q:
     """Return the condition for the messages that a relay or a consumer still has to read."""
-    if not database_for(using).connection.features.supports_expression_defaults:
-        return _PENDING_OR_DEAD  # MongoDB has no deliveries.
+    if not (uses_sql(database_for(using).connection) and has_table(Delivery, using)):
+        return _PENDING_OR_DEAD
     statuses = (DeliveryStatus.PENDING, DeliveryStatus.BLOCKED, DeliveryStatus.DEAD)
     deliveries = Delivery.objects.filter(message_id=OuterRef("message_id"), status__in=statuses)
-    return (
-        _PENDING_OR_DEAD | Q(Exists(deliveries)) if has_table(Delivery, using) else _PENDING_OR_DEAD
-    )
+    return _PENDING_OR_DEAD | Q(Exists(deliveries))
 
 
 def _may_be_sealed(column: str) -> Q:
