@@ -7,17 +7,16 @@ from django.contrib.admin import AdminSite
 
 from django_outbox.admin.audit_log import AuditEntryAdmin
 from django_outbox.admin.calls import ExternalCallAdmin
-from django_outbox.admin.consumer_processes import ConsumerProcessAdmin
 from django_outbox.admin.destinations import DestinationAdmin
 from django_outbox.admin.inbox import (
     AggregateCursorAdmin,
+    ConsumerProcessAdmin,
     ProcessedMessageAdmin,
     RelayProcessAdmin,
     StoredResponseAdmin,
 )
 from django_outbox.admin.messages import OutboxMessageAdmin
-from django_outbox.admin.pauses import PauseAdmin
-from django_outbox.admin.schedules import ScheduleAdmin
+from django_outbox.admin.pauses import PauseAdmin, ScheduleAdmin
 from django_outbox.models import (
     AggregateCursor,
     AuditEntry,

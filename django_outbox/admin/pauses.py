@@ -1,14 +1,22 @@
-"""The admin for pauses. Its pages are in ``pause_pages``."""
+"""The admins for pauses and schedules. Their pages are in ``pause_pages`` and ``schedule_pages``."""
 
 from __future__ import annotations
 
 from django.http import HttpRequest
 
-from django_outbox.admin.base import ReadOnlyAdmin
-from django_outbox.models import Pause
+from django_outbox.admin.base import ReadOnlyAdmin, Row
+from django_outbox.models import Pause, Schedule
 
 
-class PauseAdmin(ReadOnlyAdmin[Pause]):
+class _OperatedAdmin(ReadOnlyAdmin[Row]):
+    has_default_pages = False  # The list shows all fields, so there is no detail page.
+
+    def has_view_permission(self, request: HttpRequest, obj: Row | None = None) -> bool:
+        """Return whether the user has the model's permission to view or to operate."""
+        return self.may(request, "view") or self.may(request, "operate")
+
+
+class PauseAdmin(_OperatedAdmin[Pause]):
     """Lists the active pauses. Pausing and resuming need the permission ``operate_pause``."""
 
     extra_pages = (
@@ -16,8 +24,12 @@ class PauseAdmin(ReadOnlyAdmin[Pause]):
         ("new/", "pause_pages.pause_page", "new"),
         ("<int:pk>/resume/", "pause_pages.resume_page", "resume"),
     )
-    has_default_pages = False
 
-    def has_view_permission(self, request: HttpRequest, obj: Pause | None = None) -> bool:
-        """Return whether the user has the permission ``view_pause`` or ``operate_pause``."""
-        return self.may(request, "view") or self.may(request, "operate")
+
+class ScheduleAdmin(_OperatedAdmin[Schedule]):
+    """Lists the schedules. Running, pausing and resuming need the permission ``operate_schedule``."""
+
+    extra_pages = (
+        ("", "schedule_pages.list_page", "changelist"),
+        ("<str:name>/<str:action>/", "schedule_pages.action_page", "act"),
+    )

@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy, ngettext
 
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.pause_pages import OptionalReasonForm
-from django_outbox.admin.schedules import ScheduleAdmin
+from django_outbox.admin.pauses import ScheduleAdmin
 from django_outbox.databases import outbox_alias
 from django_outbox.operations.audit import Actor
 from django_outbox.operations.schedules.actions import ExtraRun, pause, resume, run_now

@@ -19,7 +19,6 @@ from django_outbox.operations.diagnoses import (
     deliveries,
     pauses,
     publishing,
-    retention,
     vacuum,
 )
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
@@ -60,7 +59,7 @@ CONDITIONS: tuple[Condition, ...] = (
     deliveries.retrying,
     publishing.blocked,
     vacuum.vacuum_blocked,
-    retention.not_pruned,
+    vacuum.not_pruned,
     pauses.paused,
 )
 #: What earlier failures have left behind. These come last in their level, even after the problems of other apps.

@@ -1,4 +1,4 @@
-"""Report what keeps PostgreSQL from removing the old row versions of finished messages."""
+"""Diagnose tables that grow, because old rows are not vacuumed or not pruned."""
 
 from __future__ import annotations
 
@@ -82,3 +82,17 @@ def _advice(holder: VacuumHolder, stats: Stats) -> str:
     if holder.is_active:
         return _("End the long query on the standby, or turn off its hot_standby_feedback.")
     return _("Start the standby that uses the slot, or drop the slot if the standby is gone.")
+
+
+def not_pruned(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report that rows have outlived their retention period by days."""
+    if stats.unpruned_for is not None:
+        summary = _("Old messages are not being pruned: the retention of the oldest ended %s ago.")
+        advice = _(
+            "The tables grow and keep personal data until then. Add --prune to outbox_relay or"
+            " outbox_consume, or run manage.py outbox_prune daily. If you already do, run it by hand to"
+            " see why it fails."
+        )
+        yield Diagnosis(
+            "not_pruned", Level.WARNING, "", summary % in_words(stats.unpruned_for), advice
+        )

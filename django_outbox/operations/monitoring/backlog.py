@@ -8,7 +8,7 @@ import threading
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import Future, wait
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from importlib.util import find_spec
 from typing import Any, Final
@@ -20,13 +20,14 @@ from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
+from django_outbox.operations.dead_letters.own_transports import dead_letter_queue_of
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
-from django_outbox.operations.monitoring.own_transports import OwnMonitor
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers, own_transports
+from django_outbox.transports import HasQueues, Measurable, Requeueable
 
 # Deliveries.
 
@@ -247,6 +248,34 @@ class _WithoutClient:
 
     def close(self) -> None:
         pass
+
+
+class OwnMonitor:
+    """A ``QueueMonitor`` for a publisher that names its queues."""
+
+    def __init__(self, alias: str, publisher: HasQueues) -> None:
+        self.transport: str = getattr(publisher, "transport", alias)
+        self._publisher = publisher
+        has_dead = isinstance(publisher, Requeueable)
+        self.queues = [
+            QueueDepth(name, dead_letter_queue_of(name) if has_dead else "")
+            for name in publisher.queue_names
+        ]
+
+    def read(self) -> Sequence[QueueDepth]:
+        """Return each queue's backlog. Its dead letters are added later, from the table."""
+        publisher = self._publisher
+        return [
+            replace(
+                each,
+                backlog=publisher.backlog(each.name) if isinstance(publisher, Measurable) else None,
+                dead=0 if each.dead_letter_queue else None,
+            )
+            for each in self.queues
+        ]
+
+    def close(self) -> None:
+        """Do nothing, because the publisher is shared, and is closed with the others."""
 
 
 def _kept(name: str, new: QueueMonitor) -> _Watched:
