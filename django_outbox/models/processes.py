@@ -43,11 +43,7 @@ class RelayProcessQuerySet(models.QuerySet["RelayProcess"]):
         It is true if the relay has sent a heartbeat in the last minute and has not stopped.
         """
         return self.annotate(
-            is_alive=models.Case(
-                models.When(_relay_is_alive(), then=True),
-                default=False,
-                output_field=models.BooleanField(),
-            )
+            is_alive=models.Case(models.When(_relay_is_alive(), then=True), default=False)
         )
 
     def without(self, feature: str) -> RelayProcessQuerySet:
@@ -109,9 +105,7 @@ class ConsumerProcessQuerySet(models.QuerySet["ConsumerProcess"]):
         alive = models.When(
             stopped_at=None, seen_at__gt=DatabaseNow() - CONSUMER_SILENCE, then=True
         )
-        return self.annotate(
-            is_alive=models.Case(alive, default=False, output_field=models.BooleanField())
-        )
+        return self.annotate(is_alive=models.Case(alive, default=False))
 
     def forgotten(self) -> ConsumerProcessQuerySet:
         """Return the processes that have sent no heartbeat for a day. Pruning deletes them."""
