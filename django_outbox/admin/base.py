@@ -6,13 +6,13 @@ from collections.abc import Callable
 from functools import update_wrapper
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
-from django.contrib import admin
+from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
 from django.contrib.admin.views.main import ORDER_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
 from django.db import router
 from django.db.models import Model, QuerySet
-from django.http import HttpRequest, HttpResponse
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
 from django.urls import path, reverse
 from django.utils.cache import add_never_cache_headers
@@ -160,6 +160,13 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
             add_never_cache_headers(response)
             response["Cache-Control"] = "no-store, private"
         return response
+
+    def redirect(
+        self, request: HttpRequest, text: str, to: str = "", level: int = messages.WARNING
+    ) -> HttpResponse:
+        """Redirect to the URL ``to``, or else to the list, and show ``text`` there."""
+        self.message_user(request, text, level)
+        return HttpResponseRedirect(to or self.list_address())
 
     def list_address(self, query: str = "") -> str:
         """Return the URL of the change list, followed by ``query``, which must include its ``?``."""

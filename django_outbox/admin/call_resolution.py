@@ -92,8 +92,7 @@ def resolve_page(
     calls = found[:MOST]
     if not calls:
         words = gettext("None of the selected calls has an unknown outcome.")
-        admin.message_user(request, words, messages.WARNING)
-        return HttpResponseRedirect(admin.list_address())
+        return admin.redirect(request, words)
     form = ResolveForm(request.POST if "confirmed" in request.POST else None)
     if len(calls) > 1:
         del form.fields["outcome"]  # each has its own

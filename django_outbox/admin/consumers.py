@@ -7,9 +7,8 @@ from collections import defaultdict
 from dataclasses import replace
 from typing import Any, Final
 
-from django.contrib import messages
 from django.core.paginator import Paginator
-from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -92,8 +91,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     same = [each for each in steps if (each.kind, each.name) == (kind, name) and kind in KINDS]
     if not same:
         text = _("There is no such consumer, task or queue. It may have been removed.")
-        admin.message_user(request, text, messages.WARNING)
-        return HttpResponseRedirect(links.page("consumers"))
+        return admin.redirect(request, text, links.page("consumers"))
     step = same[0]
     reader = (CONSUMER, TASK_CONSUMER) if kind == TASK else (kind, name)
     declared = next((it for it in all_consumers() if (CONSUMER, it.name) == (kind, name)), None)

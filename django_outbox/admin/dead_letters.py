@@ -14,10 +14,9 @@ from typing import Any
 from uuid import UUID, uuid4
 
 from django import forms
-from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest, PermissionDenied
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -307,10 +306,8 @@ def _apply(
     is_paged = "everything" in request.POST and "shown" not in request.POST
     takes_all = "shown_at" in request.POST and (is_paged or "whole_queue" in request.POST)
     if not form.is_valid() or not (chosen or takes_all):
-        admin.message_user(
-            request, _("Select at least one dead letter and enter a reason."), messages.WARNING
-        )
-        return HttpResponseRedirect(request.get_full_path())
+        text = _("Select at least one dead letter and enter a reason.")
+        return admin.redirect(request, text, request.get_full_path())
     selection = _as_counted(filters, request) if takes_all else _by_ids(chosen)
     is_everything = takes_all or "everything" in request.POST
     if name == "discard" and is_everything and "confirmed" not in request.POST:

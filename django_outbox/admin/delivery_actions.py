@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any, Final
 from uuid import uuid4
 
-from django.contrib import messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
 from django.db import connections
@@ -227,8 +226,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
     chosen = Chosen.read(posted, action)
     back = links.consumer(chosen.kind, chosen.name, chosen.state)
     if is_empty:
-        admin.message_user(request, _("Select at least one message."), messages.WARNING)
-        return HttpResponseRedirect(back)
+        return admin.redirect(request, _("Select at least one message."), back)
     rows = chosen.narrowed(visible(admin, request, chosen.source.rows())).filter(action.applies)
     if posted.get("from_page"):
         back = admin.page_address(row_id(posted["from_page"]))

@@ -7,7 +7,7 @@ from typing import Any
 
 from django import forms
 from django.contrib import messages
-from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
+from django.http import Http404, HttpRequest, HttpResponse
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
@@ -70,8 +70,7 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
             text = _("Not all deliveries have been deleted yet. Submit the form again.")
             site.message_user(request, text, messages.WARNING)
         else:
-            site.message_user(request, _("Removed."), messages.SUCCESS)
-            return HttpResponseRedirect(site.list_address())
+            return site.redirect(request, _("Removed."), level=messages.SUCCESS)
     context = {
         "title": _("Remove patterns") if stored.is_in_use else _("Remove"),
         "subtitle": queue_of(destination),

@@ -9,7 +9,6 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
-from django.contrib import messages
 from django.contrib.admin.utils import unquote
 from django.core.exceptions import PermissionDenied
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect
@@ -304,8 +303,7 @@ def detail_page(
         raise PermissionDenied
     message = _read_message(admin.get_queryset(request), unquote(object_id))
     if message is None:
-        admin.message_user(request, _("There is no such message."), messages.WARNING)
-        return HttpResponseRedirect(admin.list_address())
+        return admin.redirect(request, _("There is no such message."))
     return _message_page(admin, request, message, extra_context)
 
 

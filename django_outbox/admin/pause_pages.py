@@ -24,30 +24,28 @@ from django_outbox.operations.pauses.status import other_pauses, pause_warnings
 from django_outbox.operations.pauses.targets import queue_names
 
 _TEXT = {"class": "vTextField", "autocomplete": "off"}
-_REASON_HELP = gettext_lazy("Other operators see the reason. Do not include personal data.")
+
+
+def _reason_field(*, required: bool) -> forms.CharField:
+    return forms.CharField(
+        label=gettext_lazy("Reason"),
+        required=required,
+        max_length=TEXT_LENGTH,
+        help_text=gettext_lazy("Other operators see the reason. Do not include personal data."),
+        widget=forms.TextInput(attrs=_TEXT),
+    )
 
 
 class OptionalReasonForm(forms.Form):
     """The form for an action that needs no reason, such as resuming."""
 
-    reason = forms.CharField(
-        label=gettext_lazy("Reason"),
-        required=False,
-        max_length=TEXT_LENGTH,
-        help_text=_REASON_HELP,
-        widget=forms.TextInput(attrs=_TEXT),
-    )
+    reason = _reason_field(required=False)
 
 
 class PauseTermsForm(forms.Form):
     """The form that asks why to pause, and for how long."""
 
-    reason = forms.CharField(
-        label=gettext_lazy("Reason"),
-        max_length=TEXT_LENGTH,
-        help_text=_REASON_HELP,
-        widget=forms.TextInput(attrs=_TEXT),
-    )
+    reason = _reason_field(required=True)
     minutes = forms.IntegerField(
         label=gettext_lazy("Minutes"),
         required=False,
@@ -112,13 +110,11 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
     site.require(request, "operate")
     stored = next((each for each in active_pauses() if each.pk == pk), None)
     if stored is None:
-        site.message_user(request, _("This pause has ended or was replaced."), messages.WARNING)
-        return HttpResponseRedirect(site.list_address())
+        return site.redirect(request, _("This pause has ended or was replaced."))
     form = OptionalReasonForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
         end_pause(request, stored, form.cleaned_data["reason"])
-        site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)
-        return HttpResponseRedirect(site.list_address())
+        return site.redirect(request, _("'%s' is resumed.") % stored.name, level=messages.SUCCESS)
     context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
     return site.respond(request, "form.html", context)
 

@@ -55,7 +55,7 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     text = request.POST.get("text", "").strip()
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
-    among = admin.get_queryset(request)
+    among, nothing = admin.get_queryset(request), admin.list_address(_NOTHING)
     is_address = bool(_ADDRESS.fullmatch(text))
     try:
         pk = _by_message_id(among, text)
@@ -76,11 +76,9 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             extra={"event": "search_failed", "error": kind},
         )
         words = _("The database could not be searched (%(error)s). Try again in a moment.")
-        admin.message_user(request, words % {"error": kind}, messages.ERROR)
-        return HttpResponseRedirect(admin.list_address(_NOTHING))
+        return admin.redirect(request, words % {"error": kind}, nothing, level=messages.ERROR)
     if selection is None:
-        admin.message_user(request, _not_found(is_address=is_address), messages.WARNING)
-        return HttpResponseRedirect(admin.list_address(_NOTHING))
+        return admin.redirect(request, _not_found(is_address=is_address), nothing)
     return HttpResponseRedirect(admin.list_address(query_string(selection)))
 
 
@@ -105,8 +103,7 @@ def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse
     """Redirect to the page of the message with this message id."""
     pk = _by_message_id(admin.get_queryset(request), str(key))
     if pk is None:
-        admin.message_user(request, _("There is no such message."), messages.WARNING)
-        return HttpResponseRedirect(admin.list_address(_NOTHING))
+        return admin.redirect(request, _("There is no such message."), admin.list_address(_NOTHING))
     return HttpResponseRedirect(admin.page_address(pk))
 
 

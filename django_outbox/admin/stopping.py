@@ -39,8 +39,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     try:
         outcome = stop(message.message_id, by=by, reason=reason, consumer=consumer)
     except StopRefused as error:
-        admin.message_user(request, str(error), messages.ERROR)
-        return HttpResponseRedirect(back)
+        return admin.redirect(request, str(error), back, level=messages.ERROR)
     audit_rows(request, [message], f"{_('Stop')} ({name})", reason)
     is_clean = outcome in (StopOutcome.ROLLED_BACK, StopOutcome.NOT_STARTED)
     level = messages.SUCCESS if is_clean else messages.WARNING
