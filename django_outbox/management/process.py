@@ -16,11 +16,11 @@ from django_outbox.consumers.registry import Consumer, consumer_named, is_regist
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
-from django_outbox.history.figures import Figures, Series
 from django_outbox.history.recorder import recording
 from django_outbox.logs.safety import get_logger
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner
+from django_outbox.startup.lazy import on_use
 
 _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
 
@@ -106,12 +106,7 @@ def pruners(options: Mapping[str, Any]) -> list[Runner]:
 def recording_history(alias: str | None) -> AbstractContextManager[None]:
     """Return a context manager that records the attempts and the backlogs for the admin's charts."""
 
-    def measure(alias: str) -> Mapping[Series, Figures]:
-        from django_outbox.operations.monitoring import measuring  # Not needed for the start.
-
-        return measuring.measure(alias)
-
-    return recording(alias, measure)
+    return recording(alias, on_use("operations.monitoring.measuring.measure"))
 
 
 def add_metrics_arguments(parser: ArgumentParser) -> None:

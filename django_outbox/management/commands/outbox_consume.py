@@ -5,8 +5,8 @@ from __future__ import annotations
 import os
 import sys
 from argparse import ArgumentParser
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing
 from functools import partial
 from math import ceil
 from pathlib import Path
@@ -214,11 +214,11 @@ class Command(ProcessCommand):
     def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
         workers.owns_process = True
         database_for(alias).notice_lost_server()
-        with (
-            reporting_waits(stop),
-            recording_history(alias),
-            _relay(alias, wanted=options["relay"]) as relay,
-        ):
+        with reporting_waits(stop), recording_history(alias), ExitStack() as stack:
+            relay = None
+            if options["relay"]:
+                stack.callback(close_publishers)
+                relay = RelayWithMail(database_for(alias))
             others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
             if relay and isinstance(workers, DeliveryWorkers):
                 workers.store_consumers()
@@ -415,14 +415,3 @@ def _selected(names: Sequence[str], options: Mapping[str, Any]) -> list[Consumer
             "There is no consumer to run. Use @consumer in the consumers.py module of an installed app."
         )
     return list(chosen.values())
-
-
-@contextmanager
-def _relay(alias: str, *, wanted: bool) -> Iterator[Relay | None]:
-    if not wanted:
-        yield None
-        return
-    try:
-        yield RelayWithMail(database_for(alias))
-    finally:
-        close_publishers()
