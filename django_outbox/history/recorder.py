@@ -18,7 +18,7 @@ from itertools import count
 from math import inf
 from secrets import token_hex
 from time import monotonic, time
-from typing import Final, TypeAlias
+from typing import Final, TypeAlias, TypeVar
 
 from django.db import connections
 
@@ -48,6 +48,7 @@ FIRST_WRITE: Final = 10.0
 _LAST_WRITE_TIMEOUT: Final = 2.0
 #: The seconds between two comparisons of this machine's clock with the database's.
 _CLOCK_INTERVAL: Final = 900.0
+_T = TypeVar("_T")
 _TASK_PREFIX: Final = f"{DJANGO_TASKS}."
 
 #: The names of the Django tasks, by topic.
@@ -55,6 +56,10 @@ _tasks: dict[str, str] = {}
 _current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", default=None)
 if hasattr(os, "register_at_fork"):  # A child has no thread that writes, and the lock may be held.
     os.register_at_fork(after_in_child=lambda: _current.set(None))
+
+
+def _by_minute_and_series(new: Callable[[], _T]) -> dict[int, dict[Series, _T]]:
+    return defaultdict(lambda: defaultdict(new))
 
 
 class Recorder:
@@ -67,9 +72,9 @@ class Recorder:
         self._alias, self._measure = alias, measure
         self._tenant = current_tenant()
         self._lock = threading.Lock()
-        self._counts: dict[int, defaultdict[Series, list[int]]] = {}
+        self._counts = _by_minute_and_series(lambda: [0, 0])
         """The handled and failed attempts, by the minute of this machine's clock."""
-        self._times: dict[int, defaultdict[Series, RunningTimes]] = {}
+        self._times = _by_minute_and_series(RunningTimes)
         self._unwritten: deque[Batch] = deque(maxlen=HOUR.length)
         self._writer, self._numbers = token_hex(5), count()
         self._skew, self._compared_at = 0, -inf
@@ -79,10 +84,7 @@ class Recorder:
     def add(self, *series: Series, handled: int = 0, failed: int = 0) -> None:
         """Count attempts in each of these series."""
         with self._lock:
-            minute = int(time() // 60)
-            counts = self._counts.get(minute)
-            if counts is None:
-                counts = self._counts[minute] = defaultdict(lambda: [0, 0])
+            counts = self._counts[int(time() // 60)]
             for each in series:
                 pair = counts[each]
                 pair[0] += handled
@@ -95,10 +97,7 @@ class Recorder:
     def add_running_time(self, consumer: str, task: str, seconds: float) -> None:
         """Record how long one call took, for the consumer and, unless it is empty, for the task."""
         with self._lock:
-            minute = int(time() // 60)
-            times = self._times.get(minute)
-            if times is None:
-                times = self._times[minute] = defaultdict(RunningTimes)
+            times = self._times[int(time() // 60)]
             for each in _series_of("", consumer, task)[1:]:
                 times[each].add(seconds)
 

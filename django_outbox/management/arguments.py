@@ -383,7 +383,7 @@ class ActionCommand(OutboxCommand):
         self.stdout.write(text)
 
 
-class ProgressLine:
+class ProgressLine(AbstractContextManager["ProgressLine"]):
     """Reports a command's progress.
 
     On a terminal it keeps updating one line. Otherwise it writes a new line at most every ten
@@ -396,9 +396,6 @@ class ProgressLine:
         self._is_terminal = stream.isatty()
         self._next = monotonic() + (0.5 if self._is_terminal else _PROGRESS)
         self._has_written = False
-
-    def __enter__(self) -> ProgressLine:
-        return self
 
     def __exit__(self, *exception: object) -> None:
         self.end()

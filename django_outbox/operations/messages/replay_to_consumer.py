@@ -172,13 +172,11 @@ def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
     source = outbox_settings().source
     # Read the payload as text, so that it is sent exactly as it is stored.
     with_body = rows.annotate(body=Cast("payload", TextField()))
-    return [
-        Message(id=message_id, created_at=as_utc(created_at), source=source, **rest)
-        for message_id, created_at, rest in (
-            (row.pop("message_id"), row.pop("created_at"), row)
-            for row in with_body.values(*_COLUMNS, "body")
-        )
-    ]
+    messages = []
+    for row in with_body.values(*_COLUMNS, "body"):
+        message_id, created_at = row.pop("message_id"), as_utc(row.pop("created_at"))
+        messages.append(Message(id=message_id, created_at=created_at, source=source, **row))
+    return messages
 
 
 def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:

@@ -79,12 +79,10 @@ def pause(
         entry.count = 1
     logger.info(
         "%s paused the %s %s%s.",
-        *(
-            actor.name,
-            kind.value,
-            name,
-            f" until {with_zone(stored.ends_at)}" if stored.ends_at else "",
-        ),
+        actor.name,
+        kind.value,
+        name,
+        f" until {with_zone(stored.ends_at)}" if stored.ends_at else "",
         extra={"event": "paused", "target": str(stored)},
     )
     if older := older_relays(stored):

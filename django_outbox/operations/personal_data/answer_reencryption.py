@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 from abc import ABC, abstractmethod
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -57,6 +57,8 @@ class _AnswerSource(ABC):
     column: str
     #: A filter for the rows that have a value in the column.
     finished: Q
+    #: A static method that returns a row's value, decrypting it if necessary.
+    read: Callable[[Any], Any]
     marker: str = ENCRYPTED
 
     def __init__(self) -> None:
@@ -66,10 +68,6 @@ class _AnswerSource(ABC):
     @abstractmethod
     def is_on(self) -> bool:
         """Return whether the settings ask for new values to be encrypted."""
-
-    @abstractmethod
-    def read(self, row: Any) -> Any:
-        """Return the row's value, decrypting it if necessary."""
 
     @abstractmethod
     def encrypted(self, row: Any) -> dict[str, Any]:
@@ -183,16 +181,13 @@ class ResponseSource(_AnswerSource):
     """
 
     model, column, finished = StoredResponse, "headers", Q(status_code__isnull=False)
+    read = staticmethod(response_in)
 
     def is_on(self) -> bool:
         """Return whether stored responses should be encrypted, which ``OUTBOX["SEAL_RESPONSES"]``
         decides.
         """
         return outbox_settings().seal_responses
-
-    def read(self, row: Any) -> Any:
-        """Return the stored response's headers and body, decrypted if necessary."""
-        return response_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the response with the current key, and return the new values of ``headers`` and
@@ -205,16 +200,13 @@ class OutcomeSource(_AnswerSource):
     """Lets the key management commands process the results that ``once_outside`` has stored."""
 
     model, column, finished = ExternalCall, "outcome", Q(state=CallState.SUCCEEDED)
+    read = staticmethod(outcome_in)
 
     def is_on(self) -> bool:
         """Return whether stored outcomes should be encrypted, which ``OUTBOX["SEAL_OUTCOMES"]``
         decides.
         """
         return outbox_settings().seal_outcomes
-
-    def read(self, row: Any) -> Any:
-        """Return the stored result of the external request, decrypted if necessary."""
-        return outcome_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the stored result with the current key, and return the new value of ``outcome``."""
@@ -226,16 +218,13 @@ class DeadLetterSource(_AnswerSource):
     """Lets the key management commands process the dead letters that are stored in the database."""
 
     model, column, finished = StoredDeadLetter, "content", Q(status=DeadLetterStatus.DEAD)
+    read = staticmethod(raw_in)
 
     def is_on(self) -> bool:
         """Return whether dead letters should be encrypted, which they are if a keyring is
         configured.
         """
         return has_keyring()
-
-    def read(self, row: Any) -> Any:
-        """Return the dead letter's content in the broker's format, decrypted if necessary."""
-        return raw_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the dead letter with the current key, and return the new value of ``content``."""
@@ -246,14 +235,11 @@ class TracebackSource(_AnswerSource):
     """Lets the key management commands process the stored tracebacks of failed handlers."""
 
     model, column, finished = StoredFailure, "traceback", Q(traceback__isnull=False)
+    read = staticmethod(traceback_in)
 
     def is_on(self) -> bool:
         """Return whether tracebacks should be encrypted, which they are if the project has a keyring."""
         return has_keyring()
-
-    def read(self, row: Any) -> Any:
-        """Return the stored traceback, decrypted if necessary."""
-        return traceback_in(row)
 
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the traceback with the current key, and return the new value of ``traceback``."""
