@@ -10,7 +10,7 @@ from __future__ import annotations
 import difflib
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, field, replace
+from dataclasses import MISSING, dataclass, field, replace
 from datetime import timedelta
 from functools import lru_cache, partial
 from typing import Any, Literal, TypeAlias, TypeVar
@@ -108,6 +108,13 @@ def settings_error(problems: Iterable[Problem]) -> ImproperlyConfiguredOutbox:
     return ImproperlyConfiguredOutbox("\n".join(" ".join(each).strip() for each in problems))
 
 
+def valid(parsed: T | None, problems: Sequence[Problem]) -> T:
+    """Return a parser's result, or raise ``ImproperlyConfiguredOutbox`` with all its problems."""
+    if parsed is None or problems:
+        raise settings_error(problems)
+    return parsed
+
+
 def settings_problems() -> list[Problem]:
     """Return a (problem, hint) pair for each error in ``settings.OUTBOX``, for system checks."""
     return list(_read()[1])
@@ -154,10 +161,6 @@ def derive_routes(derive: AddedRoutes, *setting_names: str) -> None:
     """
     _derived[derive] = setting_names
     _read.cache_clear()
-
-
-def _added_routes() -> dict[Route, PublisherConfig]:
-    return _added | {route: each for derive in _derived for route, each in derive().items()}
 
 
 def _reset(*, setting: str, **kwargs: Any) -> None:
@@ -282,6 +285,15 @@ class SettingsReader:
         except WrongValue as wrong:
             self.add(f"{self.where}[{key!r}] {wrong.what}", wrong.hint)
             return default
+
+    def given(self, **converters: Callable[[Any], Any]) -> dict[str, Any]:
+        """Read the keys that ``converters`` names, and return them as arguments for a dataclass.
+
+        The names are returned in lower case. Missing and invalid keys are left out, so that the
+        dataclass's defaults apply.
+        """
+        values = {key.lower(): self.read(key, each, MISSING) for key, each in converters.items()}
+        return {name: value for name, value in values.items() if value is not MISSING}
 
     def section(self, key: str, example: str) -> SettingsReader:
         """Return a reader for the nested dict at ``key``. A missing dict is treated as empty.
@@ -460,11 +472,6 @@ def _one_of(choices: Collection[T], hint: str = "") -> Callable[[Any], T]:
     return convert
 
 
-_WAKEUPS: tuple[Literal["auto", "notify", "poll"], ...] = ("auto", "notify", "poll")
-_PUBLISHED_BY = ("relay", "debezium")
-_SEEN_IN: tuple[Literal["table", "cache"], ...] = ("table", "cache")
-_DEAD_LETTERS_IN: tuple[Literal["broker", "table"], ...] = ("broker", "table")
-_OUTSIDE_TRANSACTION: tuple[Literal["send", "enqueue", "error"], ...] = ("send", "enqueue", "error")
 #: The converter for each simple setting. The matching attribute of ``OutboxSettings`` is the
 #: setting's name in lower case.
 _PLAIN: Mapping[str, Callable[[Any], Any]] = {
@@ -481,7 +488,8 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "CONFIRM_TIMEOUT": _duration,
     "POLL_INTERVAL": _interval,
     "WAKEUP": _one_of(
-        _WAKEUPS, "If you omit this key, a commit wakes the relay on databases that support it."
+        ("auto", "notify", "poll"),
+        "If you omit this key, a commit wakes the relay on databases that support it.",
     ),
     "PUBLISH_ON_COMMIT": flag,
     "AUTODISCOVER_EXCLUDE": _discovered_modules,
@@ -497,11 +505,8 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
 
 def _parsed(reader: SettingsReader) -> OutboxSettings:
     defaults = OutboxSettings()
-    plain = {
-        key.lower(): reader.read(key, convert, getattr(defaults, key.lower()))
-        for key, convert in _PLAIN.items()
-    }
-    added = _added_routes()
+    plain = reader.given(**_PLAIN)
+    added = _added | {route: each for derive in _derived for route, each in derive().items()}
     retry = _retry(reader, defaults.retry)
     parsed = OutboxSettings(
         **plain,
@@ -560,7 +565,7 @@ def _routes(reader: SettingsReader, default: Routes) -> Routes:
             continue
         ordering = entry.read("ordering", _one_of(tuple(Ordering)), Ordering.STRICT)
         on_dead = entry.read("on_dead", _one_of(tuple(OnDead)), OnDead.PASS)
-        published_by = entry.read("published_by", _one_of(_PUBLISHED_BY), "relay")
+        published_by = entry.read("published_by", _one_of(("relay", "debezium")), "relay")
         kind = Kind.DEBEZIUM if published_by == "debezium" else Kind.EVENT
         publisher, *others = entry.read("publisher", _aliases, ["default"])
         if others and kind is Kind.DEBEZIUM:
@@ -618,17 +623,10 @@ def _retry(reader: SettingsReader, default: RetryPolicy) -> RetryPolicy:
 
 
 def _retention(reader: SettingsReader) -> Retention:
-    default = Retention()
-    retention = Retention(
-        published=reader.read("published", _kept_for_or_not_at_all, default.published),
-        discarded=reader.read("discarded", _kept_for, default.discarded),
-        dead=reader.read("dead", _kept_for, default.dead),
-        processed=reader.read("processed", _kept_for, default.processed),
-        audit=reader.read("audit", _kept_for, default.audit),
-        failures=reader.read("failures", _kept_for, default.failures),
-    )
+    others = dict.fromkeys(("discarded", "dead", "processed", "audit", "failures"), _kept_for)
+    given = reader.given(published=_kept_for_or_not_at_all, **others)
     reader.find_unknown()
-    return retention
+    return Retention(**given)
 
 
 def _archive(value: Any) -> ArchiveConfig | None:
@@ -646,56 +644,44 @@ def _archive(value: Any) -> ArchiveConfig | None:
 
 
 def _consumers(reader: SettingsReader) -> ConsumerSettings:
-    default = ConsumerSettings()
+    retry = _retry(reader, ConsumerSettings().retry)
     cache_hint = (
         "With 'cache', message ids are stored in the cache that CACHE names, and expire"
         " automatically."
     )
-    consumers = ConsumerSettings(
-        retry=_retry(reader, default.retry),
-        seen_in=reader.read("SEEN_IN", _one_of(_SEEN_IN, cache_hint), default.seen_in),
-        cache=reader.read("CACHE", text, default.cache),
-        dead_letters_in=reader.read(
-            "DEAD_LETTERS_IN", _one_of(_DEAD_LETTERS_IN), default.dead_letters_in
-        ),
-        consumer_timeout=reader.read("CONSUMER_TIMEOUT", _duration, default.consumer_timeout),
-        timeout=reader.read("TIMEOUT", _kept_for, default.timeout),
+    given = reader.given(
+        SEEN_IN=_one_of(("table", "cache"), cache_hint),
+        CACHE=text,
+        DEAD_LETTERS_IN=_one_of(("broker", "table")),
+        CONSUMER_TIMEOUT=_duration,
+        TIMEOUT=_kept_for,
     )
     reader.find_unknown()
-    return consumers
+    return ConsumerSettings(retry=retry, **given)
 
 
 def _celery(reader: SettingsReader) -> CelerySettings:
-    default = CelerySettings()
-    celery = CelerySettings(
-        outside_transaction=reader.read(
-            "OUTSIDE_TRANSACTION", _one_of(_OUTSIDE_TRANSACTION), default.outside_transaction
-        ),
-        exclude=reader.read("EXCLUDE", pattern_list, default.exclude),
-        seal=reader.read("SEAL", flag, default.seal),
-    )
+    outside = _one_of(("send", "enqueue", "error"))
+    given = reader.given(OUTSIDE_TRANSACTION=outside, EXCLUDE=pattern_list, SEAL=flag)
     reader.find_unknown()
-    return celery
+    return CelerySettings(**given)
 
 
 def _mail(outbox: SettingsReader, relay: RetryPolicy) -> MailSettings:
-    example, default = '{"MAX_BYTES": 10_000_000}', MailSettings()
+    example = '{"MAX_BYTES": 10_000_000}'
     options = outbox.read(
         "MAIL", lambda value: _dict({} if value is None else value, example=example), None
     )
     reader = SettingsReader(options or {}, "OUTBOX['MAIL']", outbox.problems)
     # A mail server that answers "try later" expects a retry in minutes, not in seconds.
-    base = default.retry.base
+    base = MailSettings().retry.base
     cap = reader.options.get("BACKOFF_CAP")
     with suppress(WrongValue):
         base = min(base, relay.cap if cap is None else _duration(cap))
-    mail = MailSettings(
-        backend=reader.read("BACKEND", text, default.backend),
-        max_bytes=reader.read("MAX_BYTES", _count, default.max_bytes),
-        retry=_retry(reader, replace(relay, base=base)),
-    )
+    given = reader.given(BACKEND=text, MAX_BYTES=_count)
+    retry = _retry(reader, replace(relay, base=base))
     reader.find_unknown()
-    return mail
+    return MailSettings(retry=retry, **given)
 
 
 def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[str, ...]:
@@ -705,12 +691,17 @@ def pattern_list(value: Any, wanted: str = 'patterns: ["reports.*"]') -> tuple[s
     """
     if isinstance(value, str) or not isinstance(value, Sequence):
         raise WrongValue(f"must be a list of {wanted}.")
-    for pattern in value:
-        try:
-            pattern_regex(pattern if isinstance(pattern, str) else "")
-        except ValueError as error:
-            raise WrongValue(f"is wrong: {error}") from None
-    return tuple(value)
+    return tuple(map(topic_pattern, value))
+
+
+def topic_pattern(value: Any, hint: str = "") -> str:
+    """Return a setting's topic pattern, or raise ``WrongValue`` with the hint if it is invalid."""
+    pattern = value if isinstance(value, str) else ""
+    try:
+        pattern_regex(pattern)
+    except ValueError as error:
+        raise WrongValue(f"is wrong: {error}", hint) from None
+    return pattern
 
 
 def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None:

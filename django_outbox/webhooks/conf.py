@@ -19,8 +19,8 @@ from django_outbox.conf import (
     WrongValue,
     flag,
     seconds,
-    settings_error,
     text,
+    valid,
     whole,
 )
 from django_outbox.webhooks.outgoing.addresses import AddressPolicy
@@ -64,10 +64,7 @@ def webhook_settings() -> WebhookSettings:
     :raises ImproperlyConfiguredOutbox: If the setting is invalid. The error names every invalid
         key.
     """
-    parsed, problems = _read()
-    if problems:
-        raise settings_error(problems)
-    return parsed
+    return valid(*_read())
 
 
 def settings_problems() -> list[Problem]:
@@ -148,15 +145,12 @@ _KEYS: Final[Mapping[str, Callable[[Any], Any]]] = {
 
 @lru_cache(maxsize=1)
 def _read() -> tuple[WebhookSettings, tuple[Problem, ...]]:
-    raw, defaults = getattr(django_settings, "OUTBOX_WEBHOOKS", {}), WebhookSettings()
+    raw = getattr(django_settings, "OUTBOX_WEBHOOKS", {})
     if not isinstance(raw, Mapping):
         problem = f"OUTBOX_WEBHOOKS must be a dict, not {type(raw).__name__}."
-        return defaults, ((problem, 'For example {"TIMEOUT": 15}.'),)
+        return WebhookSettings(), ((problem, 'For example {"TIMEOUT": 15}.'),)
     reader = SettingsReader(raw, "OUTBOX_WEBHOOKS")
-    values = {
-        key.lower(): reader.read(key, convert, getattr(defaults, key.lower()))
-        for key, convert in _KEYS.items()
-    }
+    values = reader.given(**_KEYS)
     # incoming/senders.py reads the entries, so that a mistake in one sender does not disable the others.
     reader.section("INCOMING", '{"stripe": {"VERIFIER": "…", "SECRETS": ["…"]}}')
     reader.find_unknown()

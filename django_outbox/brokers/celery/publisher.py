@@ -49,26 +49,17 @@ from django_outbox.conf import (
     WrongValue,
     flag,
     seconds,
-    settings_error,
     text,
+    topic_pattern,
+    valid,
 )
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
 from django_outbox.messages.amqp import PERSISTENT
-from django_outbox.messages.routing import pattern_regex
 from django_outbox.publishers.base import Outcome, Receipt, unexpected_error
 
 # Parsing and validating the options of the Celery publisher.
 
-_KEYS: Final = CONNECTION_KEYS | {
-    "APP",
-    "TASKS",
-    "QUEUE",
-    "EXCHANGE",
-    "ROUTING_KEY",
-    "MANDATORY",
-    "CONFIRM_TIMEOUT",
-}
 _TASKS_HINT: Final = (
     'For example: {"invoice.*": "ledger.tasks.book_invoice"}. The first matching pattern is used.'
 )
@@ -102,17 +93,11 @@ def read_options(alias: str, options: Mapping[str, Any]) -> tuple[CeleryOptions,
     nothing: Mapping[str, str] = {}
     read = CeleryOptions(
         tasks=reader.read("TASKS", _tasks, nothing, required=_TASKS_HINT),
-        app=reader.read("APP", text, ""),
         connection={key: value for key, value in options.items() if key in CONNECTION_KEYS},
-        queue=reader.read("QUEUE", text, ""),
-        exchange=reader.read("EXCHANGE", text, ""),
-        routing_key=reader.read("ROUTING_KEY", text, ""),
-        mandatory=reader.read("MANDATORY", flag, True),
-        confirm_timeout=reader.read(
-            "CONFIRM_TIMEOUT", seconds, DEFAULT_CONFIRM_TIMEOUT.total_seconds()
-        ),
+        **reader.given(APP=text, QUEUE=text, EXCHANGE=text, ROUTING_KEY=text),
+        **reader.given(MANDATORY=flag, CONFIRM_TIMEOUT=seconds),
     )
-    reader.find_unknown(_KEYS)
+    reader.find_unknown(CONNECTION_KEYS)
     _find_contradictions(reader, read)
     if not read.app:
         reader.problems += read_connection_options(read.connection, where)[1]
@@ -143,10 +128,7 @@ def _tasks(value: Any) -> Mapping[str, str]:
     for pattern, task in value.items():
         if not isinstance(task, str) or not task:
             raise WrongValue("contains a task name that is empty or is not a string.", _TASKS_HINT)
-        try:
-            pattern_regex(pattern if isinstance(pattern, str) else "")
-        except ValueError as error:
-            raise WrongValue(f"is wrong: {error}") from None
+        topic_pattern(pattern)
     return dict(value)
 
 
@@ -497,16 +479,8 @@ class TaskPublisher(ABC):
     @cached_property
     def _rabbitmq_options(self) -> RabbitMQOptions:
         raw = self._options.connection if self._app is None else connection_options(self._app)
-        connection, problems = read_connection_options(
-            raw, f"OUTBOX['PUBLISHERS'][{self._alias!r}]"
-        )
-        if connection is None:
-            raise settings_error(problems)
-        return RabbitMQOptions(
-            connection,
-            mandatory=self._options.mandatory,
-            confirm_timeout=self._options.confirm_timeout,
-        )
+        connection = valid(*read_connection_options(raw, f"OUTBOX['PUBLISHERS'][{self._alias!r}]"))
+        return RabbitMQOptions(connection, confirm_timeout=self._options.confirm_timeout)
 
 
 def _outgoing(call: TaskCall) -> Outgoing:
@@ -525,10 +499,7 @@ class CeleryPublisher(TaskPublisher):
 
     def __init__(self, alias: str, options: Mapping[str, Any]) -> None:
         """Parse the options, and raise ``ImproperlyConfiguredOutbox`` listing any invalid ones."""
-        read, problems = read_options(alias, options)
-        if problems:
-            raise settings_error(problems)
-        super().__init__(alias, read)
+        super().__init__(alias, valid(*read_options(alias, options)))
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:

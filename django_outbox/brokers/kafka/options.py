@@ -16,7 +16,6 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
-from datetime import timedelta
 from typing import Any, Final
 
 from django_outbox.conf import (
@@ -24,15 +23,15 @@ from django_outbox.conf import (
     SettingsReader,
     WrongValue,
     seconds,
-    settings_error,
     text,
+    topic_pattern,
+    valid,
     whole,
 )
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.messages.routing import matches, overlap, pattern_regex
+from django_outbox.messages.routing import matches, overlap
 from django_outbox.transports.queues import ConsumedQueue, queues_by_name, read_queue
 
-DEFAULT_CONFIRM_TIMEOUT: Final = timedelta(seconds=20)
 _SERVERS_HINT: Final = "Write 'host:9092', or a list of them."
 _TOPICS_HINT: Final = (
     "Name one Kafka topic for all events ('domain.events'), or use a dict that maps topic"
@@ -78,9 +77,9 @@ class KafkaOptions:
     servers: tuple[str, ...]
     topics: Mapping[str, str]
     """Maps event topic patterns to Kafka topics, in order, for both publishing and consuming."""
-    config: Mapping[str, Any] = field(repr=False)
+    config: Mapping[str, Any] = field(default_factory=dict, repr=False)
     """Additional librdkafka properties, for example for TLS, SASL or compression."""
-    confirm_timeout: float
+    confirm_timeout: float = 20.0
     """Seconds to wait for the brokers to confirm a message."""
     partitions: int | None = None
     """The number of partitions for new topics, or None to use the brokers' default."""
@@ -205,13 +204,8 @@ def read_options(
     read = KafkaOptions(
         servers=reader.read("SERVERS", _servers, (), required=_SERVERS_HINT),
         topics=reader.read("TOPICS", _topics, nothing, required=_TOPICS_HINT),
-        config=reader.read("CONFIG", _config, nothing),
-        confirm_timeout=reader.read(
-            "CONFIRM_TIMEOUT", seconds, DEFAULT_CONFIRM_TIMEOUT.total_seconds()
-        ),
-        partitions=reader.read("PARTITIONS", whole(1), None),
-        replication_factor=reader.read("REPLICATION_FACTOR", whole(1), None),
-        queues=reader.read("QUEUES", queues_by_name(_queue_name), nothing),
+        **reader.given(CONFIG=_config, CONFIRM_TIMEOUT=seconds, PARTITIONS=whole(1)),
+        **reader.given(REPLICATION_FACTOR=whole(1), QUEUES=queues_by_name(_queue_name)),
     )
     reader.find_unknown()
     return (None if reader.problems else read), reader.problems
@@ -222,10 +216,7 @@ def valid_options(alias: str, options: Mapping[str, Any]) -> KafkaOptions:
 
     Raise ``ImproperlyConfiguredOutbox``, naming every invalid option, if there are errors.
     """
-    read, problems = read_options(alias, options)
-    if read is None:
-        raise settings_error(problems)
-    return read
+    return valid(*read_options(alias, options))
 
 
 def _servers(value: Any) -> tuple[str, ...]:
@@ -243,10 +234,7 @@ def _topics(value: Any) -> Mapping[str, str]:
     if not isinstance(topics, Mapping) or not topics:
         raise WrongValue("must be a Kafka topic, or a dict of them.", _TOPICS_HINT)
     for pattern, kafka_topic in topics.items():
-        try:
-            pattern_regex(pattern if isinstance(pattern, str) else "")
-        except ValueError as error:
-            raise WrongValue(f"is wrong: {error}", _TOPICS_HINT) from None
+        topic_pattern(pattern, _TOPICS_HINT)
         if not isinstance(kafka_topic, str) or not _KAFKA_TOPIC.match(kafka_topic):
             raise WrongValue(
                 f"has no usable Kafka topic for {pattern!r}.",
@@ -331,10 +319,7 @@ def queue_of(alias: str, options: KafkaOptions, name: str) -> GroupQueue:
 
     :raises ImproperlyConfiguredOutbox: If the queue's options are invalid.
     """
-    queue, problems = read_group(alias, options, name)
-    if problems:
-        raise settings_error(problems)
-    return queue
+    return valid(*read_group(alias, options, name))
 
 
 def read_group(alias: str, options: KafkaOptions, name: str) -> tuple[GroupQueue, list[Problem]]:

@@ -21,7 +21,7 @@ from django_outbox.brokers.rabbitmq.topology import (
     declare,
     topology,
 )
-from django_outbox.conf import outbox_settings, settings_error
+from django_outbox.conf import outbox_settings, valid
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.exceptions import NoQueueOfConsumer
 from django_outbox.messages.routing import Routes, matches
@@ -141,9 +141,7 @@ class RabbitMQBroker(Broker):
 
     def connector_target(self, routes: Routes) -> ConnectorTarget:
         """Return the Debezium settings for publishing to this publisher's exchange and first host."""
-        read, problems = read_options(self.alias, outbox_settings().publishers[self.alias].options)
-        if problems:
-            raise settings_error(problems)
+        read = valid(*read_options(self.alias, outbox_settings().publishers[self.alias].options))
         address = read.connection.addresses[0]
         sink = {
             "type": "rabbitmq",

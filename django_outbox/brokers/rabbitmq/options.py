@@ -11,7 +11,7 @@ import os
 import re
 import socket
 import ssl
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 from urllib.parse import SplitResult, parse_qsl, unquote, urlsplit
@@ -145,19 +145,6 @@ class ConnectionOptions:
         return replace(options, stack_timeout=options.stack_timeout / len(self.addresses))
 
 
-#: The names of the connection options. Publishers and consumers accept further options.
-CONNECTION_KEYS: Final = frozenset(
-    {
-        "URL",
-        "VIRTUAL_HOST",
-        "HEARTBEAT",
-        "BLOCKED_CONNECTION_TIMEOUT",
-        "SOCKET_TIMEOUT",
-        "STACK_TIMEOUT",
-        "TLS",
-        "CLIENT_PROPERTIES",
-    }
-)
 _TLS_KEYS: Final = frozenset({"ca", "cert", "key", "verify", "server_hostname"})
 _QUERY_KEYS: Final = ("heartbeat", "blocked_connection_timeout", "socket_timeout", "stack_timeout")
 #: The schemes of a URL, including those that Celery uses to choose its AMQP library.
@@ -182,19 +169,8 @@ def read_connection_options(
     :returns: The parsed options, or None if any is invalid, and a list of (problem, hint) pairs.
     """
     reader = SettingsReader(options, where)
-    defaults = ConnectionOptions(())
-    read = ConnectionOptions(
-        addresses=reader.read("URL", _addresses, (), required=_URL_HINT),
-        virtual_host=reader.read("VIRTUAL_HOST", text, None),
-        heartbeat=reader.read("HEARTBEAT", _heartbeat, defaults.heartbeat),
-        blocked_connection_timeout=reader.read(
-            "BLOCKED_CONNECTION_TIMEOUT", seconds, defaults.blocked_connection_timeout
-        ),
-        socket_timeout=reader.read("SOCKET_TIMEOUT", seconds, defaults.socket_timeout),
-        stack_timeout=reader.read("STACK_TIMEOUT", seconds, defaults.stack_timeout),
-        tls=reader.read("TLS", _tls, None),
-        client_properties=reader.read("CLIENT_PROPERTIES", _properties, {}),
-    )
+    addresses: tuple[Address, ...] = reader.read("URL", _addresses, (), required=_URL_HINT)
+    read = ConnectionOptions(addresses, **reader.given(**_OPTIONAL))
     if read.tls and not all(address.tls for address in read.addresses):
         reader.add(
             f"{where} has TLS options, but its URL begins with amqp://, which is not encrypted.",
@@ -311,3 +287,17 @@ def _file(name: str, value: Any) -> str | None:
     if not isinstance(value, (str, os.PathLike)) or not os.path.isfile(value):  # noqa: PTH113 - any path-like
         raise WrongValue(f"[{name!r}] is not a file that can be read.")
     return os.fspath(value)
+
+
+#: The converter for each connection option except the URL.
+_OPTIONAL: Final[Mapping[str, Callable[[Any], Any]]] = {
+    "VIRTUAL_HOST": text,
+    "HEARTBEAT": _heartbeat,
+    "BLOCKED_CONNECTION_TIMEOUT": seconds,
+    "SOCKET_TIMEOUT": seconds,
+    "STACK_TIMEOUT": seconds,
+    "TLS": _tls,
+    "CLIENT_PROPERTIES": _properties,
+}
+#: The names of the connection options. Publishers and consumers accept further options.
+CONNECTION_KEYS: Final = frozenset({"URL", *_OPTIONAL})

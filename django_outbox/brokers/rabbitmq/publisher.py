@@ -39,8 +39,8 @@ from django_outbox.conf import (
     WrongValue,
     flag,
     seconds,
-    settings_error,
     text,
+    valid,
 )
 from django_outbox.exceptions import UnsendableMessage
 from django_outbox.messages import Message
@@ -237,10 +237,7 @@ class RabbitMQPublisher(ConfirmingPublisher):
         :param options: The publisher's options.
         :raises ImproperlyConfiguredOutbox: If options are invalid. The error names all of them.
         """
-        read, problems = read_options(alias, options)
-        if problems:
-            raise settings_error(problems)
-        super().__init__(alias, read)
+        super().__init__(alias, valid(*read_options(alias, options)))
 
     @classmethod
     def check(cls, alias: str, options: Mapping[str, Any]) -> list[Problem]:
@@ -698,17 +695,11 @@ def read_options(alias: str, options: Mapping[str, Any]) -> tuple[RabbitMQOption
     """Return the publisher's parsed options, and a (problem, hint) pair for each error."""
     where = f"OUTBOX['PUBLISHERS'][{alias!r}]"
     connection, problems = read_connection_options(options, where)
-    reader = SettingsReader(options, where)
+    reader = SettingsReader(options, where, problems)
     reader.find_unknown(OPTIONS)
-    read = RabbitMQOptions(
-        connection or ConnectionOptions(()),
-        exchange=reader.read("EXCHANGE", _exchange, "", required=_EXCHANGE_HINT),
-        mandatory=reader.read("MANDATORY", flag, True),
-        confirm_timeout=reader.read(
-            "CONFIRM_TIMEOUT", seconds, DEFAULT_CONFIRM_TIMEOUT.total_seconds()
-        ),
-    )
-    return read, [*problems, *reader.problems]
+    exchange = reader.read("EXCHANGE", _exchange, "", required=_EXCHANGE_HINT)
+    given = reader.given(MANDATORY=flag, CONFIRM_TIMEOUT=seconds)
+    return RabbitMQOptions(connection or ConnectionOptions(()), exchange, **given), problems
 
 
 def _exchange(value: Any) -> str:

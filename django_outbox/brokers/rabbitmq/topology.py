@@ -39,8 +39,8 @@ from django_outbox.conf import (
     SettingsReader,
     WrongValue,
     outbox_settings,
-    settings_error,
     text,
+    valid,
     whole,
 )
 from django_outbox.messages.amqp import BUCKETS
@@ -318,10 +318,7 @@ def topology(publisher: str = "") -> Topology:
         empty, the publisher ``default`` is used.
     :raises ImproperlyConfiguredOutbox: If the setting is invalid.
     """
-    read, problems = read_topology(outbox_settings().topology, _published_to(publisher))
-    if problems:
-        raise settings_error(problems)
-    return read
+    return valid(*read_topology(outbox_settings().topology, _published_to(publisher)))
 
 
 def connection_settings(publisher: str = "") -> tuple[Mapping[str, Any], str]:
@@ -352,10 +349,7 @@ def configured_connection(publisher: str = "") -> ConnectionOptions:
         ``default``.
     :raises ImproperlyConfiguredOutbox: If the options are missing or invalid.
     """
-    connection, problems = read_connection_options(*connection_settings(publisher))
-    if connection is None:
-        raise settings_error(problems)
-    return connection
+    return valid(*read_connection_options(*connection_settings(publisher)))
 
 
 def read_topology(
@@ -376,11 +370,7 @@ def read_topology(
     other_dead = reader.read("DEAD_LETTER_QUEUES", _names, nothing)
     management_url = reader.read("MANAGEMENT_URL", _http_url, "")
     reader.find_unknown(CONNECTION_KEYS)
-    queues = []
-    for name, options in named.items():
-        queue, problems = _read_queue(name, options)
-        reader.problems += problems
-        queues.append(queue)
+    queues = [_read_queue(name, options, reader.problems) for name, options in named.items()]
     found = Topology(exchange, dead, tuple(queues), other_dead, management_url)
     for name in filter(found.queue_of, other_dead):
         reader.add(
@@ -404,18 +394,13 @@ def _connecting(options: Mapping[str, Any]) -> dict[str, Any]:
     return {key: value for key, value in options.items() if key in CONNECTION_KEYS}
 
 
-def _read_queue(name: str, options: Mapping[str, Any]) -> tuple[WorkQueue, list[Problem]]:
-    reader = SettingsReader(options, f"{WHERE}['QUEUES'][{name!r}]")
-    defaults = WorkQueue(name)
-    queue = WorkQueue(
-        **read_queue(name, reader, defaults.retry_delays),
-        kind=reader.read("TYPE", _kind, defaults.kind),
-        delivery_limit=reader.read("DELIVERY_LIMIT", whole(1), defaults.delivery_limit),
-        partitions=reader.read("PARTITIONS", whole(0), 0),
-        arguments=reader.read("ARGUMENTS", _arguments, {}),
-    )
+def _read_queue(name: str, options: Mapping[str, Any], problems: list[Problem]) -> WorkQueue:
+    reader = SettingsReader(options, f"{WHERE}['QUEUES'][{name!r}]", problems)
+    common = read_queue(name, reader, DEFAULT_DELAYS)
+    kind = reader.read("TYPE", _kind, WorkQueue(name).kind)
+    given = reader.given(DELIVERY_LIMIT=whole(1), PARTITIONS=whole(0), ARGUMENTS=_arguments)
     reader.find_unknown()
-    return queue, reader.problems
+    return WorkQueue(**common, kind=kind, **given)
 
 
 def _name(value: Any) -> str:

@@ -17,7 +17,14 @@ from django.conf import settings
 from django.http import HttpRequest
 from django.utils.module_loading import import_string
 
-from django_outbox.conf import Problem, SettingsReader, WrongValue, seconds, settings_error, text
+from django_outbox.conf import (
+    Problem,
+    SettingsReader,
+    WrongValue,
+    seconds,
+    text,
+    valid,
+)
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
@@ -82,10 +89,7 @@ def sender_named(name: str) -> Sender:
     :raises ImproperlyConfiguredOutbox: If the entry is missing or invalid. Other entries are not
         checked.
     """
-    sender, problems = read_sender(name)
-    if sender is None:
-        raise settings_error(problems)
-    return sender
+    return valid(*read_sender(name))
 
 
 def read_sender(name: str) -> tuple[Sender | None, list[Problem]]:
