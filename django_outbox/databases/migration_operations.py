@@ -6,15 +6,13 @@ Migrations import this module, so do not move it.
 from __future__ import annotations
 
 from abc import abstractmethod
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
-from django.apps.registry import Apps
 from django.db.backends.base.schema import BaseDatabaseSchemaEditor
 from django.db.migrations import AddIndex
 from django.db.migrations.operations.base import Operation
 from django.db.migrations.state import ProjectState
-from django.db.models import Model
 
 from django_outbox.databases import compat
 from django_outbox.databases.listening import SLEEP_LOCK, channel_of, lock_key
@@ -27,9 +25,6 @@ class OnPostgreSQL(Operation):
 
     :param model_name: The name of the model whose table is changed.
     """
-
-    reversible = True
-    reduces_to_sql = True
 
     def __init__(self, model_name: str) -> None:
         self.model_name = model_name
@@ -52,10 +47,7 @@ class OnPostgreSQL(Operation):
         from_state: ProjectState,
         to_state: ProjectState,
     ) -> None:
-        model = _model(to_state.apps, app_label, self.model_name)
-        if self._applies(schema_editor, model):
-            for statement in self.forwards(schema_editor.quote_name(model._meta.db_table)):
-                schema_editor.execute(statement)
+        self._run(self.forwards, schema_editor, to_state.apps.get_model(app_label, self.model_name))
 
     def database_backwards(
         self,
@@ -64,16 +56,16 @@ class OnPostgreSQL(Operation):
         from_state: ProjectState,
         to_state: ProjectState,
     ) -> None:
-        model = _model(from_state.apps, app_label, self.model_name)
-        if self._applies(schema_editor, model):
-            for statement in self.backwards(schema_editor.quote_name(model._meta.db_table)):
-                schema_editor.execute(statement)
+        model = from_state.apps.get_model(app_label, self.model_name)
+        self._run(self.backwards, schema_editor, model)
 
-    def _applies(self, schema_editor: BaseDatabaseSchemaEditor, model: type[Model]) -> bool:
-        connection = schema_editor.connection
-        return connection.vendor == "postgresql" and self.allow_migrate_model(
-            connection.alias, model
-        )
+    def _run(
+        self, sql_for: Callable[[str], list[str]], editor: BaseDatabaseSchemaEditor, model: Any
+    ) -> None:
+        connection = editor.connection
+        if connection.vendor == "postgresql" and self.allow_migrate_model(connection.alias, model):
+            for statement in sql_for(editor.quote_name(model._meta.db_table)):
+                editor.execute(statement)
 
 
 class SetStorageParameters(OnPostgreSQL):
@@ -125,7 +117,7 @@ class WakeSleepingRelays(OnPostgreSQL):
     """
 
     def forwards(self, table: str) -> list[str]:
-        function, trigger = _quoted(table, "_wake"), _quoted("", "django_outbox_wake")
+        function, trigger = f'{table[:-1]}_wake"', '"django_outbox_wake"'
         key = lock_key(f"'{table}'::regclass::oid", SLEEP_LOCK)
         return [
             _NOTIFY.format(function=function, channel=channel_of("TG_RELID")),
@@ -133,7 +125,7 @@ class WakeSleepingRelays(OnPostgreSQL):
         ]
 
     def backwards(self, table: str) -> list[str]:
-        function, trigger = _quoted(table, "_wake"), _quoted("", "django_outbox_wake")
+        function, trigger = f'{table[:-1]}_wake"', '"django_outbox_wake"'
         return [f"DROP TRIGGER {trigger} ON {table}", f"DROP FUNCTION {function}()"]
 
     def describe(self) -> str:
@@ -159,7 +151,7 @@ class AddIndexBesideWriters(AddIndex):
         to_state: ProjectState,
     ) -> None:
         connection = schema_editor.connection
-        model = _model(to_state.apps, app_label, self.model_name)
+        model = to_state.apps.get_model(app_label, self.model_name)
         if not self.allow_migrate_model(connection.alias, model):
             return
         how = {}
@@ -176,15 +168,3 @@ class AddIndexBesideWriters(AddIndex):
             if self.index.name in known:  # An interrupted run left it, so it may be invalid.
                 schema_editor.remove_index(model, self.index, **how)
         schema_editor.add_index(model, self.index, **how)
-
-
-def _model(apps: Apps, app_label: str, name: str) -> type[Any]:
-    return apps.get_model(app_label, name)
-
-
-def _quoted(table: str, suffix: str) -> str:
-    """Append ``suffix`` to the quoted name ``table``, inside the quotes.
-
-    If ``table`` is empty, return the quoted suffix alone.
-    """
-    return f'{table[:-1]}{suffix}"' if table else f'"{suffix}"'
