@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Final
-from uuid import UUID
+from typing import Any, Final, TypeVar
+from uuid import UUID, uuid4
 
 from confluent_kafka import Consumer, KafkaError, KafkaException, Producer
 
@@ -17,6 +17,8 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.safety import get_logger
 
 logger = get_logger("django_outbox.publishers.kafka")
+
+T = TypeVar("T")
 
 #: Seconds that one poll for delivery reports waits.
 _POLL: Final = 0.1
@@ -73,13 +75,9 @@ class Client:
 
         Raise ``ImproperlyConfiguredOutbox`` if its configuration is refused.
         """
-        self.handshakes = Handshakes()
-        try:
-            self._producer = Producer(
-                {**options.producer_config(), "error_cb": self._on_error}, logger=logger
-            )
-        except (KafkaException, TypeError, ValueError) as error:
-            raise refused_config(error, options) from None
+        self.handshakes, self._confirm_timeout = Handshakes(), options.confirm_timeout
+        config = {**options.producer_config(), "error_cb": self._on_error}
+        self._producer = new_client(Producer, options, config, logger=logger)
         self.is_broken = False
         """Whether a fatal error has made this producer unusable."""
         self._down_at = -math.inf
@@ -102,6 +100,11 @@ class Client:
         if "" in reports.values():
             self.handshakes.failure = ""
         return {each.message_id: reports.get(each.message_id, "_TIMED_OUT") for each in sendings}
+
+    def send_records(self, records: Iterable[tuple[str, KafkaRecord]]) -> list[str]:
+        """Send (topic, record) pairs that are not outbox messages, and return the results in order."""
+        sendings = [Sending(uuid4(), topic, record) for topic, record in records]
+        return list(self.send(sendings, time.monotonic() + self._confirm_timeout).values())
 
     def probe(self, seconds: float) -> str:
         """Check that the brokers answer within ``seconds``, by requesting the cluster's metadata.
@@ -211,20 +214,21 @@ def consumer_config_problem(options: KafkaOptions, timeout: float) -> str | None
     return None
 
 
-def new_consumer(options: KafkaOptions, config: dict[str, Any], **kwargs: Any) -> Consumer:
-    """Create a Kafka consumer, or raise ``ImproperlyConfiguredOutbox`` if ``config`` is invalid."""
+def new_client(kind: Callable[..., T], options: KafkaOptions, config: Any, **kwargs: Any) -> T:
+    """Create a Kafka client, or raise ``ImproperlyConfiguredOutbox`` if ``config`` is invalid."""
     try:
-        return Consumer(config, **kwargs)
+        return kind(config, **kwargs)
     except (KafkaException, TypeError, ValueError) as error:
-        raise refused_config(error, options) from None
+        raise ImproperlyConfiguredOutbox(
+            f"The client for Kafka at {options.address} refuses the publisher's CONFIG:"
+            f" {_refusal(error, options)}. Remove or correct the property."
+        ) from None
 
 
-def refused_config(error: Exception, options: KafkaOptions) -> ImproperlyConfiguredOutbox:
-    """Return the exception to raise if the Kafka client rejects the publisher's ``CONFIG``."""
-    return ImproperlyConfiguredOutbox(
-        f"The client for Kafka at {options.address} refuses the publisher's CONFIG:"
-        f" {_refusal(error, options)}. Remove or correct the property."
-    )
+def new_reader(options: KafkaOptions, group: str, timeout: float, errors: Handshakes) -> Consumer:
+    """Create a consumer that inspects topics. It commits no offset unless it is told to."""
+    own = {"enable.auto.commit": False, "enable.partition.eof": True, "error_cb": errors.note}
+    return new_client(Consumer, options, options.consumer_config(group, timeout) | own)
 
 
 def _refusal(error: Exception, options: KafkaOptions) -> str:

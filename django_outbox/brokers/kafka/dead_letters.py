@@ -10,19 +10,17 @@ offset expires, the markers still prevent duplicates.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import islice
 from math import inf
-from time import monotonic
 from typing import Final
-from uuid import UUID, uuid4
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaException, TopicPartition
 
-from django_outbox.brokers.kafka.client import Client, Handshakes, Sending, error_name, new_consumer
+from django_outbox.brokers.kafka.client import Client, Handshakes, error_name, new_reader
 from django_outbox.brokers.kafka.options import GroupQueue, KafkaOptions
 from django_outbox.brokers.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABLE, in_words
 from django_outbox.brokers.kafka.received import LEFT_AT, AssignedPartition, Delivery, copy_of
@@ -123,9 +121,8 @@ class KafkaDeadLetters:
                 for delivery in _letters_in(client, queue, topic):
                     if visit.seen == most or visit.interruption:
                         break
-                    letter = _letter(delivery)
                     visit.seen += 1
-                    decision = decide(letter)
+                    decision = decide(_letter(delivery))
                     if decision is not Decision.KEEP:
                         chosen.append((delivery, decision))
                     if len(chosen) == _PORTION:
@@ -202,8 +199,7 @@ class KafkaDeadLetters:
         # The settings normally say which queue this dead-letter topic belongs to. The record's
         # header is used only if they do not.
         own = next((q.name for q in self._queues.values() if q.dead_letter_queue == queue), "")
-        copies: dict[UUID, Sending] = {}
-        waiting: dict[UUID, Delivery] = {}
+        sent: list[tuple[str, Delivery]] = []
         for delivery in deliveries:
             headers = headers_of(delivery.record)
             if not (original := own or text_of(headers.get(QUEUE))):
@@ -213,16 +209,16 @@ class KafkaDeadLetters:
                     "it was too large to be copied; its reason names the original record"
                 ] += 1
             else:
-                sending = Sending(uuid4(), GroupQueue(original).entrance, copy_of(delivery, {}))
-                copies[sending.message_id], waiting[sending.message_id] = sending, delivery
+                sent.append((GroupQueue(original).entrance, delivery))
+        errors = producer.send_records((topic, copy_of(each, {})) for topic, each in sent)
         confirmed = []
-        for sent, error in self._send(producer, copies).items():
+        for (topic, delivery), error in zip(sent, errors, strict=True):
             if not error:
-                confirmed.append(waiting[sent])
+                confirmed.append(delivery)
             elif error in BROKER_DOWN | PARTITION_DOWN:
                 visit.interruption = in_words(error)
             else:
-                visit.refused[_why_refused(error, copies[sent].topic)] += 1
+                visit.refused[_why_refused(error, topic)] += 1
         return confirmed
 
     def _remove(
@@ -232,18 +228,10 @@ class KafkaDeadLetters:
 
         Kafka cannot delete a record, so a marker record that names it is appended to the topic.
         """
-        notes = {uuid4(): each for each in deliveries}
-        sendings = {note: Sending(note, queue, _note(each)) for note, each in notes.items()}
-        errors = self._send(producer, sendings)
-        if error := next(filter(None, errors.values()), ""):
+        errors = producer.send_records((queue, _note(each)) for each in deliveries)
+        if error := next(filter(None, errors), ""):
             visit.interruption = f"could not mark the dead letters as removed: {in_words(error)}"
-        return [notes[note] for note, error in errors.items() if not error]
-
-    def _send(self, producer: Client, sendings: Mapping[UUID, Sending]) -> dict[UUID, str]:
-        if not sendings:
-            return {}
-        deadline = monotonic() + self._options.confirm_timeout
-        return producer.send(list(sendings.values()), deadline)
+        return [each for each, error in zip(deliveries, errors, strict=True) if not error]
 
     @contextmanager
     def _reading(
@@ -259,13 +247,7 @@ class KafkaDeadLetters:
         group.
         """
         handshakes = Handshakes()
-        config = {
-            **self._options.consumer_config(queue, timeout),
-            "enable.auto.commit": False,
-            "enable.partition.eof": True,
-            "error_cb": handshakes.note,
-        }
-        client = new_consumer(self._options, config)
+        client = new_reader(self._options, queue, timeout, handshakes)
         try:
             yield client
         except KafkaException as error:
@@ -351,7 +333,7 @@ def _scan_existing(client: Consumer, queue: str) -> _Topic:
 
 def _letters_in(client: Consumer, queue: str, topic: _Topic) -> Iterator[Delivery]:
     """Read the topic again, and yield the dead letters that the scan has found."""
-    for delivery in _records(client, queue, topic.starts, topic.ends, _SILENCE):
+    for delivery in _records(client, queue, topic, _SILENCE):
         if (delivery.partition.number, delivery.offset) in topic.letters:
             yield delivery
 
@@ -363,8 +345,7 @@ def _scan(client: Consumer, queue: str, starts: dict[int, int], timeout: float) 
     of each partition.
     """
     topic = _Topic(starts)
-    ends = dict.fromkeys(starts, -1)
-    for delivery in _records(client, queue, starts, ends, timeout, topic.ends):
+    for delivery in _records(client, queue, topic, timeout):
         note = dict(delivery.record.headers).get(DONE)
         place = delivery.partition.number, delivery.offset
         if note is None:
@@ -376,25 +357,17 @@ def _scan(client: Consumer, queue: str, starts: dict[int, int], timeout: float) 
     return topic
 
 
-def _records(
-    client: Consumer,
-    queue: str,
-    starts: Mapping[int, int],
-    ends: Mapping[int, int],
-    timeout: float,
-    found_ends: dict[int, int] | None = None,
-) -> Iterator[Delivery]:
-    """Yield the records of the Kafka topic ``queue``, from ``starts`` up to but excluding ``ends``.
+def _records(client: Consumer, queue: str, topic: _Topic, timeout: float) -> Iterator[Delivery]:
+    """Yield the records of the Kafka topic ``queue``, from ``topic.starts`` up to ``topic.ends``.
 
-    Both map partition numbers to offsets. A partition with a negative end is read completely. If
-    ``found_ends`` is given, the offset at which reading stopped is stored there for each partition.
+    If the end of a partition is not known yet, the partition is read completely, and its end is
+    stored in ``topic.ends``.
 
     :raises KafkaException: If Kafka reports an error, or nothing arrives for ``timeout`` seconds.
     """
-    unread = dict(ends)
-    found_ends = {} if found_ends is None else found_ends
-    partitions = {number: AssignedPartition(queue, number) for number in ends}
-    client.assign([each.at(starts[each.number]) for each in partitions.values()])
+    unread = {number: topic.ends.get(number, -1) for number in topic.starts}
+    partitions = {number: AssignedPartition(queue, number) for number in unread}
+    client.assign([each.at(topic.starts[each.number]) for each in partitions.values()])
     while unread:
         polled = client.poll(timeout)
         if polled is None:
@@ -408,7 +381,7 @@ def _records(
         if error is None and not is_at_end:
             yield Delivery.of(partitions[number], polled)
         if is_at_end or offset + 1 == unread[number]:
-            found_ends[number] = offset
+            topic.ends.setdefault(number, offset)
             del unread[number]
 
 

@@ -9,7 +9,7 @@ from typing import Final, cast
 from confluent_kafka import Consumer, ConsumerGroupState, KafkaException, TopicPartition
 from confluent_kafka.admin import AdminClient
 
-from django_outbox.brokers.kafka.client import Handshakes, error_name, new_consumer
+from django_outbox.brokers.kafka.client import Handshakes, error_name, new_reader
 from django_outbox.brokers.kafka.dead_letters import count_in_topic, partitions_of
 from django_outbox.brokers.kafka.options import GroupQueue, KafkaOptions
 from django_outbox.brokers.kafka.publisher import in_words
@@ -98,13 +98,7 @@ class KafkaMonitor:
 
     def _client(self, group: str) -> Consumer:
         if group not in self._clients:
-            config = {
-                **self._options.consumer_config(group, _TIMEOUT),
-                "enable.auto.commit": False,
-                "enable.partition.eof": True,
-                "error_cb": self._handshakes.note,
-            }
-            self._clients[group] = new_consumer(self._options, config)
+            self._clients[group] = new_reader(self._options, group, _TIMEOUT, self._handshakes)
         return self._clients[group]
 
 

@@ -94,10 +94,7 @@ class KafkaOptions:
 
     def topic_for(self, topic: str) -> str | None:
         """Return the Kafka topic for an event's topic, or None if no pattern matches."""
-        for pattern, kafka_topic in self.topics.items():
-            if matches(pattern, topic):
-                return kafka_topic
-        return None
+        return next((to for pattern, to in self.topics.items() if matches(pattern, topic)), None)
 
     def topics_with(self, patterns: Sequence[str]) -> tuple[str, ...]:
         """Return the Kafka topics that may contain events matching these patterns."""

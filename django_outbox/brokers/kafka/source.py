@@ -16,13 +16,12 @@ from datetime import UTC, datetime, timedelta
 from enum import Enum, auto
 from time import monotonic
 from typing import Final
-from uuid import uuid4
 
 from confluent_kafka import Consumer as KafkaClient
 from confluent_kafka import KafkaError, KafkaException, TopicPartition
 from confluent_kafka import Message as Polled
 
-from django_outbox.brokers.kafka.client import Client, Sending, error_name, new_consumer
+from django_outbox.brokers.kafka.client import Client, error_name, new_client
 from django_outbox.brokers.kafka.options import HANDSHAKE_ADVICE, GroupQueue, KafkaOptions
 from django_outbox.brokers.kafka.publisher import (
     BROKER_DOWN,
@@ -175,7 +174,7 @@ class KafkaSource(Source):
 
     def _connect(self) -> KafkaClient:
         config = {**self._config, "error_cb": self._on_error}
-        client = self._client = new_consumer(self._options, config, logger=logger)
+        client = self._client = new_client(KafkaClient, self._options, config, logger=logger)
         try:
             existing = client.list_topics(timeout=_ANSWER_TIMEOUT).topics
         except KafkaException:
@@ -384,11 +383,10 @@ class KafkaSource(Source):
         Return False if the record's value is too large. Any other failure raises
         ``SourceUnavailable``.
         """
-        sending = Sending(uuid4(), topic, copy_of(item.handle, headers, with_value=with_value))
+        copy = copy_of(item.handle, headers, with_value=with_value)
         if self._producer is None:
             self._producer = Client(self._options)
-        deadline = monotonic() + self._options.confirm_timeout
-        error = self._producer.send([sending], deadline)[sending.message_id]
+        [error] = self._producer.send_records([(topic, copy)])
         if self._producer.is_broken or error in ENDS_PRODUCER:
             self._close_producer()
         if error and not (with_value and error in TOO_LARGE):

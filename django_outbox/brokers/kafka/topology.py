@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
-from typing import Any, Final
+from typing import Final
 
 from confluent_kafka import KafkaException
 from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are exported, but not typed so
@@ -14,7 +14,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are ex
     ResourceType,
 )
 
-from django_outbox.brokers.kafka.client import Handshakes, error_name, refused_config
+from django_outbox.brokers.kafka.client import Handshakes, error_name, new_client
 from django_outbox.brokers.kafka.options import KafkaOptions, KafkaTopic
 from django_outbox.brokers.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
@@ -71,11 +71,7 @@ def _admin(options: KafkaOptions) -> Iterator[AdminClient]:
     An invalid ``CONFIG`` option raises ``ImproperlyConfiguredOutbox``.
     """
     handshakes = Handshakes()
-    try:
-        config: dict[str, Any] = options.admin_config() | {"error_cb": handshakes.note}
-        admin = AdminClient(config)
-    except (KafkaException, TypeError, ValueError) as error:
-        raise refused_config(error, options) from None
+    admin = new_client(AdminClient, options, options.admin_config() | {"error_cb": handshakes.note})
     try:
         yield admin
     except KafkaException as error:
