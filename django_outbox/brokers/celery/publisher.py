@@ -41,6 +41,7 @@ from django_outbox.brokers.rabbitmq.publisher import (
     DEFAULT_CONFIRM_TIMEOUT,
     ConfirmingPublisher,
     RabbitMQOptions,
+    encode_each,
 )
 from django_outbox.causes import Cause
 from django_outbox.conf import (
@@ -409,20 +410,7 @@ class TaskPublisher(ABC):
         """Return the task message to send, or a receipt if the message must not be sent."""
 
     def _publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        receipts: list[Receipt] = []
-        calls: list[TaskCall] = []
-        for message in messages:
-            try:
-                found = self.call_of(message)
-            except UnsendableMessage as error:
-                found = Receipt(message.id, Outcome.REJECTED, str(error))
-            except Exception as error:  # The error affects only this message.
-                reason = f"the message cannot be encoded ({type(error).__name__})"
-                found = Receipt(message.id, Outcome.REJECTED, reason)
-            if isinstance(found, TaskCall):
-                calls.append(found)
-            else:
-                receipts.append(found)
+        calls, receipts = encode_each(messages, self.call_of)
         if self._kombu is not None:
             return receipts + self._kombu.publish(calls)
         groups: defaultdict[tuple[str, bool], list[TaskCall]] = defaultdict(list)
@@ -445,7 +433,8 @@ class TaskPublisher(ABC):
         receipts: list[Receipt] = []
         for call in calls:
             try:
-                outgoing.append(_outgoing(call))
+                properties, key = encoded(call.headers, call.properties), call.address.routing_key
+                outgoing.append(Outgoing(call.message.id, group[0], key, properties, call.body))
             except UnsendableMessage as error:
                 receipts.append(Receipt(call.message.id, Outcome.REJECTED, str(error)))
         try:
@@ -481,17 +470,6 @@ class TaskPublisher(ABC):
         raw = self._options.connection if self._app is None else connection_options(self._app)
         connection = valid(*read_connection_options(raw, f"OUTBOX['PUBLISHERS'][{self._alias!r}]"))
         return RabbitMQOptions(connection, confirm_timeout=self._options.confirm_timeout)
-
-
-def _outgoing(call: TaskCall) -> Outgoing:
-    """Encode the task message for AMQP, or raise ``UnsendableMessage``."""
-    return Outgoing(
-        call.message.id,
-        call.address.exchange,
-        call.address.routing_key,
-        encoded(call.headers, call.properties),
-        call.body,
-    )
 
 
 class CeleryPublisher(TaskPublisher):

@@ -9,7 +9,11 @@ from dataclasses import replace
 from django_outbox.brokers.rabbitmq.dead_letters import RabbitMQDeadLetters
 from django_outbox.brokers.rabbitmq.management import read_bindings
 from django_outbox.brokers.rabbitmq.monitor import RabbitMQMonitor
-from django_outbox.brokers.rabbitmq.publisher import QueuePublisher, read_options
+from django_outbox.brokers.rabbitmq.publisher import (
+    ConfirmingPublisher,
+    RabbitMQOptions,
+    read_options,
+)
 from django_outbox.brokers.rabbitmq.source import create_worker, read_consumer_options
 from django_outbox.brokers.rabbitmq.topology import (
     WHERE,
@@ -133,8 +137,9 @@ class RabbitMQBroker(Broker):
         """
         work_queue, patterns = _queue_of(topology(self.alias), consumer, queue)
         timeout = outbox_settings().confirm_timeout.total_seconds()
-        publisher = QueuePublisher(work_queue, configured_connection(self.alias), timeout)
-        with closing(publisher):
+        connection, (exchange, key) = configured_connection(self.alias), work_queue.entrance
+        options = RabbitMQOptions(connection, exchange, confirm_timeout=timeout)
+        with closing(ConfirmingPublisher(f"to {work_queue.name}", options, key)) as publisher:
             yield Destination(
                 publisher.publish, lambda topic: any(matches(each, topic) for each in patterns)
             )

@@ -184,8 +184,7 @@ class RabbitMQDeadLetters:
 
         def send(raws: Sequence[RawLetter], visit: Visit) -> list[int]:
             deliveries = [_restored(raw, tag) for tag, raw in enumerate(raws)]
-            chosen = [(each, _letter(each)) for each in deliveries]
-            return [each.tag for each in self._requeue(queue, chosen, publisher, visit)]
+            return [each.tag for each in self._requeue(queue, deliveries, publisher, visit)]
 
         with quiet_pika(), closing(self._publisher()) as publisher:
             yield send
@@ -231,16 +230,15 @@ class RabbitMQDeadLetters:
                     visit.interruption = (
                         "another consumer of this queue has received the remaining messages"
                     )
-                chosen: list[tuple[Delivery, DeadLetter]] = []
+                chosen: list[Delivery] = []
                 for delivery in portion:
-                    letter = _letter(delivery)
-                    decision = decide(letter)
+                    decision = decide(_letter(delivery))
                     visit.seen += 1
                     if decision is Decision.DISCARD:
                         delivery.ack()
                         visit.discarded += 1
                     elif decision is Decision.REQUEUE:
-                        chosen.append((delivery, letter))
+                        chosen.append(delivery)
                 for delivery in self._requeue(queue, chosen, publisher, visit):
                     delivery.ack()
                     visit.requeued += 1
@@ -250,11 +248,7 @@ class RabbitMQDeadLetters:
                 visit.interruption = reading.close_reason.text
 
     def _requeue(
-        self,
-        queue: str,
-        chosen: Sequence[tuple[Delivery, DeadLetter]],
-        publisher: ConfirmingPublisher,
-        visit: Visit,
+        self, queue: str, chosen: Sequence[Delivery], publisher: ConfirmingPublisher, visit: Visit
     ) -> Iterator[Delivery]:
         """Send dead letters back to the queue in which they failed, and yield those that succeed.
 
@@ -265,12 +259,12 @@ class RabbitMQDeadLetters:
             (each for each in self._topology.queues if each.dead_letter_queue == queue), None
         )
         waiting: list[tuple[Delivery, Outgoing]] = []
-        for delivery, letter in chosen:
-            if work_queue is None and not letter.queue:
+        for delivery in chosen:
+            exchange, key = work_queue.entrance if work_queue else ("", _letter(delivery).queue)
+            if key:
+                waiting.append((delivery, _fresh_copy(delivery, exchange, key)))
+            else:
                 visit.refused["the headers do not name the original queue"] += 1
-                continue
-            entrance = work_queue.entrance if work_queue else ("", letter.queue)
-            waiting.append((delivery, _fresh_copy(delivery, *entrance)))
         while waiting and not visit.interruption:
             # Receipts identify messages by id, so two messages with the same id cannot be sent
             # together.
@@ -327,17 +321,11 @@ class _Portions(Subscription):
 
 
 def _count(broker: AskingConnection, queue: str) -> int:
-    answer = broker.ask(partial(_declare, queue, {"passive": True}))
+    answer = broker.ask_for_queue(queue, passive=True)
     if isinstance(answer, CloseReason):
         raise _refused(queue, answer)
     number: int = answer.method.message_count
     return number
-
-
-def _declare(
-    name: str, options: Mapping[str, bool], channel: Any, done: Callable[[Any], None]
-) -> None:
-    channel.queue_declare(name, callback=done, **options)
 
 
 def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
@@ -372,7 +360,7 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
 
 
 def _try_lock(broker: AskingConnection, queue: str) -> bool:
-    answer = broker.ask(partial(_declare, f"{queue}.visit", {"exclusive": True}))
+    answer = broker.ask_for_queue(f"{queue}.visit", exclusive=True)
     if isinstance(answer, CloseReason) and answer.code != RESOURCE_LOCKED:
         raise _refused(queue, answer)
     return not isinstance(answer, CloseReason)

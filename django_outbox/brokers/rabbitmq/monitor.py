@@ -83,19 +83,10 @@ def _counts(
 
     If RabbitMQ refuses to report on a queue, return its reason instead of the list.
     """
-
-    def ask(name: str) -> tuple[int, int] | CloseReason:
-        answer = connection.ask(
-            lambda channel, done: channel.queue_declare(name, passive=True, callback=done)
-        )
-        if isinstance(answer, CloseReason):
-            return answer
-        return answer.method.message_count, answer.method.consumer_count
-
     counts = []
     for name in names:
-        count = ask(name)
-        if isinstance(count, CloseReason):
-            return count
-        counts.append(count)
+        answer = connection.ask_for_queue(name, passive=True)
+        if isinstance(answer, CloseReason):
+            return answer
+        counts.append((answer.method.message_count, answer.method.consumer_count))
     return counts

@@ -17,7 +17,7 @@ from datetime import timedelta
 from functools import partial
 from itertools import takewhile
 from time import monotonic
-from typing import Any, ClassVar, Final
+from typing import Any, ClassVar, Final, TypeVar
 from uuid import UUID, uuid4
 
 from pika import exceptions, spec
@@ -31,7 +31,6 @@ from django_outbox.brokers.rabbitmq.options import (
     ConnectionOptions,
     read_connection_options,
 )
-from django_outbox.brokers.rabbitmq.topology import WorkQueue
 from django_outbox.causes import Cause
 from django_outbox.conf import (
     Problem,
@@ -57,6 +56,8 @@ _GRACE: Final = 1.0
 #: time to connect.
 _PROBE_TIMEOUT: Final = 5.0
 
+T = TypeVar("T")
+
 
 @dataclass(frozen=True, slots=True)
 class RabbitMQOptions:
@@ -75,15 +76,14 @@ class RabbitMQOptions:
 
 
 class ConfirmingPublisher:
-    """Base class for publishers that wait for RabbitMQ to confirm each message.
-
-    Subclasses define how a message is encoded and where it is sent.
-    """
+    """Sends messages to RabbitMQ, and waits for it to confirm each one."""
 
     supports_concurrent_publish: ClassVar[bool] = True
 
-    def __init__(self, alias: str, options: RabbitMQOptions) -> None:
+    def __init__(self, alias: str, options: RabbitMQOptions, routing_key: str = "") -> None:
+        """Create the publisher. Without a ``routing_key``, each event is routed by its topic."""
         self._alias = alias
+        self._routing_key = routing_key
         self._options = options
         self._reset()
         _publishers.add(self)
@@ -111,7 +111,7 @@ class ConfirmingPublisher:
         Failures are reported in the receipts and never raised.
         """
         try:
-            outgoing, receipts = self._encode(messages)
+            outgoing, receipts = encode_each(messages, self.outgoing)
             return receipts + (self.send(outgoing) if outgoing else [])
         except Exception as error:
             return unexpected_error(self._alias, error, messages)
@@ -146,22 +146,10 @@ class ConfirmingPublisher:
             connection.close()
 
     def outgoing(self, message: Message) -> Outgoing:
-        """Encode a message. Raise ``UnsendableMessage`` if AMQP cannot represent it."""
-        raise NotImplementedError
-
-    def _encode(self, messages: Sequence[Message]) -> tuple[list[Outgoing], list[Receipt]]:
-        """Return the encoded messages, and rejection receipts for those that cannot be encoded."""
-        encoded: list[Outgoing] = []
-        refused: list[Receipt] = []
-        for message in messages:
-            try:
-                encoded.append(self.outgoing(message))
-            except UnsendableMessage as error:
-                refused.append(Receipt(message.id, Outcome.REJECTED, str(error)))
-            except Exception as error:  # any error here affects only this message
-                reason = f"the message cannot be encoded ({type(error).__name__})"
-                refused.append(Receipt(message.id, Outcome.REJECTED, reason))
-        return encoded, refused
+        """Encode a CloudEvent. Raise ``UnsendableMessage`` if AMQP cannot represent it."""
+        properties, key = encoded_properties(message), self._routing_key or message.topic
+        body = utf8(message.body, "its body")
+        return Outgoing(message.id, self._options.exchange, key, properties, body)
 
     def _send(self, batch: PendingConfirms, deadline: float) -> None:
         """Send a batch over the shared connection, and wait until the batch has finished."""
@@ -244,30 +232,22 @@ class RabbitMQPublisher(ConfirmingPublisher):
         """Validate the options, and return a (problem, hint) pair for each error."""
         return read_options(alias, options)[1]
 
-    def outgoing(self, message: Message) -> Outgoing:
-        """Encode the message as an event, with its topic as the routing key."""
-        return encoded_event(message, self._options.exchange, message.topic)
 
-
-class QueuePublisher(ConfirmingPublisher):
-    """Publishes events directly to one queue, bypassing the shared topic exchange."""
-
-    def __init__(
-        self, queue: WorkQueue, connection: ConnectionOptions, confirm_timeout: float
-    ) -> None:
-        self._entrance = queue.entrance
-        options = RabbitMQOptions(connection, confirm_timeout=confirm_timeout)
-        super().__init__(f"to {queue.name}", options)
-
-    def outgoing(self, message: Message) -> Outgoing:
-        """Encode the message as a normal event that is addressed to this queue."""
-        return encoded_event(message, *self._entrance)
-
-
-def encoded_event(message: Message, exchange: str, routing_key: str) -> Outgoing:
-    """Encode a message as a CloudEvent. Raise ``UnsendableMessage`` if that is impossible."""
-    properties = encoded_properties(message)
-    return Outgoing(message.id, exchange, routing_key, properties, utf8(message.body, "its body"))
+def encode_each(
+    messages: Sequence[Message], encode: Callable[[Message], T | Receipt]
+) -> tuple[list[T], list[Receipt]]:
+    """Return the encoded messages, and the receipts of those that ``encode`` refuses or fails on."""
+    results: list[T | Receipt] = []
+    for message in messages:
+        try:
+            results.append(encode(message))
+        except UnsendableMessage as error:
+            results.append(Receipt(message.id, Outcome.REJECTED, str(error)))
+        except Exception as error:  # The error affects only this message.
+            reason = f"the message cannot be encoded ({type(error).__name__})"
+            results.append(Receipt(message.id, Outcome.REJECTED, reason))
+    encoded = [each for each in results if not isinstance(each, Receipt)]
+    return encoded, [each for each in results if isinstance(each, Receipt)]
 
 
 class PendingConfirms:

@@ -541,9 +541,7 @@ def _is_hashed_and_in_use(queue: WorkQueue, broker: AskingConnection) -> bool:
 
 
 def _is_in_use(queue: str, broker: AskingConnection) -> bool:
-    answer = broker.ask(
-        lambda channel, done: channel.queue_declare(queue, passive=True, callback=done)
-    )
+    answer = broker.ask_for_queue(queue, passive=True)
     if isinstance(answer, CloseReason):
         return answer.code != NOT_FOUND
     return bool(answer.method.message_count or answer.method.consumer_count)
@@ -609,6 +607,10 @@ class AskingConnection(Connection):
         """
         answer = self.ask(lambda channel, done: send_declaration(channel, item, passive, done))
         return answer if isinstance(answer, CloseReason) else None
+
+    def ask_for_queue(self, name: str, **options: bool) -> Any:
+        """Declare a queue with pika's options, and return the broker's answer as ``ask()`` does."""
+        return self.ask(lambda channel, done: channel.queue_declare(name, callback=done, **options))
 
     def on_closed(self, reason: CloseReason) -> None:
         """Make a waiting ``ask()`` end with the reason why the connection closed.
