@@ -251,7 +251,7 @@ def _property_changes(old: Mapping[str, Any], new: Mapping[str, Any], at: str) -
                 f"{at}/{escape_step(name)}: added, but the published schema does not allow"
                 " additional fields"
             )
-    yield from _named_changes(before, {name: after[name] for name in after if name in before}, at)
+    yield from _named_changes(before, after, at)
 
 
 def _named_changes(old: Mapping[str, Any], new: Mapping[str, Any], at: str) -> Iterator[str]:

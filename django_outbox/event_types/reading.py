@@ -25,7 +25,6 @@ from django_outbox.encryption.wrapper import WRAPPER, wrap
 from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import (
     EventType,
-    NoUpcaster,
     find_event_type,
     latest_version,
     upcast,
@@ -86,10 +85,7 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
         from django_outbox.event_types.sealing import erased_members
 
         is_erased = any(erased_members(payload))
-    try:
-        version, payload = upcast(message.topic, message.schema_version, payload)
-    except NoUpcaster:
-        raise UnknownSchemaVersion(message.topic, message.schema_version, newest) from None
+    version, payload = upcast(message.topic, message.schema_version, payload)
     if version != message.schema_version:
         _check(message, version, payload, opened=opened)
     elif received is None or not received.has_personal:

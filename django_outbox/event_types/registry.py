@@ -7,7 +7,7 @@ rather than when the first event is enqueued.
 from __future__ import annotations
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import lru_cache
 from typing import Any, Literal, TypeVar
@@ -24,7 +24,7 @@ from django_outbox.event_types.adapters import (
 )
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
 from django_outbox.event_types.sensitive_fields import Mark, SensitiveFields
-from django_outbox.exceptions import InvalidReceivedPayload
+from django_outbox.exceptions import InvalidReceivedPayload, UnknownSchemaVersion
 from django_outbox.messages.routing import form_problem
 
 #: The schema of an encrypted field: an object that wraps a JWE in compact form (RFC 7516).
@@ -133,15 +133,21 @@ def event_type(
     """
 
     def register(definition: Definition) -> Definition:
-        pointers = {"index_by": index_by, "aggregate_id": aggregate_id, "sequence": sequence}
-        made = _make(topic, version, definition, pointers, tuple(index_normalisers))
-        if subject is not None:
-            made = _with_subject(made, subject, encrypt_with)
-        known = _registered.get((topic, version))
-        if known is not None and _path(known.definition) != _path(definition):
-            raise InvalidEventType(
-                topic, version, f"is already registered by {_path(known.definition)}."
-            )
+        pointers: Any = {"index_by": index_by, "aggregate_id": aggregate_id, "sequence": sequence}
+        try:
+            made = _make(topic, version, definition)
+            for name, pointer in pointers.items():
+                _check_pointer(made.sensitive_fields, name, pointer)
+            if wrong := unknown(normalisers := tuple(index_normalisers)):
+                raise ValueError(f"index_normalisers contains the unknown normaliser {wrong[0]!r}.")
+            made = replace(made, index_normalisers=normalisers, **pointers)
+            if subject is not None:
+                made = _with_subject(made, subject, encrypt_with)
+            known = _registered.get((topic, version))
+            if known is not None and _path(known.definition) != _path(definition):
+                raise ValueError(f"is already registered by {_path(known.definition)}.")
+        except ValueError as error:
+            raise InvalidEventType(topic, version, str(error)) from None
         _registered[topic, version] = made
         topic_subjects.pop((topic, version), None)
         if made.subject is not None:
@@ -189,74 +195,34 @@ def all_event_types() -> list[EventType]:
     return [_registered[key] for key in sorted(_registered)]
 
 
-def forget_event_type(topic: str, version: int) -> None:
-    """Unregister an event type. It is meant for tests that register their own event types."""
-    _registered.pop((topic, version), None)
-    topic_subjects.pop((topic, version), None)
-    _event_types_of.cache_clear()
-    versions = [known for other, known in _registered if other == topic]
-    if versions:
-        _latest[topic] = max(versions)
-    else:
-        _latest.pop(topic, None)
-
-
-def _make(
-    topic: str,
-    version: int,
-    definition: type[Any],
-    pointers: Mapping[str, str],
-    normalisers: tuple[str, ...],
-) -> EventType:
+def _make(topic: str, version: int, definition: type[Any]) -> EventType:
+    """Compile the class's schema, and return an event type without options."""
     if type(version) is not int or not 1 <= version <= 32_767:
-        raise InvalidEventType(
-            topic, version, "the version must be a whole number from 1 to 32,767."
-        )
+        raise ValueError("the version must be a whole number from 1 to 32,767.")
     if problem := form_problem(topic):
-        raise InvalidEventType(topic, version, f"the topic {problem}")
-    try:
-        schema = schema_of(definition)
-        formats, sealed_secret = FORMATS_OF_MODELS, _SEALED_SECRET
-        if has_schema(definition):
-            formats, sealed_secret = {}, SEALED_MEMBER
-        clear = CompiledSchema(schema, formats)
-        fields = SensitiveFields(schema)
-        if has_schema(definition):
-            refuse_marks_beside_schema(definition, fields)
-        wire = CompiledSchema(fields.wire_schema(SEALED_MEMBER, sealed_secret), formats)
-        for name, pointer in pointers.items():
-            _check_pointer(fields, name, pointer)
-        if wrong := unknown(normalisers):
-            raise ValueError(f"index_normalisers contains the unknown normaliser {wrong[0]!r}.")
-    except ValueError as error:
-        raise InvalidEventType(topic, version, str(error)) from None
-    return EventType(
-        topic,
-        version,
-        definition,
-        schema,
-        fields,
-        clear,
-        wire,
-        index_normalisers=normalisers,
-        subject=None,
-        **pointers,
-    )
+        raise ValueError(f"the topic {problem}")
+    schema = schema_of(definition)
+    formats, sealed_secret = FORMATS_OF_MODELS, _SEALED_SECRET
+    if has_schema(definition):
+        formats, sealed_secret = {}, SEALED_MEMBER
+    clear = CompiledSchema(schema, formats)
+    fields = SensitiveFields(schema)
+    if has_schema(definition):
+        refuse_marks_beside_schema(definition, fields)
+    wire = CompiledSchema(fields.wire_schema(SEALED_MEMBER, sealed_secret), formats)
+    return EventType(topic, version, definition, schema, fields, clear, wire)
 
 
 def _with_subject(made: EventType, subject: object, encrypt_with: str) -> EventType:
-    try:
-        kind, pointer = declaration(subject, "/customer_uid")
-        if made.sensitive_fields.protect(pointer):
-            raise ValueError(
-                f"subject={pointer!r} is marked as personal, but a subject's id is stored in"
-                " plaintext and is never erased. Use an id that says nothing about the person."
-            )
-        _check_pointer(made.sensitive_fields, "subject", pointer)
-        if encrypt_with not in ("subject", "topic"):
-            raise ValueError('encrypt_with must be "subject" or "topic".')
-    except ValueError as error:
-        raise InvalidEventType(made.topic, made.version, str(error)) from None
+    kind, pointer = declaration(subject, "/customer_uid")
+    if made.sensitive_fields.protect(pointer):
+        raise ValueError(
+            f"subject={pointer!r} is marked as personal, but a subject's id is stored in"
+            " plaintext and is never erased. Use an id that says nothing about the person."
+        )
+    _check_pointer(made.sensitive_fields, "subject", pointer)
+    if encrypt_with not in ("subject", "topic"):
+        raise ValueError('encrypt_with must be "subject" or "topic".')
     return replace(made, subject=TopicSubject(kind, pointer, encrypt_with == "subject"))
 
 
@@ -284,14 +250,6 @@ Upcaster = Callable[[Any], Any]
 Function = TypeVar("Function", bound=Upcaster)
 
 _upcasters: dict[tuple[str, int], Upcaster] = {}
-
-
-class NoUpcaster(Exception):
-    """Raised if a payload's version is not registered and no ``@upcasts`` function converts it."""
-
-    def __init__(self, topic: str, version: int) -> None:
-        super().__init__(f"{topic!r}: no upcaster from version {version} to {version + 1}.")
-        self.version = version
 
 
 def upcasts(topic: str, version: int) -> Callable[[Function], Function]:
@@ -324,17 +282,15 @@ def upcast(topic: str, version: int, payload: Any) -> tuple[int, Any]:
     with several versions itself. The payload of an unregistered topic is returned unchanged.
     Exceptions from an upcaster are not caught.
 
-    :raises NoUpcaster: If a version is not registered and has no upcaster.
+    :raises UnknownSchemaVersion: If a version is not registered and has no upcaster.
     """
     __traceback_hide__ = True
-    newest = latest_version(topic)
-    if newest is None:
-        return version, payload
+    received, newest = version, _latest.get(topic, version)
     while version < newest:
         step = _upcasters.get((topic, version))
         if step is None:
             if find_event_type(topic, version) is None:
-                raise NoUpcaster(topic, version)
+                raise UnknownSchemaVersion(topic, received, newest)
             break
         version, payload = _upcast_result(topic, version, step, step(payload))
     return version, payload
@@ -377,11 +333,6 @@ def _upcast_result(topic: str, version: int, step: Upcaster, result: Any) -> tup
         reason = f"the upcaster {_path(step)} returned a value that cannot be written as JSON"
         raise InvalidReceivedPayload(topic, reached, reason)
     return reached, json.loads(text)
-
-
-def forget_upcaster(topic: str, version: int) -> None:
-    """Unregister an upcaster. It is meant for tests that register their own upcasters."""
-    _upcasters.pop((topic, version), None)
 
 
 def _path(registered: type[Any] | Upcaster) -> str:

@@ -122,12 +122,7 @@ def seal_members(
         verify_for_writing(ring, using)
         seal = partial(seal_member, keyring=ring)
     for member in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
-        token = seal(
-            _compact_json(member.value),
-            topic=event_type.topic,
-            message_id=message_id,
-            pointer=member.pointer,
-        )
+        token = seal(_compact_json(member.value), **member.place(event_type.topic, message_id))
         member.replace(wrap(token))
 
 
@@ -173,13 +168,9 @@ def open_members(
                 "a field that must be encrypted is in plaintext.", place=member.shown
             )
         try:
+            place = member.place(topic, message_id)
             clear = _open_with_topic_keys(
-                sealed[WRAPPER],
-                keyring=ring,
-                topic=topic,
-                message_id=message_id,
-                pointer=member.pointer,
-                subject_secrets=secrets,
+                sealed[WRAPPER], keyring=ring, subject_secrets=secrets, **place
             )
         except SubjectErased:
             member.replace(Erased(is_from_message=True))

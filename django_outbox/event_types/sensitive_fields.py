@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import difflib
 from collections.abc import Iterable, Iterator, Mapping
+from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field
 from enum import StrEnum
@@ -285,17 +286,13 @@ class SensitiveFields:
             for _, node, _ in schema_objects(self._schema):
                 if any(node.get(key) == reference[1:] for key in ANCHORS):
                     return node
-            raise ValueError(f"$ref {reference!r} refers to a definition that does not exist.")
-        found: Any = self._schema
-        for step in reference.split("/")[1:]:
-            name = unescape_step(step)
-            try:
-                found = found[int(name)] if isinstance(found, list) else found[name]
-            except (KeyError, IndexError, ValueError):
-                raise ValueError(
-                    f"$ref {reference!r} refers to a definition that does not exist."
-                ) from None
-        return found
+        else:
+            with suppress(LookupError, ValueError):
+                found: Any = self._schema
+                for name in map(unescape_step, reference.split("/")[1:]):
+                    found = found[int(name)] if isinstance(found, list) else found[name]
+                return found
+        raise ValueError(f"$ref {reference!r} refers to a definition that does not exist.")
 
     # Checks that run when an event type is registered.
 

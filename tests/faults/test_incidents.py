@@ -29,7 +29,6 @@ from django_outbox.contrib.health.views import HealthView
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.history.figures import TOTAL, Series
 from django_outbox.history.table import HOUR
 from django_outbox.models import (
@@ -48,6 +47,7 @@ from django_outbox.relay.loop import Relay
 from tests.support import services
 from tests.support.history import recorded
 from tests.support.plants import Plant, plant
+from tests.support.registries import forget_event_type
 from tests.support.threads import PATIENCE, elsewhere, wait_until
 from tests.support.workers import Process, Workers, workers
 from tests.transports.events import InvoiceSent

@@ -8,13 +8,12 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
 from django_outbox.webhooks import TENANT, webhook_event
-from django_outbox.webhooks.outgoing.declarations import forget_webhook_event
 from django_outbox.webhooks.outgoing.health_events import TOPICS
 from django_outbox.webhooks.outgoing.sender import Sender
+from tests.support.registries import forget_event_type, forget_webhook_event
 from tests.support.threads import Worker
 
 OUTBOX = {

@@ -164,11 +164,6 @@ def webhook_topics() -> list[str]:
     return sorted({topic for topic, _ in _declared})
 
 
-def forget_webhook_event(topic: str, version: int) -> None:
-    """Undo ``@webhook_event`` for one event type. This is for tests that declare their own."""
-    _declared.pop((topic, version), None)
-
-
 def owner_of(message: Message | OutboxMessage, tenant: str) -> OwnerKey | None:
     """Return the owner whose webhook endpoints may receive the message.
 

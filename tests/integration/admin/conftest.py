@@ -15,8 +15,8 @@ from django.utils import timezone
 
 from django_outbox import enqueue
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage, Status
+from tests.support.registries import forget_event_type
 
 LIST = "/admin/django_outbox/outboxmessage/"
 TOPIC = "person.registered"

@@ -15,8 +15,8 @@ from django.core.management import CommandError, call_command
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from tests.support.rabbitmq import Node
+from tests.support.registries import forget_event_type
 
 Settings = Callable[..., None]
 TOPICS = ("invoice.issued", "invoice.paid", "parcel.sent")

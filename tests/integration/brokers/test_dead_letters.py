@@ -21,7 +21,6 @@ from django_outbox.brokers.rabbitmq.management import read_delivery_limit
 from django_outbox.consumers import Consumer
 from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import RejectMessage
 from django_outbox.operations.dead_letters.actions import dead_letters
 from django_outbox.publishers.broker import BrokerUnavailable
@@ -30,6 +29,7 @@ from tests.support.journeys import consume
 from tests.support.plants import Plant
 from tests.support.publishing import make_message, make_messages
 from tests.support.rabbitmq import Broker
+from tests.support.registries import forget_event_type
 from tests.support.threads import elsewhere, wait_until
 
 Settings = Callable[..., None]

@@ -9,8 +9,8 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.event_types import event_type, upcasts
-from django_outbox.event_types.registry import forget_event_type, forget_upcaster
 from tests.conftest import WITH_MONGODB
+from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC = "letter.sent"
 

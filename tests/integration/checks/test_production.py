@@ -17,9 +17,9 @@ from django_outbox import enqueue
 from django_outbox.checks.databases import check_operation
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
 from tests.conftest import EVERY_DATABASE
+from tests.support.registries import forget_event_type
 from tests.support.services import session_name
 from tests.support.threads import wait_until
 

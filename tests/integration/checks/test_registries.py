@@ -5,7 +5,7 @@ import pytest
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
+from tests.support.registries import forget_event_type
 
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 

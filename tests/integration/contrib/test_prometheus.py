@@ -24,7 +24,6 @@ from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.contrib.prometheus.apps import PrometheusConfig
 from django_outbox.contrib.prometheus.metrics import metrics_server, topic_label
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.prune import prune
@@ -33,6 +32,7 @@ from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.support.plants import plant
+from tests.support.registries import forget_event_type
 from tests.support.threads import elsewhere
 
 __all__ = ["plant"]

@@ -13,10 +13,11 @@ from django_outbox.encryption import rotation
 from django_outbox.encryption.exceptions import StillInUse
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.models import KeyFingerprint
-from django_outbox.event_types.registry import event_type, forget_event_type
+from django_outbox.event_types.registry import event_type
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 from tests.support import services
+from tests.support.registries import forget_event_type
 
 pytestmark = pytest.mark.usefixtures("destroys_keys")
 on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)

@@ -35,7 +35,6 @@ from django_outbox.encryption.rotation import Task, reencrypt
 from django_outbox.encryption.subjects.rotation import SubjectFieldSource
 from django_outbox.event_types import event_type
 from django_outbox.event_types.reading import read_message
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.archive import ArchiveInUse, JsonLinesArchive
 from django_outbox.operations.personal_data.erasure import LeftoverSource
@@ -57,6 +56,7 @@ from tests.integration.erasure.conftest import (
     subject,
 )
 from tests.integration.erasure.models import Nurse, Patient, Visit
+from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, OWN_TABLES, tenant
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")

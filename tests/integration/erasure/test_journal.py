@@ -15,12 +15,12 @@ from django_outbox.encryption.erasure import addresses
 from django_outbox.encryption.exceptions import ErasureRefused, KeyDestroyed
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.subjects.rotation import pending_erasures
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import on_every_database, patient, run, subject
 from tests.integration.erasure.models import Patient
 from tests.integration.erasure.test_backups import KEYS, backup, problems, rewrap
+from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, retire, tenant
 
 pytestmark = pytest.mark.usefixtures("clinic")

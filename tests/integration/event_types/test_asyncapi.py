@@ -7,8 +7,9 @@ from django.core.management import CommandError, call_command
 
 from django_outbox.event_types import event_type
 from django_outbox.event_types.asyncapi import asyncapi_document
-from django_outbox.event_types.registry import find_event_type, forget_event_type
+from django_outbox.event_types.registry import find_event_type
 from tests.support.node import npm_package
+from tests.support.registries import forget_event_type
 
 TOPIC = "asyncapi.registered"
 

@@ -20,7 +20,6 @@ from django_outbox.encryption.jwe import open_member, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.encryption.rotation import Task, destroy, reencrypt
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import InvalidIdentifier, InvalidSequence
 from django_outbox.models import OutboxMessage, Status, TaskRun
 from django_outbox.operations.messages.selection import Selection
@@ -30,6 +29,7 @@ from django_outbox.operations.personal_data.reencryption import PayloadSource
 from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.event_types.test_sealing import handled, travelled
 from tests.support.isolation import isolation
+from tests.support.registries import forget_event_type
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker
 

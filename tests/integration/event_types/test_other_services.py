@@ -24,9 +24,9 @@ from django_outbox.encryption.exceptions import KeyringError, UnknownKey
 from django_outbox.encryption.jwe import exported_jwk, is_wrapper, seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring, entry_of
 from django_outbox.event_types import event_type, upcasts
-from django_outbox.event_types.registry import forget_event_type, forget_upcaster
 from django_outbox.exceptions import InvalidPayload, InvalidReceivedPayload
 from django_outbox.models import OutboxMessage
+from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC = "invoice.issued"
 PERSON = "Zyxwvut-Qrstu"

@@ -15,7 +15,6 @@ from django_outbox.consumers import Consumer, process_once
 from django_outbox.databases import database_for
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled, UnknownKey
 from django_outbox.event_types import event_type, upcasts
-from django_outbox.event_types.registry import forget_event_type, forget_upcaster
 from django_outbox.event_types.sealing import personal_members
 from django_outbox.exceptions import (
     InvalidPayload,
@@ -27,6 +26,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from tests.conftest import WITH_MONGODB
+from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC = "customer.registered"
 RARE = "Zyxwvut-Qrstu"

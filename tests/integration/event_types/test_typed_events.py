@@ -18,7 +18,6 @@ from django_outbox.encryption.exceptions import UnknownKey
 from django_outbox.encryption.jwe import seal_member, wrap
 from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.event_types import event_type, typed_message, upcasts
-from django_outbox.event_types.registry import forget_event_type, forget_upcaster
 from django_outbox.exceptions import (
     ImproperlyConfiguredOutbox,
     InvalidReceivedPayload,
@@ -30,6 +29,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.models import OutboxMessage
 from django_outbox.testing import Outbox
+from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC, OTHER = "bill.issued", "bill.paid"
 RARE = "Zyxwvut"

@@ -16,12 +16,7 @@ from django.db import connection, transaction
 from django.utils.functional import SimpleLazyObject
 
 from django_outbox import Replace, Unique, cancel, webhooks
-from django_outbox.event_types.registry import (
-    InvalidEventType,
-    event_type,
-    find_event_type,
-    forget_event_type,
-)
+from django_outbox.event_types.registry import InvalidEventType, event_type, find_event_type
 from django_outbox.models import Destination, OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.checks import check_setup
@@ -31,8 +26,8 @@ from django_outbox.webhooks.outgoing.checks import (
     check_endpoints,
     check_sending,
 )
-from django_outbox.webhooks.outgoing.declarations import forget_webhook_event
 from tests.conftest import EVERY_DATABASE
+from tests.support.registries import forget_event_type, forget_webhook_event
 from tests.support.tenants import HOOK, tenant
 from tests.support.transactions import managed_by_hand
 from tests.support.webhooks import event_types, place, send

@@ -15,9 +15,9 @@ from django.db import transaction
 
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.exceptions import InvalidHeader, InvalidPayload, InvalidTopic, MessageTooLarge
 from django_outbox.producer.validation import _topic_problem
+from tests.support.registries import forget_event_type
 
 TOPIC = "report.made"
 LIMIT = 10_000

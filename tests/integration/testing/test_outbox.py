@@ -15,13 +15,13 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types import event_type
-from django_outbox.event_types.registry import forget_event_type
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.locmem import LocMemPublisher
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import EVERY_DATABASE
+from tests.support.registries import forget_event_type
 from tests.testapp.models import LedgerEntry
 
 everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)

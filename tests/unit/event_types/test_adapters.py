@@ -26,9 +26,10 @@ from typing_extensions import TypedDict
 
 from django_outbox.event_types import InvalidEventType, event_type
 from django_outbox.event_types.adapters import plain_payload
-from django_outbox.event_types.registry import find_event_type, forget_event_type
+from django_outbox.event_types.registry import find_event_type
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.producer.validation import json_text
+from tests.support.registries import forget_event_type
 
 TOPIC = "unit.adapted"
 MARK = {"x-gdpr-sensitive": True}

@@ -8,15 +8,14 @@ import pytest
 from django_outbox.event_types import InvalidEventType, event_type, upcasts
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import (
-    NoUpcaster,
     all_event_types,
     find_event_type,
-    forget_event_type,
-    forget_upcaster,
     latest_version,
     upcast,
 )
 from django_outbox.event_types.sensitive_fields import Mark
+from django_outbox.exceptions import UnknownSchemaVersion
+from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC = "unit.registered"
 
@@ -134,7 +133,7 @@ def test_upcasters_lead_one_version_at_a_time_to_the_newest():
 
 def test_a_missing_step_is_an_error_unless_the_version_is_registered():
     event_type(TOPIC, version=3)(BySchema)
-    with pytest.raises(NoUpcaster, match="from version 1 to 2"):
+    with pytest.raises(UnknownSchemaVersion, match="version 1"):
         upcast(TOPIC, 1, {})
     event_type(TOPIC, version=1)(ByPydantic)
     assert upcast(TOPIC, 1, {}) == (1, {})
