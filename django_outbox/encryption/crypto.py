@@ -172,18 +172,13 @@ def _ciphers(keyring: Keyring, context: str) -> dict[str, ContextCipher]:
     return {header(key.kid): _cipher(key.secret, key.kid, context) for key in keyring.active}
 
 
-def seal(
-    plaintext: bytes, key: Key, context: str, tag: str | None = None, *, nonce: bytes | None = None
-) -> str:
+def seal(plaintext: bytes, key: Key, context: str, tag: str | None = None) -> str:
     """Encrypt a value for the column named ``context``, and return the text to store.
 
-    ``tag`` is the value's blind index tag, which is stored in front of the ciphertext. Pass
-    ``nonce`` only to reproduce test vectors, because a nonce must never be reused.
+    ``tag`` is the value's blind index tag, which is stored in front of the ciphertext.
     """
     __traceback_hide__ = True
-    if nonce is None:
-        nonce = os.urandom(NONCE_BYTES)
-    return _cipher(key.secret, key.kid, context).seal(plaintext, tag, nonce)
+    return _cipher(key.secret, key.kid, context).seal(plaintext, tag, os.urandom(NONCE_BYTES))
 
 
 def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
@@ -261,17 +256,11 @@ def _subject_cipher(
 
 
 def seal_for_subject(
-    plaintext: bytes,
-    key: SubjectSecret,
-    context: str,
-    tag: str | None = None,
-    *,
-    nonce: bytes | None = None,
+    plaintext: bytes, key: SubjectSecret, context: str, tag: str | None = None
 ) -> str:
     """Encrypt a column value with a person's own key, and return the text to store."""
     __traceback_hide__ = True
-    if nonce is None:
-        nonce = os.urandom(NONCE_BYTES)
+    nonce = os.urandom(NONCE_BYTES)
     header = f"{SUBJECT_PREFIX}{key.key_id}."
     aead, data = _subject_cipher(key.secret, header, context, tag)
     token = header + encode_bytes(nonce + aead.encrypt(nonce, plaintext, data))

@@ -101,8 +101,6 @@ def seal_member_for_subject(
     topic: str,
     message_id: UUID | str,
     pointer: str,
-    content_key: bytes | None = None,
-    nonce: bytes | None = None,
 ) -> str:
     """Encrypt one field of an event payload with a person's own key, and return the JWE string.
 
@@ -111,8 +109,7 @@ def seal_member_for_subject(
     """
     __traceback_hide__ = True
     header = _header_text(key_id, topic, message_id, pointer, ',"per":"subject"')
-    wrapping = derive_uncached(secret, "payload", topic)
-    return _seal(plaintext_json, header, wrapping, content_key, nonce)
+    return _seal(plaintext_json, header, derive_uncached(secret, "payload", topic), None, None)
 
 
 def erased_member(*, keyring: Keyring, topic: str, message_id: UUID | str, pointer: str) -> str:

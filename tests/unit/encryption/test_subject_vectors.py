@@ -2,6 +2,7 @@
 
 import json
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -22,13 +23,15 @@ def test_the_wrapped_key():
     digest = Subject.of(VECTORS["subject"]).digest(VECTORS["tenant"])
     root = Key.of(VECTORS["kid"], bytes.fromhex(VECTORS["root_key_hex"]))
     tag = f"{KEY.key_id}:{digest}"
-    assert crypto.seal(KEY.secret, root, WRAPPING_CONTEXT, tag, nonce=NONCE) == VECTORS["wrapped"]
+    with patch("os.urandom", side_effect=[NONCE]):
+        assert crypto.seal(KEY.secret, root, WRAPPING_CONTEXT, tag) == VECTORS["wrapped"]
 
 
 @pytest.mark.parametrize(("tag", "name"), [(None, "token"), (FIELD["tag"], "indexed_stored")])
 def test_the_value_of_a_column(tag, name):
     plaintext, context = FIELD["plaintext"].encode(), FIELD["context"]
-    assert crypto.seal_for_subject(plaintext, KEY, context, tag, nonce=NONCE) == FIELD[name]
+    with patch("os.urandom", side_effect=[NONCE]):
+        assert crypto.seal_for_subject(plaintext, KEY, context, tag) == FIELD[name]
     assert crypto.open_for_subject(FIELD[name], KEY, context) == plaintext
     assert crypto.subject_key_id(FIELD[name]) == crypto.parse(FIELD[name]).kid == KEY.key_id
 
@@ -54,9 +57,8 @@ def test_the_exceptions_of_erasure_can_be_imported_from_the_package():
 
 def test_the_field_of_a_payload():
     content_key = bytes.fromhex(MEMBER["content_key_hex"])
-    token = jwe.seal_member_for_subject(
-        MEMBER["plaintext"], **KEY._asdict(), **PLACE, content_key=content_key, nonce=NONCE
-    )
+    with patch("os.urandom", side_effect=[content_key, NONCE]):
+        token = jwe.seal_member_for_subject(MEMBER["plaintext"], **KEY._asdict(), **PLACE)
     assert token == MEMBER["token"]
     assert token.startswith(jwe.member_prefix(KEY.key_id))
     secrets = {KEY.key_id: KEY.secret}.get

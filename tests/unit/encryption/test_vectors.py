@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -37,13 +38,15 @@ def test_the_key_of_a_field():
 
 
 def test_the_token_of_a_field():
-    sealed = seal(FIELD["plaintext"].encode(), RING.primary, FIELD["context"], nonce=NONCE)
+    with patch("os.urandom", side_effect=[NONCE]):
+        sealed = seal(FIELD["plaintext"].encode(), RING.primary, FIELD["context"])
     assert sealed == FIELD["token"]
     assert open_stored(FIELD["token"], RING, FIELD["context"]) == FIELD["plaintext"].encode()
 
 
 def test_the_stored_form_of_an_indexed_field():
-    sealed = seal(FIELD["plaintext"].encode(), RING.primary, FIELD["context"], TAG, nonce=NONCE)
+    with patch("os.urandom", side_effect=[NONCE]):
+        sealed = seal(FIELD["plaintext"].encode(), RING.primary, FIELD["context"], TAG)
     assert sealed == FIELD["indexed_stored"]
     opened = open_stored(FIELD["indexed_stored"], RING, FIELD["context"])
     assert opened == FIELD["plaintext"].encode()
