@@ -320,10 +320,9 @@ class EncryptedField(models.Field):
         __traceback_hide__ = True
         owner = None
         if isinstance(value, Owned):
+            if value.may_be_duplicate:
+                uniqueness.refuse_taken(self, value.value, value.instance, connection.alias)
             value, owner = value.value, value.instance
-        if isinstance(value, uniqueness.Unsaved):
-            uniqueness.refuse_taken(self, value, connection.alias)
-            value = value.value
         if hasattr(value, "resolve_expression"):
             return expression_to_save(self, value)
         overwrites.refuse_mask(value)
@@ -349,7 +348,7 @@ class EncryptedField(models.Field):
                 value = self.read_plaintext(value.raw)
             elif subject is not None:
                 value = self.from_plaintext(self.decrypt(self._stored(value, using), keyring()))
-        if not subject_fields.needs_key(value):
+        if not owners.needs_key(value):
             return self.get_db_prep_value(value, connection)
         # Empty and default values are not personal, and migrations write them without an instance.
         is_impersonal = subject_fields.is_empty(value) or value == self.default
@@ -385,9 +384,9 @@ class EncryptedField(models.Field):
     def pre_save(self, model_instance: models.Model, add: bool) -> Any:
         """Return the value to save, paired with its instance if ``get_db_prep_save()`` needs that.
 
-        The value is wrapped in ``Unsaved`` if duplicates must be checked in Python, because a
+        The value is wrapped in ``Owned`` if duplicates must be checked in Python, because a
         unique blind index can miss them while index keys rotate or the column still holds
-        plaintext. It is wrapped in ``Owned`` if a person's own key must encrypt it.
+        plaintext. It is also wrapped if a person's own key must encrypt it.
 
         Raise ``ValidationError`` if the value may have been computed from an unreadable one.
         """
@@ -397,10 +396,10 @@ class EncryptedField(models.Field):
         overwrites.refuse_derived(self, model_instance)
         if add and overwrites.has_mask(value):
             value = model_instance.__dict__[self.attname] = overwrites.replacing(None, value)
-        if not subject_fields.needs_key(value):
+        if not owners.needs_key(value):
             return value
         if uniqueness.index_may_miss_duplicates(self):
-            value = uniqueness.Unsaved(value, model_instance)
+            return Owned(value, model_instance, may_be_duplicate=True)
         return value if self.subject is None else Owned(value, model_instance)
 
     def _forget_tag(self, instance: models.Model) -> None:

@@ -155,7 +155,7 @@ carries_stored = _carrying.get
 
 def opened_values() -> AbstractContextManager[None]:
     """Return a context manager in which unreadable values raise, regardless of ``ON_ERROR``."""
-    return _set(_opening)
+    return set_to(_opening, True)
 
 
 def stored_values() -> AbstractContextManager[None]:
@@ -167,16 +167,18 @@ def stored_values() -> AbstractContextManager[None]:
     field verifies that it can decrypt the text and then saves it unchanged. Any other text is
     treated as plaintext and is encrypted.
     """
-    return _set(_carrying)
+    return set_to(_carrying, True)
 
 
 @contextmanager
-def _set(flag: ContextVar[bool]) -> Iterator[None]:
-    token = flag.set(True)
+def set_to(variable: ContextVar[Any], value: object) -> Iterator[None]:
+    """Give the context variable this value inside the ``with`` block."""
+    __traceback_hide__ = True
+    token = variable.set(value)
     try:
         yield
     finally:
-        flag.reset(token)
+        variable.reset(token)
 
 
 # Form fields that preserve an unreadable value (``ON_ERROR="sentinel"``).

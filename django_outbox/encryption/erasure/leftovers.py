@@ -141,9 +141,7 @@ def _erased_keys(
             *selected
         )
     ]
-    keys: dict[str | None, SubjectKey] = {}
-    for part in in_chunks({key_id for _, key_id, _ in values} - {None}):
-        keys.update(key_rows(rows.db).in_bulk(part))
+    keys = subject_keys.rows_by_id((key_id for _, key_id, _ in values), rows.db)
     is_shared = may_be_of_other_tenant(field.model)
     for pk, key_id, subject in values:
         key, person = keys.get(key_id), subject and persons.get(subject)

@@ -141,9 +141,7 @@ def _without_predecessors(
 
 
 def _families(entries: Iterable[Entry], using: str) -> dict[str, list[SubjectKey]]:
-    rows: dict[str, SubjectKey] = {}
-    for part in in_chunks({entry.key_id for entry in entries}):
-        rows |= key_rows(using).in_bulk(part)
+    rows = subject_keys.rows_by_id((entry.key_id for entry in entries), using)
     for part in in_chunks({row.digest for row in rows.values()}):
         rows |= {row.id: row for row in key_rows(using).filter(digest__in=part)}
     families = defaultdict[str, list[SubjectKey]](list)

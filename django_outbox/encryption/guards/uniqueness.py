@@ -217,16 +217,6 @@ def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> b
 # Saving.
 
 
-class Unsaved:
-    """A value being saved, paired with its model instance so that duplicates can be checked."""
-
-    __slots__ = ("instance", "value")
-
-    def __init__(self, value: Any, instance: Model) -> None:
-        self.value = value
-        self.instance = instance
-
-
 def index_may_miss_duplicates(field: Any) -> bool:
     """Return whether the field must be unique, and equal values could have different tags."""
     if field.blind_index is None:
@@ -236,7 +226,7 @@ def index_may_miss_duplicates(field: Any) -> bool:
     return is_in_transition and bool(rules_with(field))
 
 
-def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
+def refuse_taken(field: Any, value: Any, instance: Model, using: str) -> None:
     """Raise ``IntegrityError`` if another row already has this value of a unique field.
 
     The database's unique index misses such a duplicate while index keys rotate, or while some rows
@@ -244,7 +234,7 @@ def refuse_taken(field: Any, unsaved: Unsaved, using: str) -> None:
     """
     __traceback_hide__ = True
     for rule in rules_with(field):
-        if rule.is_violated(unsaved.instance, {field.name: unsaved.value}, using):
+        if rule.is_violated(instance, {field.name: value}, using):
             raise IntegrityError(
                 f"UNIQUE of {field.model._meta.label}.{field.blind_index.name}: another row has this"
                 " value, under another index key or not encrypted yet."

@@ -40,6 +40,7 @@ from django_outbox.encryption.subjects.keys import (
     database_problem,
     in_chunks,
     key_rows,
+    rows_by_id,
     secret_of,
 )
 from django_outbox.encryption.tenancy import detected
@@ -281,9 +282,7 @@ def _values(field: Any, person: Person, *, lock: bool = False) -> list[_Value]:
     else:
         read = list(rows.values_list(*selected))
     key_ids = [crypto.subject_key_id(column_text(text or "")) for _, text, _ in read]
-    keys: dict[str | None, SubjectKey] = {}
-    for part in in_chunks(set(key_ids) - {None}):
-        keys.update(key_rows(person.using).in_bulk(part))
+    keys = rows_by_id(key_ids, person.using)
     return [
         _Value(pk, owner, text not in (None, crypto.ERASED), keys.get(key_id))
         for (pk, text, identifier), key_id in zip(read, key_ids, strict=True)

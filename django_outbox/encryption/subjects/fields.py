@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from copy import copy
+from dataclasses import dataclass
 from typing import Any
 
 from django.core.exceptions import ValidationError
@@ -24,12 +25,13 @@ from django_outbox.encryption.crypto import SubjectSecret
 from django_outbox.encryption.databases import can_cut_text, concat, text_after
 from django_outbox.encryption.exceptions import EncryptionSettingsError, InvalidSubject
 from django_outbox.encryption.guards.queries import label_of, stored_text
-from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue
+from django_outbox.encryption.masking import ERASED_REFUSED, StoredValue, set_to
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows
 from django_outbox.encryption.subjects import Erased, Subject, owners
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.subjects.owners import needs_key
 from django_outbox.encryption.tenancy import detected
 
 
@@ -66,29 +68,17 @@ def is_empty(value: Any) -> bool:
     return isinstance(value, str | bytes) and not value
 
 
-def needs_key(value: Any) -> bool:
-    """Return whether the value is plaintext that must be encrypted when it is saved.
-
-    None, ciphertext, ``Erased`` and query expressions are not.
-    """
-    return not (
-        value is None
-        or isinstance(value, StoredValue | Erased)
-        or hasattr(value, "resolve_expression")
-    )
-
-
 # Writing.
 
 
+@dataclass(slots=True, repr=False, eq=False)
 class Owned:
     """A value being saved, paired with its model instance so that its person's key can be found."""
 
-    __slots__ = ("instance", "value")
-
-    def __init__(self, value: Any, instance: Model) -> None:
-        self.value = value
-        self.instance = instance
+    value: Any
+    instance: Model
+    may_be_duplicate: bool = False
+    """Whether a query must check that the value is unique, because the blind index cannot."""
 
 
 class _Write:
@@ -121,17 +111,6 @@ class _Write:
 
 
 _write: ContextVar[_Write | None] = ContextVar("django_outbox_encryption_write", default=None)
-
-
-@contextmanager
-def _writing(
-    fields: Sequence[Any], instances: Sequence[Model], *, raw: bool = False
-) -> Iterator[None]:
-    token = _write.set(_Write(fields, instances, raw=raw))
-    try:
-        yield
-    finally:
-        _write.reset(token)
 
 
 def secret_for(field: Any, subject: Subject, using: str) -> SubjectSecret | None:
@@ -197,11 +176,8 @@ def keys_may_follow(using: str) -> Iterator[None]:
     """
     __traceback_hide__ = True
     unverified: dict[str, tuple[Any, str]] = {}
-    token = _unverified.set(unverified)
-    try:
+    with set_to(_unverified, unverified):
         yield
-    finally:
-        _unverified.reset(token)
     for field, raw in unverified.values():
         field.get_db_prep_value(StoredValue(raw, field.seal_context), connections[using])
 
@@ -242,7 +218,8 @@ def _save_base(original: Any, instance: Model, raw: bool = False, *args: Any, **
         owners.adopt_spellings(fields, [instance], using)
     written = kwargs.get("update_fields")
     columns = owners.unwritten_columns(fields, [*written, "pk"]) if written else []
-    with owners.stored_ids([instance], columns, using), _writing(fields, [instance], raw=raw):
+    write = _Write(fields, [instance], raw=raw)
+    with owners.stored_ids([instance], columns, using), set_to(_write, write):
         return original(instance, raw, *args, **kwargs)
 
 
@@ -298,7 +275,7 @@ def _bulk_create(
 
     def write(instances: list[Model]) -> Any:
         __traceback_hide__ = True
-        with _writing(fields, instances):
+        with set_to(_write, _Write(fields, instances, raw=False)):
             return original(queryset, instances, **options)
 
     if not (options.get("update_conflicts") and options.get("update_fields")):
@@ -335,7 +312,7 @@ def _bulk_update(
             for field in owned:
                 if needs_key(value := getattr(instance, field.attname)):
                     vars(copies[-1])[field.attname] = Value(Owned(value, copies[-1]), field)
-        with _writing(owned, objs):
+        with set_to(_write, _Write(owned, objs, raw=False)):
             return original(queryset, copies, fields, *args, **kwargs)
 
 

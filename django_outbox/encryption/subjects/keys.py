@@ -244,6 +244,12 @@ def rows_of(digest: str, using: str, *, lock: bool = False) -> list[SubjectKey]:
     return locked
 
 
+def rows_by_id(key_ids: Iterable[str | None], using: str) -> dict[str | None, SubjectKey]:
+    """Return the stored keys that have these ids, by id. None and unknown ids are skipped."""
+    parts = in_chunks(set(key_ids) - {None})
+    return {row.id: row for part in parts for row in key_rows(using).filter(pk__in=part)}
+
+
 def newest_rows(digests: Iterable[str], using: str) -> dict[str, SubjectKey]:
     """Return the newest key of each person with one of these digests, by digest."""
     rows = (row for part in in_chunks(digests) for row in key_rows(using).filter(digest__in=part))

@@ -105,15 +105,19 @@ def _conflict(instance: Model, groups: Iterable[Sequence[str]]) -> Q:
         # A blind index is searched through its encrypted field.
         attnames = [getattr(each, "source_name", each.attname) for each in fields]
         values = {name: vars(instance).get(name) for name in attnames}
-        if all(map(_is_comparable, values.values())):
+        if all(map(needs_key, values.values())):
             condition |= Q(**values)
     return condition
 
 
-def _is_comparable(value: Any) -> bool:
+def needs_key(value: Any) -> bool:
+    """Return whether the value is plaintext that must be encrypted when it is saved.
+
+    None, ciphertext, ``Erased`` and query expressions are not.
+    """
     return not (
         value is None
-        or isinstance(value, Erased | StoredValue)
+        or isinstance(value, StoredValue | Erased)
         or hasattr(value, "resolve_expression")
     )
 

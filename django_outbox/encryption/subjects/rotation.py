@@ -50,7 +50,7 @@ from django_outbox.encryption.subjects.columns import (
     subject_fields,
 )
 from django_outbox.encryption.subjects.ids import subject_column
-from django_outbox.encryption.subjects.keys import family_of, in_chunks, key_rows
+from django_outbox.encryption.subjects.keys import family_of, key_rows
 
 _RESTORED = "was erased. Run outbox_erase --again."
 
@@ -128,9 +128,8 @@ class SubjectFieldSource(FieldSource):
 
     def _outdated(self, batch: list[Any], task: Task) -> Iterator[_Outdated]:
         __traceback_hide__ = True
-        keys: dict[str | None, SubjectKey] = {}
-        for part in in_chunks({crypto.subject_key_id(raw) for _, raw, _ in batch} - {None}):
-            keys.update(key_rows(task.using).in_bulk(part))
+        key_ids = [crypto.subject_key_id(raw) for _, raw, _ in batch]
+        keys = subject_keys.rows_by_id(key_ids, task.using)
         newest = subject_keys.newest_rows({key.digest for key in keys.values()}, task.using)
         is_shared, tenant = may_be_of_other_tenant(self.field.model), subject_keys.active_tenant()
         owner = "" if is_shared else tenant
