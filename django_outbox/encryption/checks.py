@@ -47,7 +47,7 @@ def register() -> None:
     checks.register(check_admin, checks.Tags.admin)
 
 
-def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
+def finding(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
     """Build a system check message: a warning if ``number`` begins with W, or else an error."""
     kind = checks.Warning if number.startswith("W") else checks.Error
     return kind(text, hint=hint, obj=about, id=f"django_outbox_encryption.{number}")
@@ -74,7 +74,7 @@ _GENERATE = "Generate a key with: manage.py outbox_keys generate"
 def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check the settings, and the keyrings that can be loaded without using the network."""
     if problems := conf.settings_problems():
-        return [_message("E001", problem, hint) for problem, hint in problems]
+        return [finding("E001", problem, hint) for problem, hint in problems]
     found: list[CheckMessage] = []
     rings: list[Keyring] = []
     settings = conf.encryption_settings()
@@ -84,7 +84,7 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
                 f"{provider.path} contains keys, and every user of this machine can read or write"
                 " it."
             )
-            found.append(_message("W003", text, f"chmod 600 {provider.path}"))
+            found.append(finding("W003", text, f"chmod 600 {provider.path}"))
     for name, provider in settings.providers.items():
         if provider.local:
             found += _check_ring(name, rings)
@@ -97,17 +97,15 @@ def check_keyrings(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
                 f"{_GENERATE}. Without this keyring, values cannot be encrypted, decrypted or"
                 " looked up."
             )
-            found.append(_message("W001", text, hint))
+            found.append(finding("W001", text, hint))
     for context in sorted(settings.allow_plaintext):
         text = f'{context} may still contain plaintext (OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"]).'
         hint = "Run outbox_reencrypt, then remove the field from ALLOW_PLAINTEXT."
-        found.append(_message("W004", text, hint))
+        found.append(finding("W004", text, hint))
     return found
 
 
-def check_fingerprints(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_fingerprints(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Compare every keyring, including remote ones, with the fingerprints in the databases.
 
     This check runs only with ``check --database`` and ``migrate``.
@@ -161,13 +159,13 @@ def _check_ring(name: str, rings: list[Keyring]) -> list[CheckMessage]:
                 "You can ignore this while building an image. Processes that read or write"
                 " encrypted values need the keys."
             )
-            return [_message("W002", f"Keyring {error}", hint)]
+            return [finding("W002", f"Keyring {error}", hint)]
         hint = "The keyring cannot be used until you fix this."
         if error.cause != "unreachable":
             hint += " To generate a new key, run: manage.py outbox_keys generate"
-        return [_message(_KEYRING_ERRORS.get(error.cause, "E002"), f"Keyring {error}", hint)]
+        return [finding(_KEYRING_ERRORS.get(error.cause, "E002"), f"Keyring {error}", hint)]
     except EncryptionError as error:
-        return [_message("E001", str(error), "See docs/reference/encryption.md.")]
+        return [finding("E001", str(error), "See docs/reference/encryption.md.")]
     rings.append(ring)
     return []
 
@@ -187,7 +185,7 @@ def _check_topic_keys(*, local: bool) -> Iterator[CheckMessage]:
             cause = getattr(error, "cause", "form")
             number = "W002" if cause == "empty" else _KEYRING_ERRORS.get(cause, "E002")
             hint = "Personal fields of this topic cannot be decrypted until you fix this."
-            yield _message(number, f"The exported key of {error}", hint)
+            yield finding(number, f"The exported key of {error}", hint)
 
 
 def _check_known_keys(rings: list[Keyring], alias: str) -> Iterator[CheckMessage]:
@@ -200,7 +198,7 @@ def _check_known_keys(rings: list[Keyring], alias: str) -> Iterator[CheckMessage
                 hint = (
                     f"Nothing is encrypted with this key on database {alias!r} until you fix this."
                 )
-                yield _message("E012", f"Keyring {error}", hint)
+                yield finding("E012", f"Keyring {error}", hint)
 
 
 def _check_keys_of_values(
@@ -242,9 +240,9 @@ def _check_keys_of_values(
                     "This is expected for a disabled key. If you need the values, change the"
                     " key's state to retired."
                 )
-                yield _message("W005", f"{each}{where}", hint)
+                yield finding("W005", f"{each}{where}", hint)
             else:
-                yield _message("E013", f"{each}{where}", _hint_for_missing_key(each.keyring, key))
+                yield finding("E013", f"{each}{where}", _hint_for_missing_key(each.keyring, key))
 
 
 def _hint_for_missing_key(ring: str, key: Key | None) -> str:
@@ -295,7 +293,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                         " could be destroyed."
                     )
                     hint = "Use an EncryptedJSONField, which can also store lists."
-                    found.append(_message("E029", text, hint, column))
+                    found.append(finding("E029", text, hint, column))
             found += _check_str(model)
     return [*found, *_check_contexts()]
 
@@ -311,7 +309,7 @@ def _compares_tokens(field: EncryptedField, option: str) -> CheckMessage:
         " for equal values."
     )
     hint = "Use a BlindIndexField for uniqueness and lookups, and another field for ordering."
-    return _message("E020", text, hint, field)
+    return finding("E020", text, hint, field)
 
 
 def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]]:
@@ -368,7 +366,7 @@ def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
             yield _compares_tokens(field, f"{option}=…")
     if field.db_default is not NOT_PROVIDED:
         text = f"{label_of(field)}: the database would write db_default in plaintext."
-        yield _message("E021", text, "Use default=… instead, which is encrypted in Python.", field)
+        yield finding("E021", text, "Use default=… instead, which is encrypted in Python.", field)
 
 
 def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
@@ -382,7 +380,7 @@ def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
             " counted, so a key that they need could be destroyed."
         )
         hint = "Move it to the model that has the collection, or use an EncryptedJSONField there."
-        yield _message("E033", text, hint, field)
+        yield finding("E033", text, hint, field)
         return
     alias = router.db_for_write(field.model)
     if alias not in connections.settings or uses_sql(connections[alias]):
@@ -393,7 +391,7 @@ def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
             " key fingerprints and blind indexes on MongoDB is not installed."
         )
         hint = "Add 'django_outbox.mongodb' to INSTALLED_APPS, and run migrate."
-        yield _message("E033", text, hint, field)
+        yield finding("E033", text, hint, field)
     is_text = isinstance(field, CharField | TextField)
     if not is_text and not conf.settings_problems() and conf.allows_plaintext(field.seal_context):
         text = (
@@ -404,7 +402,7 @@ def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:
             "Remove the field from ALLOW_PLAINTEXT. Add an encrypted field next to the plaintext"
             " field, and copy the values."
         )
-        yield _message("E033", text, hint, field)
+        yield finding("E033", text, hint, field)
 
 
 def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
@@ -412,7 +410,7 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
     source = next((field for field in siblings if field.name == index.source_name), None)
     if not isinstance(source, EncryptedField):
         text = f"{label}: {index.source_name!r} is not an encrypted field of the same model."
-        yield _message(
+        yield finding(
             "E023",
             text,
             "Define the BlindIndexField on the model that has the encrypted field.",
@@ -425,23 +423,23 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
             "Remove the blind index. It would reveal booleans by their frequency, and JSON and"
             " bytes have no canonical text form."
         )
-        yield _message("E024", text, hint, index)
+        yield finding("E024", text, hint, index)
     first = source.blind_index
     if first is not None and first is not index:
         text = (
             f"{label}: {first.name!r} already indexes {source.name!r}, and a field can have"
             " only one blind index."
         )
-        yield _message("E025", text, "Remove one of the blind indexes.", index)
+        yield finding("E025", text, "Remove one of the blind indexes.", index)
     if any(index.name in names for names in index.model._meta.unique_together):
         text = (
             f"{label} is in Meta.unique_together, but Django would validate the tag of the"
             " stored value instead of the tag of the new value."
         )
-        yield _message("E028", text, "Use a UniqueConstraint over the same fields.", index)
+        yield finding("E028", text, "Use a UniqueConstraint over the same fields.", index)
     for name in normalisers.unknown(index.normalisers):
         text = f"{label}: {name.removesuffix('@1')!r} is not a known normaliser."
-        yield _message("E026", text, f"The normalisers are: {', '.join(normalisers.NAMES)}.", index)
+        yield finding("E026", text, f"The normalisers are: {', '.join(normalisers.NAMES)}.", index)
 
 
 def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
@@ -459,7 +457,7 @@ def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
                 "The result of __str__ appears in plaintext in the admin's log table, in"
                 " logs and on exception pages. Return the primary key instead."
             )
-            yield _message("W020", text, hint, model)
+            yield finding("W020", text, hint, model)
 
 
 def _check_contexts() -> Iterator[CheckMessage]:
@@ -478,7 +476,7 @@ def _check_contexts() -> Iterator[CheckMessage]:
                 "Give one of them a context of its own: context=…, or context={'app.model': …} on a"
                 " field that they share through an abstract parent or a history table."
             )
-            yield _message("E022", text, hint, fields[-1])
+            yield finding("E022", text, hint, fields[-1])
     if conf.settings_problems():
         return  # Reported by the check of the settings.
     known = {context.lower() for context in by_context}
@@ -489,15 +487,13 @@ def _check_contexts() -> Iterator[CheckMessage]:
     ):
         for context in sorted(contexts - known):
             text = f'OUTBOX_ENCRYPTION["{setting}"]: {context!r} is not an encrypted field.'
-            yield _message("E027", text, "Name fields by their context, usually app.model.field.")
+            yield finding("E027", text, "Name fields by their context, usually app.model.field.")
 
 
 # Checks of stored values: their encryption contexts, and the normalisers of their tags.
 
 
-def check_stored(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_stored(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Check on a sample of stored values that each encrypted field can decrypt and find them.
 
     Decryption fails if the field's context (the column name that its values were encrypted for) has
@@ -652,7 +648,7 @@ def _wrong_contexts(sealed_for: Mapping[EncryptedField, str]) -> Iterator[CheckM
             " different context than the field has now, so they cannot be decrypted. This"
             " usually follows a rename."
         )
-        yield _message(
+        yield finding(
             "E031", text, f"Add this argument to the field: context={written}", next(iter(contexts))
         )
 
@@ -679,11 +675,11 @@ def _check_tags(
                     " normalisers or another key. Lookups would miss them, and duplicates"
                     " would not be detected."
                 )
-                yield _message("E032", text, hint, index)
+                yield finding("E032", text, hint, index)
                 return
     if is_unindexed:
         text = f"{label_of(index)}: some values are not indexed yet, so lookups do not find them."
-        yield _message("W031", text, hint, index)
+        yield finding("W031", text, hint, index)
 
 
 # Checks of admin classes that would search, filter or sort by ciphertext.
@@ -712,7 +708,7 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
                     "Use django_outbox.encryption.admin.BlindSearchMixin with blind_search_fields."
                 )
             text = f"{name}.{option} names {field.name!r}, which is encrypted."
-            yield _message("E030", text, hint, type(admin))
+            yield finding("E030", text, hint, type(admin))
     sortable = admin.list_display if admin.sortable_by is None else admin.sortable_by
     for field in _encrypted(admin.model, sortable):
         text = (
@@ -720,4 +716,4 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
             " the column heading has no effect."
         )
         hint = "Leave the field out of sortable_by (or list_display)."
-        yield _message("W030", text, hint, type(admin))
+        yield finding("W030", text, hint, type(admin))

@@ -11,6 +11,7 @@ from django.core.checks import CheckMessage
 from django.db import Error, transaction
 
 from django_outbox.encryption import conf, rotation
+from django_outbox.encryption.checks import finding
 from django_outbox.encryption.decryptors import FernetDecryptor
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
 from django_outbox.encryption.exceptions import EncryptionSettingsError
@@ -35,35 +36,23 @@ def _check(field: EncryptedField) -> Iterator[CheckMessage]:
     label = label_of(field)
     finish = "Run outbox_reencrypt, then remove previously=… from the field"
     if uniqueness.rules_with(field):
-        yield checks.Error(
+        text = (
             f"{label} cannot be unique yet, because the other library's values are not in its"
-            " blind index.",
-            hint=f"{finish}, and only then make the blind index unique.",
-            obj=field,
-            id="django_outbox_encryption.E060",
+            " blind index."
         )
+        yield finding("E060", text, f"{finish}, and only then make the blind index unique.", field)
     for decryptor in field.previously:
         try:
             if isinstance(decryptor, FernetDecryptor):
                 decryptor.fernet()
         except EncryptionSettingsError as error:
-            yield checks.Warning(
-                f"{label}: {error}",
-                hint="The other library's values cannot be read until you fix this.",
-                obj=field,
-                id="django_outbox_encryption.W061",
-            )
-    yield checks.Warning(
-        f"{label} may still contain values of another library, so lookups are refused.",
-        hint=f"{finish}.",
-        obj=field,
-        id="django_outbox_encryption.W060",
-    )
+            hint = "The other library's values cannot be read until you fix this."
+            yield finding("W061", f"{label}: {error}", hint, field)
+    text = f"{label} may still contain values of another library, so lookups are refused."
+    yield finding("W060", text, f"{finish}.", field)
 
 
-def check_unconverted(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_unconverted(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Report indexed columns that contain another library's ciphertext, which lookups would miss.
 
     Only a sample of each column is read.
@@ -73,14 +62,10 @@ def check_unconverted(
     if not databases or conf.settings_problems():
         return []
     allowed = conf.encryption_settings().allow_foreign_tokens
+    text = "contains values of another library, which lookups would not find."
+    hint = "Give the field previously=[…] until outbox_reencrypt has converted all values."
     return [
-        checks.Error(
-            f"{label_of(field)} ({alias}) contains values of another library, which lookups would"
-            " not find.",
-            hint="Give the field previously=[…] until outbox_reencrypt has converted all values.",
-            obj=field,
-            id="django_outbox_encryption.E062",
-        )
+        finding("E062", f"{label_of(field)} ({alias}) {text}", hint, field)
         for field in encrypted_fields()
         if field.blind_index and not field.previously and field.seal_context.lower() not in allowed
         for alias in filter(is_configured, databases)

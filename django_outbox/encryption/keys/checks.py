@@ -15,6 +15,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, transaction
 
 from django_outbox.encryption import conf, rotation
+from django_outbox.encryption.checks import finding
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.report import undecryptable
@@ -29,9 +30,7 @@ def register() -> None:
     checks.register(check_values, checks.Tags.database)
 
 
-def check_values(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_values(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Check that the keys can decrypt a sample of the stored values in these databases.
 
     This check runs only with ``check --database`` and ``migrate``.
@@ -43,7 +42,7 @@ def check_values(
         conf.keyring()
     except ImproperlyConfigured as error:
         hint = "See docs/howto/tenants.md."
-        return [checks.Error(str(error), hint=hint, id="django_outbox_encryption.E051")]
+        return [finding("E051", str(error), hint)]
     except EncryptionError:
         return []  # The checks of the keyrings report it.
     found: list[CheckMessage] = []
@@ -85,14 +84,12 @@ def _check_source(
         # A single failing value under an old key may simply be damaged. That is only a warning, so
         # that migrate can run.
         if each.is_total and (each.tried > 1 or each.kid == conf.keyring().primary.kid):
-            yield checks.Error(str(each), hint=each.hint, id="django_outbox_encryption.E050")
+            yield finding("E050", str(each), each.hint)
         else:
-            yield checks.Warning(str(each), hint=each.hint, id="django_outbox_encryption.W050")
+            yield finding("W050", str(each), each.hint)
 
 
 def _not_verified(source: rotation.Source, location: Location, reason: str) -> CheckMessage:
-    return checks.Warning(
-        f"{source.name} ({location}): the keys were not verified against the values, because {reason}.",
-        hint="Run the check as a database user who can read all rows of the table.",
-        id="django_outbox_encryption.W051",
-    )
+    text = f"{source.name} ({location}): the keys were not verified against the values, because {reason}."
+    hint = "Run the check as a database user who can read all rows of the table."
+    return finding("W051", text, hint)

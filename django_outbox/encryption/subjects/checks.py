@@ -13,6 +13,7 @@ from django.db import Error, router
 from django.db.models import NOT_PROVIDED, AutoField, EmailField, GenericIPAddressField
 
 from django_outbox.encryption import conf
+from django_outbox.encryption.checks import finding
 from django_outbox.encryption.erasure import declared_kinds, journal, leftovers, restores
 from django_outbox.encryption.exceptions import JournalError
 from django_outbox.encryption.guards.queries import label_of
@@ -35,11 +36,6 @@ def register() -> None:
     checks.register(check_journal, checks.Tags.database)
 
 
-def _message(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
-    kind = checks.Warning if number.startswith("W") else checks.Error
-    return kind(text, hint=hint, obj=about, id=f"django_outbox_encryption.{number}")
-
-
 def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     """Check each field's ``subject`` option, and the settings that per-person keys need."""
     found = [message for field in subject_fields() for message in _check_field(field)]
@@ -50,11 +46,11 @@ def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]
     if not subject_keys.is_configured():
         text = 'OUTBOX_ENCRYPTION["KEYRINGS"]["subjects"] is not set, but a subject is declared.'
         hint = "Generate a key with: manage.py outbox_keys generate --ring subjects"
-        found.append(_message("W084", text, hint))
+        found.append(finding("W084", text, hint))
     if conf.encryption_settings().erasure_journal is None:
         text = 'OUTBOX_ENCRYPTION["ERASURE_JOURNAL"] is not set, so nobody can be erased.'
         hint = "Set it to an alias in STORAGES whose files are not restored with the database."
-        found.append(_message("W085", text, hint))
+        found.append(finding("W085", text, hint))
     return found
 
 
@@ -67,12 +63,12 @@ def _check_field(field: Any) -> Iterator[CheckMessage]:
     if column not in field.model._meta.concrete_fields:
         text = f"{label}: subject names {name!r}, which is not a column of this model."
         hint = "Name the field that holds the person's id. A history table must copy that field."
-        yield _message("E080", text, hint, field)
+        yield finding("E080", text, hint, field)
         return
     target = ids.origin_of(column)
     if hasattr(target, "is_encrypted") or isinstance(target, EmailField | GenericIPAddressField):
         text = f"{label}: subject names {name!r}, which is personal data and would never be erased."
-        yield _message("E081", text, "Use an id that says nothing, such as a UUID.", field)
+        yield finding("E081", text, "Use an id that says nothing, such as a UUID.", field)
     is_numbered = isinstance(column, AutoField) and column.model is field.model
     is_computed = column.db_default is not NOT_PROVIDED and not column.has_default()
     if is_numbered or is_computed or column.generated:
@@ -81,10 +77,10 @@ def _check_field(field: Any) -> Iterator[CheckMessage]:
             "Name a UUIDField with default=uuid.uuid4 and unique=True. If the table has rows, a"
             f" plain migration gives all of them the same UUID. {_RECIPE}"
         )
-        yield _message("E082", text, hint, field)
+        yield finding("E082", text, hint, field)
     if problem := subject_keys.database_problem(router.db_for_write(field.model)):
         hint = "A person's key must be created in the same SQL transaction as the value."
-        yield _message("E083", f"{label} names a subject, but {problem}", hint, field)
+        yield finding("E083", f"{label} names a subject, but {problem}", hint, field)
 
 
 def _check_kinds() -> Iterator[CheckMessage]:
@@ -93,7 +89,7 @@ def _check_kinds() -> Iterator[CheckMessage]:
         fields = [each for each in subject_fields() if each.subject[0] == kind]
         for field, text in ids.conflicts(fields):
             text = f"{label_of(field)} {text} Nobody of this kind can be erased."
-            yield _message("W095", text, ids.USE_ONE_ID, field)
+            yield finding("W095", text, ids.USE_ONE_ID, field)
         columns = dict.fromkeys(map(subject_column, filter(ids.generates_ids, fields)))
         for column in () if any(map(_is_unique, columns)) else columns:
             text = (
@@ -104,7 +100,7 @@ def _check_kinds() -> Iterator[CheckMessage]:
                 f"Add unique=True. {_RECIPE} If the rows are versions of a person or only refer to"
                 " one, remove the column's default instead."
             )
-            yield _message("W096", text, hint, column)
+            yield finding("W096", text, hint, column)
 
 
 def _is_unique(column: Any) -> bool:
@@ -114,9 +110,7 @@ def _is_unique(column: Any) -> bool:
     return bool(column.unique) or any(column.name in each for each in groups)
 
 
-def check_journal(
-    app_configs: Any = None, databases: Sequence[str] | None = None, **kwargs: Any
-) -> list[CheckMessage]:
+def check_journal(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
     """Report erasures that a restore has undone, or that are missing from the erasure journal.
 
     This check runs only with ``check --database`` and ``migrate``.
@@ -136,7 +130,7 @@ def check_journal(
         unknown = [each for each in own if not each.is_living and each not in living]
         unrecorded = _count_unrecorded(entries, databases)
     except JournalError as error:
-        return [_message("E087", str(error), "Without the journal, a restore may go unnoticed.")]
+        return [finding("E087", str(error), "Without the journal, a restore may go unnoticed.")]
     except Error:
         return []  # The database is down or not migrated, which other checks report.
     found = []
@@ -145,30 +139,30 @@ def check_journal(
             f"{count:,} erased persons have values or blind index tags in rows again, probably"
             " because a table or a tenant was restored."
         )
-        found.append(_message("W100", text, _AGAIN))
+        found.append(finding("W100", text, _AGAIN))
     if living:
         text = (
             f"{len(living):,} erased persons can be decrypted again, probably because a backup was"
             " restored."
         )
         hint = f"{_AGAIN}. If migrations are pending, first run: manage.py migrate --skip-checks"
-        found.append(_message("E086", text, hint))
+        found.append(finding("E086", text, hint))
     if unknown:
         text = (
             f"The journal has {len(unknown):,} erasures that the database does not know, so data"
             " could be stored for these persons again."
         )
-        found.append(_message("W088", text, _AGAIN))
+        found.append(finding("W088", text, _AGAIN))
     if foreign:
         text = (
             f"The journal has {len(foreign):,} erasures that another database has written, such as"
             " a staging copy. They are not in effect in this database."
         )
         hint = "To see them and decide, run: manage.py outbox_erase --again --dry-run"
-        found.append(_message("W090", text, hint))
+        found.append(finding("W090", text, hint))
     if unrecorded:
         text = f"{unrecorded:,} erasures are not in the journal, so a restore would undo them."
-        found.append(_message("W089", text, f"Check the journal's storage. {_AGAIN}"))
+        found.append(finding("W089", text, f"Check the journal's storage. {_AGAIN}"))
     return found
 
 

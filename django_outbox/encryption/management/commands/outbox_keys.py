@@ -136,51 +136,23 @@ class Command(BaseCommand):
 
     @database_errors_in_words()
     def handle(self, *args: Any, action: str, **options: Any) -> None:
-        """Run the selected subcommand."""
+        """Run the method that is named after the selected subcommand."""
         try:
-            match action:
-                case "generate":
-                    self.generate(
-                        options["kid"],
-                        KeyState(options["state"]),
-                        options["ring"],
-                        options["wrap"],
-                        options["kms"],
-                    )
-                case "wrap":
-                    self.wrap(options["ring"], options["kms_key"], options["kid"], options["kms"])
-                case "status":
-                    self.status(as_json=options["json"], ignore=options["ignore"])
-                case "export":
-                    self.export(options["topic"], options["kid"], options["recipient"])
-                case "dump":
-                    self.dump(options["directory"], options["ignore"])
-                case "destroy":
-                    if options["ring"] == conf.SUBJECTS:
-                        self.protect_backups(options)
-                    elif options["dump"]:
-                        raise CommandError("--dump needs --ring subjects.")
-                    self.destroy(options["ring"], options["given_up"], options["ignore"])
+            getattr(self, action)(**options)
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
 
-    def generate(
-        self,
-        kid: str | None,
-        state: KeyState,
-        ring: str = conf.DEFAULT,
-        kms_key: str | None = None,
-        kms: str | None = None,
-    ) -> None:
+    def generate(self, kid: str | None, state: str, ring: str, **options: Any) -> None:
         """Print a new random key as an entry for the keyring ``ring``. The key is not stored
         anywhere.
 
-        If ``kms_key`` is given, the new key is printed encrypted with that key of the KMS named
-        ``kms``, by default the keyring's own KMS. ``kms_key`` is required if ``kms`` is given or
-        the keyring uses a KMS.
+        With ``--wrap``, the new key is printed encrypted with that key of the KMS that ``--kms``
+        names, by default the keyring's own KMS. ``--wrap`` is required if ``--kms`` is given or the
+        keyring uses a KMS.
         """
         kid = kid or f"{datetime.now(UTC):%Y%m%d}"
-        key = Key.of(kid, os.urandom(KEY_BYTES), state)
+        key = Key.of(kid, os.urandom(KEY_BYTES), KeyState(state))
+        kms_key, kms = options["wrap"], options["kms"]
         if kms_key is not None:
             self.stdout.write(wrapped_entry(_service(ring, kms), kms_key, ring, key))
         elif kms is not None or (not conf.settings_problems() and _own_kms(ring)):
@@ -194,7 +166,7 @@ class Command(BaseCommand):
             "Add this key to the keyring. Store it separately from your database backups."
         )
 
-    def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None) -> None:
+    def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None, **_: Any) -> None:
         """Print the keyring's entries encrypted with this KMS key, or only the entry ``kid``.
 
         If one key cannot be encrypted, the error is raised before anything is printed.
@@ -209,7 +181,7 @@ class Command(BaseCommand):
             " no value needs to be re-encrypted, and older copies of the keyring still work."
         )
 
-    def export(self, topic: str, kid: str | None, recipient: str) -> None:
+    def export(self, topic: str, kid: str | None, recipient: str, **_: Any) -> None:
         """Print the topic's key for another service, and record the recipient if one is given.
 
         Raise ``CommandError`` if the topic's latest version is encrypted with per-person keys.
@@ -229,17 +201,17 @@ class Command(BaseCommand):
             action.count = 1
         self.stdout.write(json.dumps(jwk))
 
-    def status(self, *, as_json: bool, ignore: Collection[str] = ()) -> None:
+    def status(self, ignore: Collection[str], **options: Any) -> None:
         """Print the key report, and raise ``CommandError`` if it lists problems."""
         report = key_report(ignore=ignore)
-        if as_json:
+        if options["json"]:
             self.stdout.write(json.dumps(asdict(report), default=str, indent=2))
         else:
             self.stdout.write("\n".join(report.lines()))
         if report.problems:
             raise CommandError("; ".join(report.problems))
 
-    def dump(self, directory: Path, ignore: Collection[str]) -> None:
+    def dump(self, directory: Path, ignore: Collection[str], **_: Any) -> None:
         """Write one fixture for each table of persons' keys, and print what each file contains."""
         try:
             for path, location, count in dumps.write(directory, ignore):
@@ -260,13 +232,18 @@ class Command(BaseCommand):
         elif not options["dump"]:
             self.stderr.write(f"Warning: {text}", self.style.WARNING)
 
-    def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
+    def destroy(self, **options: Any) -> None:
         """Mark the key as destroyed, and print the entry that must replace it in the keyring.
 
         This waits until other processes have stopped encrypting with the key. Raise ``StillInUse``
         if a value uses the key, or if a table cannot be inspected. ``ignore`` names the schemas,
         databases or fields that need not be inspected.
         """
+        ring, kid, ignore = options["ring"], options["given_up"], options["ignore"]
+        if ring == conf.SUBJECTS:
+            self.protect_backups(options)
+        elif options["dump"]:
+            raise CommandError("--dump needs --ring subjects.")
 
         def wait(seconds: float) -> None:
             self.stderr.write(
