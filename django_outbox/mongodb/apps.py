@@ -27,10 +27,8 @@ class MongoDBConfig(AppConfig):
             from django_outbox.mongodb import tags
 
             tags.install()
-        for app in documents.APPS:
-            if apps.is_installed(app):
-                config = next(each for each in apps.get_app_configs() if each.name == app)
-                post_migrate.connect(documents.make_collections, sender=config)
-                for model in config.get_models():
-                    pre_save.connect(documents.fill_in, sender=model)
-                    post_save.connect(documents.keep_id, sender=model)
+        for config in documents.own_apps():
+            post_migrate.connect(documents.make_collections, sender=config)
+            for model in config.get_models():
+                pre_save.connect(documents.fill_in, sender=model)
+                post_save.connect(documents.keep_id, sender=model)

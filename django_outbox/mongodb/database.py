@@ -287,10 +287,7 @@ class MongoDB(Database):
         meta: Any = rows[0]._meta
         [unique] = (each for each in meta.constraints if isinstance(each, UniqueConstraint))
 
-        def column_of(name: str) -> str:
-            column: str = meta.get_field(name).column
-            return column
-
+        key_columns = [meta.get_field(name).column for name in unique.fields]
         changes = []
         with database_errors():
             first = take_numbers(self.connection, len(rows)).first if in_order else None
@@ -302,7 +299,7 @@ class MongoDB(Database):
             }
             if first is not None:
                 values["id"] = first + position
-            key = {column: values.pop(column) for column in map(column_of, unique.fields)}
+            key = {column: values.pop(column) for column in key_columns}
             changes.append(_insert_missing(key, values))
         with database_errors():
             collection = self._collection(meta.db_table)

@@ -44,6 +44,11 @@ def install() -> None:
     compat.wrap(compat.Method.INSERT, _insert)
 
 
+def own_apps() -> list[AppConfig]:
+    """Return those of ``APPS`` that are installed."""
+    return [each for each in apps.get_app_configs() if each.name in APPS]
+
+
 def _get_collection(connection: Any, get: Callable[..., Any], name: str, **options: Any) -> Any:
     """Return a collection, with safe read and write options if it belongs to this package.
 
@@ -69,8 +74,7 @@ def _insert(compiler: Any, insert: Callable[..., Any], *args: Any, **kwargs: Any
 
 @cache
 def _collection_names() -> frozenset[str]:
-    configs = (each for each in apps.get_app_configs() if each.name in APPS)
-    tables = (model._meta.db_table for config in configs for model in config.get_models())
+    tables = (model._meta.db_table for config in own_apps() for model in config.get_models())
     return frozenset((STATE, *tables))
 
 
@@ -106,9 +110,8 @@ def _models_with_collections(
     Django would skip this package's models, because no migration creates their collections.
     """
     yield from migratable(introspection)
-    for config in apps.get_app_configs():
-        if config.name in APPS:
-            yield from router.get_migratable_models(config, introspection.connection.alias)
+    for config in own_apps():
+        yield from router.get_migratable_models(config, introspection.connection.alias)
 
 
 def _indexes(model: type[Model]) -> Iterator[IndexModel]:

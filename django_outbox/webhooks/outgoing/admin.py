@@ -69,8 +69,8 @@ def _visible_endpoints() -> QuerySet[Endpoint]:
     return endpoints if tenant is None else endpoints.filter(tenant=tenant, retired_at=None)
 
 
-def _counted(deliveries: QuerySet[Delivery]) -> str:
-    count = deliveries.using(outbox_alias()).order_by()[:_COUNTED].count()
+def _counted(deliveries: QuerySet[Delivery], endpoint: Endpoint) -> str:
+    count = deliveries.filter(destination_id=endpoint.pk).order_by()[:_COUNTED].count()
     return f"{count:,}{'+' * (count == _COUNTED)}"
 
 
@@ -327,11 +327,9 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
 
     def delete_model(self, request: HttpRequest, obj: Endpoint) -> None:
         """Delete the endpoint with its deliveries and attempts."""
-        with _audited(request, "delete", [obj.pk]) as entry:
-            api.delete_endpoint(obj)
-            entry.count = 1
+        self.delete_queryset(request, [obj])
 
-    def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
+    def delete_queryset(self, request: HttpRequest, queryset: Iterable[Endpoint]) -> None:
         """Delete the endpoints with their deliveries and attempts."""
         with _audited(request, "delete", [each.pk for each in queryset]) as entry:
             for endpoint in queryset:
@@ -351,9 +349,7 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
     @admin.display(description=_("waiting events"))
     def waiting(self, endpoint: Endpoint) -> str:
         """Return the number of the endpoint's pending and blocked deliveries as text, up to "10,000+"."""
-        return _counted(
-            Delivery.objects.db_manager(outbox_alias()).open().filter(destination_id=endpoint.pk)
-        )
+        return _counted(Delivery.objects.db_manager(outbox_alias()).open(), endpoint)
 
     @admin.display(description=_("missed events"))
     def missed(self, endpoint: Endpoint) -> str:
@@ -362,9 +358,7 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
         The endpoint did not receive these events, and gets them only if somebody replays or resends
         them.
         """
-        return _counted(
-            Delivery.objects.db_manager(outbox_alias()).dead().filter(destination_id=endpoint.pk)
-        )
+        return _counted(Delivery.objects.db_manager(outbox_alias()).dead(), endpoint)
 
     def has_operate_permission(self, request: HttpRequest) -> bool:
         """Return whether the user may pause and resume endpoints and send test events."""

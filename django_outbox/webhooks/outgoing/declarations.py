@@ -7,6 +7,7 @@ endpoints.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from enum import Enum
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 from uuid import UUID
@@ -14,10 +15,12 @@ from uuid import UUID
 from django.apps import apps
 from django.db.models import Model
 
+from django_outbox.encryption.tenancy import configured
 from django_outbox.event_types.registry import InvalidEventType, all_event_types
 from django_outbox.event_types.schemas import member_at
 from django_outbox.messages import Message
 from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS
+from django_outbox.tenants import current_tenant
 
 if TYPE_CHECKING:
     from django_outbox.models import OutboxMessage
@@ -184,3 +187,9 @@ def owner_of(message: Message | OutboxMessage, tenant: str) -> OwnerKey | None:
     # An empty owner would match the endpoints of the tenant itself.
     is_id = type(value) in (str, int, UUID) and value != ""
     return OwnerKey(declared.owner_model, str(value)) if is_id else None
+
+
+def activated(tenant: str | None) -> AbstractContextManager[object]:
+    """Return a context manager that activates an owner's tenant, unless it is already active."""
+    hook = configured()
+    return hook.activate(tenant) if hook and tenant != current_tenant() else nullcontext()

@@ -10,7 +10,7 @@ from __future__ import annotations
 import json
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from datetime import datetime, timedelta
 from functools import partial
 from math import inf
@@ -40,7 +40,7 @@ from django_outbox.models import (
 )
 from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
-from django_outbox.webhooks.outgoing.declarations import Owner
+from django_outbox.webhooks.outgoing.declarations import Owner, activated
 from django_outbox.webhooks.outgoing.headers import keeps_headers
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import new_delivery
@@ -402,10 +402,10 @@ def _after_commit(work: Callable[[], object]) -> None:
 
     An error is only logged, because the change has been committed and the senders' next scan will notice it.
     """
-    hook, tenant = configured(), current_tenant()
+    tenant = current_tenant()
 
     def run() -> None:
-        with hook.activate(tenant) if hook and tenant != current_tenant() else nullcontext():
+        with activated(tenant):
             work()
 
     on_commit(run, using=outbox_alias(), robust=True)

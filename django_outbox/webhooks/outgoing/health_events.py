@@ -2,20 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import nullcontext
 from typing import Any, Final
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
-from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.event_types.registry import event_type
 from django_outbox.exceptions import RefusedMessage
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.producer import enqueue
-from django_outbox.tenants import current_tenant
 from django_outbox.webhooks.conf import webhook_settings
-from django_outbox.webhooks.outgoing.declarations import OwnerKey
+from django_outbox.webhooks.outgoing.declarations import OwnerKey, activated
 from django_outbox.webhooks.outgoing.models import Endpoint
 from django_outbox.webhooks.outgoing.policy import Change, Health
 
@@ -96,10 +94,8 @@ def announce(
         "last_error": health.last_error,
         "disabled_reason": health.disabled_reason,
     }
-    hook = configured()
-    is_elsewhere = hook is not None and (tenant or None) != current_tenant()
     try:
-        with hook.activate(tenant or None) if hook and is_elsewhere else nullcontext():
+        with activated(tenant or None):
             enqueue(TOPICS[change], payload, aggregate=("webhook-endpoint", str(endpoint_id)))
     except (RefusedMessage, UnknownTenant) as error:
         logger.error(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import json
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import suppress
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -39,6 +39,7 @@ from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import (
     Owner,
     OwnerKey,
+    activated,
     model_label,
     on_owner_model,
     owner_models,
@@ -306,7 +307,7 @@ def _spellings(instance: Model) -> set[str]:
 
 def _retire_deleted(model: type[Model], owner: OwnerKey, tenant: str | None) -> None:
     hook = configured()
-    with _activated(tenant):
+    with activated(tenant):
         if not _is_in(alias := outbox_alias()):
             return
         owned = _in_service(alias).filter(**owner._asdict())
@@ -328,15 +329,10 @@ def _owner_saved(sender: type[Model], instance: Model, created: bool, **kwargs: 
             begin_succession(OwnerKey(label, key), tenant)
 
 
-def _activated(tenant: str | None) -> AbstractContextManager[object]:
-    hook = configured()
-    return hook.activate(tenant) if hook and tenant != current_tenant() else nullcontext()
-
-
 def _missing_owners(tenant: str, label: str, owners: set[str]) -> set[str]:
     """Return those of the owners that do not exist in the tenant, or all if the tenant or the model does not."""
     try:
-        with _activated(tenant or None):
+        with activated(tenant or None):
             return owners - _existing(label, owners) if label else set()
     except UnknownTenant:
         return owners
