@@ -14,6 +14,7 @@ from datetime import datetime
 from functools import lru_cache, partial
 from types import SimpleNamespace
 from typing import Any, Final
+from uuid import UUID
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
 from django.db import Error as DatabaseError
@@ -213,11 +214,8 @@ def _write(
     if outbox_settings().celery.seal:
         ring = keyring()
         verify_for_writing(ring, database.alias)
-        payload["call"] = wrap(
-            seal_member(
-                json.dumps(text), keyring=ring, topic=topic, message_id=message_id, pointer="/call"
-            )
-        )
+        token = seal_member(json.dumps(text), keyring=ring, **_place_of_call(topic, message_id))
+        payload["call"] = wrap(token)
     payload_text = json_text(topic, payload)
     given = {name: message.headers[name] for name in TRACE_HEADERS if name in message.headers}
     headers, headers_text = headers_of(topic, carried_headers(topic, message_id, given))
@@ -339,23 +337,14 @@ def stored_call(message: Message) -> StoredCall:
     payload = read_json(message.body)
     text = payload["call"]
     if is_wrapper(text):
-        text = read_json(
-            open_member(
-                text[WRAPPER],
-                keyring=keyring(),
-                topic=message.topic,
-                message_id=message.id,
-                pointer="/call",
-            )
-        )
+        place = _place_of_call(message.topic, message.id)
+        text = read_json(open_member(text[WRAPPER], keyring=keyring(), **place))
     call = json.loads(text)
-    return StoredCall(
-        **{
-            **call,
-            "queue": payload["queue"],
-            "declare": payload.get("declare", ""),
-            "expires": _moment(call["expires"]),
-            "headers": {**message.headers, **call["headers"]},
-            "body": base64.b64decode(call["body"]),
-        }
-    )
+    call["expires"], call["body"] = _moment(call["expires"]), base64.b64decode(call["body"])
+    call["headers"] = {**message.headers, **call["headers"]}
+    return StoredCall(**call, queue=payload["queue"], declare=payload.get("declare", ""))
+
+
+def _place_of_call(topic: str, message_id: UUID) -> dict[str, Any]:
+    """Return the arguments that bind an encrypted task message to its outbox message."""
+    return {"topic": topic, "message_id": message_id, "pointer": "/call"}

@@ -400,10 +400,8 @@ class TaskPublisher(ABC):
         with self._lock:
             senders, self._senders = list(self._senders.values()), {}
             kombu = self.__dict__.get("_kombu")
-        for sender in senders:
+        for sender in filter(None, [*senders, kombu]):
             sender.close()
-        if kombu is not None:
-            kombu.close()
 
     @abstractmethod
     def call_of(self, message: Message) -> TaskCall | Receipt:

@@ -82,7 +82,10 @@ class _Receiving(bootsteps.StartStopStep):
 
     def start(self, worker: Any) -> None:
         """Start the ``outbox_consume`` process, and a timer that restarts it if it exits."""
-        _check(*self.options)
+        # Imported here because it needs models, and the Celery app is loaded before Django's apps.
+        from django_outbox.publishers.registry import receiver_for
+
+        receiver_for(*self.options)  # This raises if the options are wrong.
         self._launch()
         self._timer = worker.timer.call_repeatedly(_CHECK_INTERVAL, self._restart_if_ended)
 
@@ -149,13 +152,6 @@ class _Receiving(bootsteps.StartStopStep):
             delay,
             extra={"event": "receiver_ended", "receiver": self._process.pid},
         )
-
-
-def _check(queues: Sequence[str], consumers: Sequence[str], prefetch: int) -> None:
-    # Imported here because it needs models, and the Celery app is loaded before Django's apps.
-    from django_outbox.publishers.registry import receiver_for
-
-    receiver_for(queues, consumers, prefetch)
 
 
 def _command(queues: Sequence[str], consumers: Sequence[str], prefetch: int) -> list[str]:

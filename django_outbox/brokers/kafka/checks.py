@@ -86,10 +86,10 @@ def check_config(**kwargs: Any) -> Iterator[CheckMessage]:
             elif name in _IGNORED:
                 yield ignored_property(place, _IGNORED[name])
         try:
-            from django_outbox.brokers.kafka.client import config_problem, consumer_config_problem
+            from django_outbox.brokers.kafka.client import config_problem
         except ImportError:
             continue  # check_publishers reports the missing library
-        refused = consumer_config_problem(options, timeout)
+        refused = config_problem(options, timeout)
         if refused and not config_problem(options):  # check_publishers reports that one
             yield unusable_for_consumers(alias, refused)
 

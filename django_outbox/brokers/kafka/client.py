@@ -190,25 +190,16 @@ def error_name(error: KafkaException) -> str:
     return carried.name() if isinstance(carried, KafkaError) else type(error).__name__
 
 
-def config_problem(options: KafkaOptions) -> str | None:
-    """Return why the Kafka client refuses the producer's configuration, or None if it is valid.
+def config_problem(options: KafkaOptions, consumer_timeout: float | None = None) -> str | None:
+    """Return why the Kafka client refuses its configuration, or None if it is valid.
 
-    No connection is opened.
+    With ``consumer_timeout``, a consumer is checked instead of a producer. No connection is opened.
     """
     try:
-        Producer(options.producer_config() | _OFFLINE)
-    except (KafkaException, TypeError, ValueError) as error:
-        return _refusal(error, options)
-    return None
-
-
-def consumer_config_problem(options: KafkaOptions, timeout: float) -> str | None:
-    """Return why the Kafka client refuses the consumer's configuration, or None if it is valid.
-
-    No connection is opened.
-    """
-    try:
-        Consumer(options.consumer_config("check", timeout) | _OFFLINE).close()
+        if consumer_timeout is None:
+            Producer(options.producer_config() | _OFFLINE)
+        else:
+            Consumer(options.consumer_config("check", consumer_timeout) | _OFFLINE).close()
     except (KafkaException, TypeError, ValueError) as error:
         return _refusal(error, options)
     return None

@@ -56,6 +56,8 @@ _COUNT_TIMEOUT: Final = 2.0
 #: includes markers and removed dead letters.
 _COUNTED: Final = 10_000
 
+_Chosen = list[tuple[Delivery, Decision]]
+
 
 @dataclass(slots=True)
 class _Topic:
@@ -117,7 +119,7 @@ class KafkaDeadLetters:
             topic = _scan_existing(client, queue)
             visit.total = len(topic.letters)
             with closing(Client(self._options)) as producer:
-                chosen: list[tuple[Delivery, Decision]] = []
+                chosen: _Chosen = []
                 for delivery in _letters_in(client, queue, topic):
                     if visit.seen == most or visit.interruption:
                         break
@@ -178,13 +180,7 @@ class KafkaDeadLetters:
         with closing(Client(self._options)) as producer:
             yield send
 
-    def _apply(
-        self,
-        queue: str,
-        chosen: Sequence[tuple[Delivery, Decision]],
-        producer: Client,
-        visit: Visit,
-    ) -> None:
+    def _apply(self, queue: str, chosen: _Chosen, producer: Client, visit: Visit) -> None:
         """Republish the requeued dead letters, and mark requeued and discarded ones as removed."""
         requeued = [each for each, decision in chosen if decision is Decision.REQUEUE]
         discarded = [each for each, decision in chosen if decision is Decision.DISCARD]

@@ -282,22 +282,16 @@ _MAX_REPLY: Final = 300
 _QUOTED_REPLY = re.compile(r"\((\d{3})\) (['\"])(.*?)\2")
 
 
-def why_lost(error: BaseException | None) -> str:
+def why_lost(error: BaseException) -> str:
     """Return a readable reason why a connection failed or was lost."""
-    for cause in _causes(error):
-        reason = _meaning(cause)
-        if reason:
-            return reason
-    return type(error).__name__ if error is not None else "the connection ended"
+    return next(filter(None, map(_meaning, _causes(error))), type(error).__name__)
 
 
-def _causes(error: BaseException | None) -> Iterator[BaseException]:
+def _causes(error: BaseException) -> Iterator[BaseException]:
     """Yield the error and the errors it wraps.
 
     The innermost comes first, because it is the most useful to the reader.
     """
-    if error is None:
-        return
     for wrapped in compat.wrapped_errors(error):
         yield from _causes(wrapped)
     yield error

@@ -19,7 +19,14 @@ from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.retries import Republisher, first_routing_key
 from django_outbox.brokers.rabbitmq.subscription import Delivery, Subscription
-from django_outbox.brokers.rabbitmq.topology import WHERE, Topology, configured_connection, topology
+from django_outbox.brokers.rabbitmq.topology import (
+    WHERE,
+    Exchange,
+    Queue,
+    Topology,
+    configured_connection,
+    topology,
+)
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Prefetch
 from django_outbox.consumers.registry import Consumer
@@ -334,12 +341,12 @@ class RabbitMQSource(Source):
         queues = self.queues.values()
         needed = {queue.dead_letter_queue for queue in queues}
         needed |= {name for queue in queues for _, name in queue.wait_queues}
+        dead_letters = Exchange(self._options.topology.dead_letter_exchange, "direct")
         self._subscription = Subscription(
             self._options.connection,
             [name for name in self._options.consumed if name not in self._skipped],
             prefetch=self._prefetch.size,
-            needed_exchanges=(self._options.topology.dead_letter_exchange,),
-            needed_queues=sorted(needed),
+            needed=[dead_letters, *map(Queue, sorted(needed))],
             bindings=[binding for _, binding in self._to_bind],
         )
         return self._subscription

@@ -23,7 +23,7 @@ from pika.spec import ACCESS_REFUSED
 from django_outbox.brokers.rabbitmq.connection import CloseReason, Connection, refusal
 from django_outbox.brokers.rabbitmq.frames import RawDelivery, RawProperties, parse_properties
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
-from django_outbox.brokers.rabbitmq.topology import Binding, send_declaration
+from django_outbox.brokers.rabbitmq.topology import Binding, Item, Queue, send_declaration
 
 _NAME: Final = "django_outbox consumer"
 #: Seconds for which acks are collected. They are sent earlier if they reach half the prefetch
@@ -119,14 +119,13 @@ class Subscription(Connection):
         queues: Sequence[str],
         *,
         prefetch: int,
-        needed_exchanges: Sequence[str] = (),
-        needed_queues: Sequence[str] = (),
+        needed: Sequence[Item] = (),
         bindings: Sequence[Binding] = (),
     ) -> None:
         """Connect and subscribe, with a limit of ``prefetch`` unacknowledged deliveries per queue.
 
-        Consuming starts only if ``queues``, ``needed_queues`` and ``needed_exchanges`` all exist.
-        The last two are only checked, not consumed from. Any that the RabbitMQ user has no
+        Consuming starts only if ``queues`` and the ``needed`` exchanges and queues all exist.
+        The latter are only checked, not consumed from. Any that the RabbitMQ user has no
         permission to inspect are assumed to exist.
 
         The ``bindings`` are declared first. Consuming starts even if RabbitMQ refuses them.
@@ -143,9 +142,8 @@ class Subscription(Connection):
         self._queues = {f"{_NAME} {number}": queue for number, queue in enumerate(queues)}
         """The queue names, keyed by consumer tag."""
         self._prefetch = prefetch
-        self._unchecked = deque(("exchange", name) for name in needed_exchanges)
+        self._unchecked = deque[Item]([*needed, *map(Queue, queues)])
         """The exchanges and queues that remain to be checked. The first is being checked now."""
-        self._unchecked += (("queue", name) for name in (*needed_queues, *queues))
         self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
         self.unsettled: dict[int, Delivery] = {}
         """The deliveries that are neither done nor rejected, by tag. Copy it before iterating."""
@@ -243,17 +241,12 @@ class Subscription(Connection):
         If none is left, declare the next binding. After the last one, set the prefetch limit and
         start consuming.
         """
-        if not self._unchecked and self._unbound:
+        if self._unchecked:
+            send_declaration(self._channel, self._unchecked[0], True, self._on_declared)
+        elif self._unbound:
             send_declaration(self._channel, self._unbound[0], False, self._on_declared)
-            return
-        if not self._unchecked:
-            self._channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
-            return
-        kind, name = self._unchecked[0]
-        if kind == "exchange":
-            self._channel.exchange_declare(name, passive=True, callback=self._on_declared)
         else:
-            self._channel.queue_declare(name, passive=True, callback=self._on_declared)
+            self._channel.basic_qos(prefetch_count=self._prefetch, callback=self._consume)
 
     def _on_declared(self, frame: Any) -> None:
         (self._unchecked or self._unbound).popleft()
