@@ -62,25 +62,6 @@ class UnreadablePayload(ValueError):
         self.field = field
 
 
-class _Library(Protocol):
-    """The interface to a library that generates schemas and converts instances to and from JSON."""
-
-    name: str
-    how_to_mark: str
-
-    def schema(self, kind: Any) -> Schema:
-        """Return the JSON Schema for the serialised values of a type."""
-
-    def write(self, payload: Any, is_protected: _IsProtected) -> Any:
-        """Convert an instance to JSON-compatible Python objects.
-
-        A pydantic secret is an error unless ``is_protected`` returns true for its JSON pointer.
-        """
-
-    def read(self, kind: Any, text: str) -> Any:
-        """Return the instance that the JSON text describes, or raise ``UnreadablePayload``."""
-
-
 def schema_of(definition: type[Any]) -> Schema:
     """Return the class's ``schema`` attribute, or else a JSON Schema generated from its fields.
 
@@ -150,7 +131,7 @@ def _reader(kind: Any) -> Callable[[str], Any]:
             " needs msgspec or pydantic. Install one of them, or pass the topic instead of the"
             " class and read message.payload."
         )
-    library = _reading_library(kind)
+    library = reading_library(kind)
     if library.name == "pydantic":
         for each in _classes_within(kind, set()):
             _refuse_one_way_fields(each)
@@ -158,16 +139,9 @@ def _reader(kind: Any) -> Callable[[str], Any]:
 
 
 @cache
-def _reading_library(kind: Any) -> _Library:
+def reading_library(kind: Any) -> _Library:
+    """Return the library, pydantic or msgspec, that reads the class and each of its parts."""
     return _read(kind)[0] if dataclasses.is_dataclass(kind) else _libraries(kind)[0]
-
-
-def part_reader(kind: Any) -> Callable[[Any, str], Any]:
-    """Return a function ``read(type, json_text)`` that parses one part of this class's payload.
-
-    The function uses the library, pydantic or msgspec, that reads the class as a whole.
-    """
-    return _reading_library(kind).read
 
 
 def _refuse_one_way_fields(kind: type[Any]) -> None:
@@ -444,6 +418,12 @@ class _Pydantic:
         # Raise outside the except block, so that pydantic's error, which quotes the value, is not
         # chained.
         raise UnreadablePayload(str(path[0]) if path else "")
+
+
+#: A library that generates schemas, and converts instances to and from JSON. Its ``write()`` refuses
+#: a pydantic secret unless ``is_protected`` returns true for its JSON pointer. Its ``read()`` raises
+#: ``UnreadablePayload``.
+_Library: TypeAlias = _Msgspec | _Pydantic
 
 
 @cache

@@ -19,7 +19,7 @@ from functools import cache
 from typing import Annotated, Any, NamedTuple, TypeVar, get_args, get_origin
 
 from django_outbox.encryption.subjects import Erased
-from django_outbox.event_types.adapters import UnreadablePayload, part_reader
+from django_outbox.event_types.adapters import UnreadablePayload, reading_library
 
 #: Wrappers whose first argument is the real type. They may come from ``typing_extensions``.
 _QUALIFIERS = frozenset({"Annotated", "Required", "NotRequired", "ReadOnly", "Final"})
@@ -40,7 +40,7 @@ def instance_with_erased(kind: Any, payload: Any) -> Any:
     Raise ``UnreadablePayload`` if the rest of the payload does not fit the class.
     """
     __traceback_hide__ = True
-    return _Builder(part_reader(kind)).build(kind, payload)
+    return _Builder(reading_library(kind).read).build(kind, payload)
 
 
 class _Builder:

@@ -448,25 +448,19 @@ def _walk(
     in place of keys that the schema does not declare.
     """
     __traceback_hide__ = True
-    if isinstance(value, dict):
-        for name, below in value.items():
-            found = position.member(name)
-            if mark in found.marks_below:
-                step = f"/{escape_step(name)}"
-                seen = shown + (step if name in position.names else "/*")
-                if mark in found.marks:
-                    yield Member(pointer + step, value, name, seen, found.is_secret)
-                else:
-                    yield from _walk(found, below, pointer + step, seen, mark)
-    elif isinstance(value, list):
-        for index, below in enumerate(value):
-            found = position.item(index)
-            if mark in found.marks_below:
-                step = f"/{index}"
-                if mark in found.marks:
-                    yield Member(pointer + step, value, index, shown + step, found.is_secret)
-                else:
-                    yield from _walk(found, below, pointer + step, shown + step, mark)
+    if not isinstance(value, dict | list):
+        return
+    is_array = isinstance(value, list)
+    key: Any
+    for key, below in value.items() if isinstance(value, dict) else enumerate(value):
+        found = position.item(key) if is_array else position.member(key)
+        if mark in found.marks_below:
+            step = f"/{key if is_array else escape_step(key)}"
+            seen = shown + (step if is_array or key in position.names else "/*")
+            if mark in found.marks:
+                yield Member(pointer + step, value, key, seen, found.is_secret)
+            else:
+                yield from _walk(found, below, pointer + step, seen, mark)
 
 
 def _copied(schema: Any) -> Any:
