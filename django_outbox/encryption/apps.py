@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from django.apps import AppConfig
+from django.core.checks import Tags, register
 from django.db.models.signals import post_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
@@ -28,18 +29,20 @@ class EncryptionConfig(AppConfig):
         from django_outbox.encryption.subjects import checks as subject_checks
         from django_outbox.encryption.subjects import rotation as subject_rotation
 
-        checks.register()
-        key_checks.register()
-        decryptor_checks.register()
-        subject_checks.register()
+        register(checks.check_keyrings, Tags.security)
+        register(checks.check_fingerprints, Tags.database)
+        register(checks.check_models, Tags.models)
+        register(checks.check_stored, Tags.database)
+        register(checks.check_admin, Tags.admin)
+        register(key_checks.check_values, Tags.database)
+        register(decryptor_checks.check_decryptors, Tags.models)
+        register(decryptor_checks.check_unconverted, Tags.database)
+        register(subject_checks.check_subjects, Tags.models)
+        register(subject_checks.check_journal, Tags.database)
         rotation.source_finders.add(subject_rotation.sources)
         debug.install()
         patches.install_used()
         pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
         install_migration_rules()
         post_migrate.connect(addresses.remember_after_migrate, sender=self)
-        post_migrate.connect(
-            fingerprints.record_after_migrate,
-            sender=self,
-            dispatch_uid="django_outbox.encryption.keys.fingerprints",
-        )
+        post_migrate.connect(fingerprints.record_after_migrate, sender=self)

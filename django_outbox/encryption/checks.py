@@ -38,15 +38,6 @@ from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.rotation import SubjectKeySource
 
 
-def register() -> None:
-    """Register the checks. Called once, when the app is ready."""
-    checks.register(check_keyrings, checks.Tags.security)
-    checks.register(check_fingerprints, checks.Tags.database)
-    checks.register(check_models, checks.Tags.models)
-    checks.register(check_stored, checks.Tags.database)
-    checks.register(check_admin, checks.Tags.admin)
-
-
 def finding(number: str, text: str, hint: str, about: Any = None) -> CheckMessage:
     """Build a system check message: a warning if ``number`` begins with W, or else an error."""
     kind = checks.Warning if number.startswith("W") else checks.Error

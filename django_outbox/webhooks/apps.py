@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from django.apps import AppConfig
+from django.core.checks import register
 from django.utils.translation import gettext_lazy as _
 
 if TYPE_CHECKING:
@@ -28,7 +29,7 @@ class WebhooksConfig(AppConfig):
         from django_outbox.webhooks.incoming import installation as incoming
         from django_outbox.webhooks.outgoing import installation as outgoing
 
-        checks.register()
+        register(checks.check_setup, "django_outbox")
         incoming.install()
         outgoing.install(self)
 

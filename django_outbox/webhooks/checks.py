@@ -11,17 +11,8 @@ from django.core import checks
 from django_outbox.webhooks.conf import settings_problems
 
 
-def register() -> None:
-    """Register the checks with Django."""
-    checks.register(check_setup, "django_outbox")
-
-
-def check_setup(**kwargs: Any) -> list[checks.CheckMessage]:
+def check_setup(**kwargs: Any) -> Iterator[checks.CheckMessage]:
     """Check the setting ``OUTBOX_WEBHOOKS``, and that the apps which this app needs are installed."""
-    return list(_setup_errors())
-
-
-def _setup_errors() -> Iterator[checks.CheckMessage]:
     for problem, hint in settings_problems():
         yield checks.Error(problem, hint=hint or None, id="django_outbox_webhooks.E001")
     if not apps.is_installed("django_outbox.encryption"):

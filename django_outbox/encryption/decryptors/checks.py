@@ -6,7 +6,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from typing import Any
 
-from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import Error, transaction
 
@@ -19,12 +18,6 @@ from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards import uniqueness
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.scanning.locations import is_configured
-
-
-def register() -> None:
-    """Register the checks. Called once, when the app is ready."""
-    checks.register(check_decryptors, checks.Tags.models)
-    checks.register(check_unconverted, checks.Tags.database)
 
 
 def check_decryptors(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:

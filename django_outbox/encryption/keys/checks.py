@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import Any
 
-from django.core import checks
 from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import Error, transaction
@@ -23,11 +22,6 @@ from django_outbox.encryption.scanning import locations, survey
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.schema_errors import is_missing_column
 from django_outbox.encryption.tenancy import configured
-
-
-def register() -> None:
-    """Register the checks. Called once, when the app is ready."""
-    checks.register(check_values, checks.Tags.database)
 
 
 def check_values(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

@@ -6,7 +6,6 @@ from collections.abc import Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any
 
-from django.core import checks
 from django.core.checks import CheckMessage
 from django.core.exceptions import FieldDoesNotExist, ImproperlyConfigured
 from django.db import Error, router
@@ -28,12 +27,6 @@ from django_outbox.encryption.tenancy import detected
 
 _AGAIN = "Run: manage.py outbox_erase --again"
 _RECIPE = 'See "Add a UUID to an existing table" in the guide "Erase a person".'
-
-
-def register() -> None:
-    """Register the checks. Called once, when the app is ready."""
-    checks.register(check_subjects, checks.Tags.models)
-    checks.register(check_journal, checks.Tags.database)
 
 
 def check_subjects(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
