@@ -7,8 +7,8 @@ is looked up (``blind_index``, ``queries``), then how keys are rotated (``rotati
 
 This package is a separate Django app with the label ``django_outbox_encryption``. It imports
 nothing else from django_outbox, so it can be used alone. Users' migrations import the fields from
-here, so these import paths must never change. Names are imported on first use (PEP 562), because
-Django loads this package before models can be imported.
+here, so these import paths must never change. Most names are imported on first use (PEP 562),
+because Django loads this package before models can be imported.
 """
 
 from __future__ import annotations
@@ -16,17 +16,18 @@ from __future__ import annotations
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from django_outbox.encryption.exceptions import (
+    EncryptionError,
+    ErasureRefused,
+    InvalidSubject,
+    JournalError,
+    SubjectErased,
+)
+
 if TYPE_CHECKING:
     from django_outbox.encryption.blind_index import BlindIndexField
     from django_outbox.encryption.conf import keyring, load_keyrings, reload_keyrings
     from django_outbox.encryption.erasure import begin_anew, erase, export_subject
-    from django_outbox.encryption.exceptions import (
-        EncryptionError,
-        ErasureRefused,
-        InvalidSubject,
-        JournalError,
-        SubjectErased,
-    )
     from django_outbox.encryption.field_types import EncryptedJSONField
     from django_outbox.encryption.keys.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
@@ -44,29 +45,15 @@ if TYPE_CHECKING:
         EncryptedTextField,
     )
 
-#: The submodule from which each public name is imported. Names that are not listed are in
-#: ``field_types``.
-_HOMES = {
-    "BlindIndexField": "blind_index",
-    "EncryptionError": "exceptions",
-    "Erased": "subjects",
-    "ErasureRefused": "exceptions",
-    "InvalidSubject": "exceptions",
-    "JournalError": "exceptions",
-    "Subject": "subjects",
-    "SubjectErased": "exceptions",
-    "Undecryptable": "masking",
-    "begin_anew": "erasure",
-    "erase": "erasure",
-    "export_subject": "erasure",
-    "is_erased": "subjects.keys",
-    "keyring": "conf",
-    "load_keyrings": "conf",
-    "mask": "masking",
-    "masked": "masking",
-    "parse_keyring": "keys.keyrings",
-    "reload_keyrings": "conf",
-    "stored_values": "masking",
+#: The public names of each submodule. Names that are not listed are in ``field_types``.
+_NAMES = {
+    "blind_index": ["BlindIndexField"],
+    "conf": ["keyring", "load_keyrings", "reload_keyrings"],
+    "erasure": ["begin_anew", "erase", "export_subject"],
+    "keys.keyrings": ["parse_keyring"],
+    "masking": ["Undecryptable", "mask", "masked", "stored_values"],
+    "subjects": ["Erased", "Subject"],
+    "subjects.keys": ["is_erased"],
 }
 
 __all__ = [
@@ -106,9 +93,9 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name not in __all__:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    home = _HOMES.get(name, "field_types")
+    home = next((each for each, names in _NAMES.items() if name in names), "field_types")
     return getattr(import_module(f"{__name__}.{home}"), name)
 
 
 def __dir__() -> list[str]:
-    return sorted([*globals(), *__all__])
+    return sorted({*globals(), *__all__})

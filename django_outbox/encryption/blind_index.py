@@ -120,7 +120,8 @@ class BlindIndexField(models.GeneratedField):
         The index key is verified against its fingerprint in the database ``using``.
         """
         __traceback_hide__ = True
-        return tag_of(text, context=self._context, normalisers=self.normalisers, using=using)
+        source: Any = self.model._meta.get_field(self.source_name)
+        return tag_of(text, context=source.seal_context, normalisers=self.normalisers, using=using)
 
     def tags(self, text: str, using: str) -> list[str]:
         """Return the blind index tags (keyed hashes) to search for to find a plaintext value.
@@ -128,13 +129,8 @@ class BlindIndexField(models.GeneratedField):
         The first tag is for the primary index key, and there is one more for each retired key.
         """
         __traceback_hide__ = True
-        return tags_of(text, context=self._context, normalisers=self.normalisers, using=using)
-
-    @property
-    def _context(self) -> str:
         source: Any = self.model._meta.get_field(self.source_name)
-        context: str = source.seal_context
-        return context
+        return tags_of(text, context=source.seal_context, normalisers=self.normalisers, using=using)
 
 
 def tag_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: str) -> str:

@@ -23,7 +23,7 @@ from django_outbox.encryption.keys.keyrings import (
     Key,
     Keyring,
     KeyState,
-    forget_derived_keys,
+    derive,
     weakness,
 )
 from django_outbox.encryption.keys.reloading import LoadedKeys
@@ -262,7 +262,7 @@ def _next_topic_keys(topic: str, old: tuple[Key, ...] | None) -> tuple[Key, ...]
 
 def _forget_keys() -> None:
     forget_ciphers()
-    forget_derived_keys()
+    derive.cache_clear()
     for forget in on_change:
         forget()
 

@@ -111,28 +111,32 @@ class SettingsKeys:
         return parse_jwks(self._keys if isinstance(self._keys, str) else json.dumps(self._keys))
 
 
-class EnvironmentKeys:
+class _TextKeys:
+    """The base class of the providers that parse the text which their ``read()`` returns."""
+
+    local = True
+    read: Callable[..., str]
+
+    def load(self, name: str) -> Keyring:
+        """Return the keyring, or raise ``KeyringError`` if its text is missing or invalid."""
+        return parse_keyring(self.read(name), name)
+
+    def load_topic(self, topic: str) -> Sequence[Key]:
+        """Return the topic's keys, or raise ``KeyringError`` if their text is missing or invalid."""
+        return parse_jwks(self.read(topic))
+
+
+class EnvironmentKeys(_TextKeys):
     """A provider that reads keys from an environment variable.
 
     :param variable: The name of the variable. It contains a keyring in the format of
         ``parse_keyring()``, or the exported keys of a topic.
     """
 
-    local = True
     reloads = False
 
     def __init__(self, variable: str) -> None:
         self._variable = variable
-
-    def load(self, name: str) -> Keyring:
-        """Return the keyring, or raise ``KeyringError`` if the variable is unset or invalid."""
-        return parse_keyring(self.read(name), name)
-
-    def load_topic(self, topic: str) -> Sequence[Key]:
-        """Return the topic's keys, or raise ``KeyringError`` if the variable is unset or
-        invalid.
-        """
-        return parse_jwks(self.read(topic))
 
     def read(self, name: str) -> str:
         """Return the variable's text, or raise ``KeyringError`` if it is unset or blank.
@@ -149,25 +153,15 @@ class EnvironmentKeys:
         return text
 
 
-class FileKeys:
+class FileKeys(_TextKeys):
     """A provider that reads keys from a file, such as a mounted secret.
 
     :param path: The path of the file. It contains a keyring in the format of ``parse_keyring()``,
         or the exported keys of a topic, one per line.
     """
 
-    local = True
-
     def __init__(self, path: str | os.PathLike[str]) -> None:
         self.path = Path(path)
-
-    def load(self, name: str) -> Keyring:
-        """Return the keyring. Raise ``KeyringError`` if the file is unreadable or invalid."""
-        return parse_keyring(self.read(name), name)
-
-    def load_topic(self, topic: str) -> Sequence[Key]:
-        """Return the topic's keys. Raise ``KeyringError`` if the file is unreadable or invalid."""
-        return parse_jwks(self.read(topic))
 
     def read(self, name: str) -> str:
         """Return the file's text, or raise ``KeyringError`` if the file is missing or unreadable.

@@ -11,11 +11,11 @@ from __future__ import annotations
 from hashlib import sha256
 from typing import Any
 
-from django.db import connections, router
+from django.db import connections
 
 from django_outbox.encryption.databases import address_of, uses_sql
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
-from django_outbox.encryption.scanning.locations import all_rows, has_table
+from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
 
 LABEL_LENGTH = 12
 
@@ -29,8 +29,7 @@ def current(using: str) -> DatabaseAddress:
 
 def _home(using: str) -> str | None:
     """Return the alias that stores the addresses of database ``using``, or None before migrate."""
-    if not router.allow_migrate_model(using, DatabaseAddress):
-        using = router.db_for_write(DatabaseAddress)
+    using = home_of(DatabaseAddress, using)
     return using if has_table(DatabaseAddress, using) else None
 
 

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Any
 
-from django.db import Error, IntegrityError, connections, router
+from django.db import Error, IntegrityError, connections
 from django.db.models.functions import Now
 
 from django_outbox.encryption import compat, conf
@@ -23,6 +23,7 @@ from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.scanning.locations import home_of
 from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.encryption.tenancy import detected
 from django_outbox.encryption.transactions import on_commit
@@ -96,7 +97,7 @@ def verify_for_searching(ring: Keyring, using: str) -> tuple[Key, ...]:
 
 def known_fingerprints(using: str) -> dict[tuple[str, str], KeyFingerprint]:
     """Return the fingerprints recorded for this database, by keyring name and key id."""
-    rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
+    rows = KeyFingerprint.objects.using(home_of(KeyFingerprint, using))
     return {(row.ring, row.kid): row for row in rows.order_by("ring", "kid")}
 
 
@@ -177,7 +178,7 @@ def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
     Processes notice within ``KNOWN_FOR`` seconds. While the key is in a keyring as retired, it can
     still decrypt and search. Raise ``WrongKey`` if the id was recorded for a different key.
     """
-    rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
+    rows = KeyFingerprint.objects.using(home_of(KeyFingerprint, using))
     canary = "" if key.state is KeyState.DESTROYED else _canary(key, ring)
     row, _ = rows.get_or_create(
         ring=ring.name,
@@ -192,7 +193,7 @@ def mark_destroyed(ring: Keyring, key: Key, using: str) -> None:
 
 def unmark_destroyed(ring: Keyring, key: Key, using: str) -> None:
     """Undo ``mark_destroyed()`` in the database, so that the key can be used again."""
-    rows = KeyFingerprint.objects.using(_fingerprints_alias(using))
+    rows = KeyFingerprint.objects.using(home_of(KeyFingerprint, using))
     rows.filter(ring=ring.name, kid=key.kid, fingerprint=key.fingerprint).update(destroyed_at=None)
 
 
@@ -216,7 +217,7 @@ def record_after_migrate(*, using: str, **kwargs: Any) -> None:
 
 
 def _verify(ring: Keyring, key: Key, using: str, *, record: bool) -> None:
-    home = _fingerprints_alias(using)
+    home = home_of(KeyFingerprint, using)
     use = _use(ring, key, using)
     if _commit_hooks.get(use) is connections[home].run_on_commit:
         return
@@ -297,16 +298,6 @@ def _committed(use: _Use) -> None:
     _uncommitted.discard(use)
     _commit_hooks.pop(use, None)
     _verified[use] = time.monotonic() + KNOWN_FOR
-
-
-def _fingerprints_alias(using: str) -> str:
-    """Return the alias of the database that stores the key fingerprints for database ``using``.
-
-    That is ``using`` itself, unless a router keeps the fingerprint table out of it.
-    """
-    if router.allow_migrate_model(using, KeyFingerprint):
-        return using
-    return router.db_for_write(KeyFingerprint)
 
 
 def _canary(key: Key, ring: Keyring) -> str:

@@ -88,11 +88,6 @@ def blind_tag(root: bytes, context: str, normalised: str, index: str = "default"
     return hmac.digest(key, normalised.encode(), "sha256")[:16].hex()
 
 
-def forget_derived_keys() -> None:
-    """Clear the cached derived keys. Called after a keyring has been replaced."""
-    derive.cache_clear()
-
-
 KID_CHARACTERS = "A-Za-z0-9_-"
 KID_LENGTH = 32
 _KID = re.compile(rf"[{KID_CHARACTERS}]{{1,{KID_LENGTH}}}")

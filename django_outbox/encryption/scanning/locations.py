@@ -110,6 +110,11 @@ def all_rows(model: type[Model], alias: str) -> QuerySet[Any]:
     return QuerySet(model, using=alias)
 
 
+def home_of(model: type[Model], using: str) -> str:
+    """Return ``using`` if the model is migrated there, or else the alias that it is written to."""
+    return using if router.allow_migrate_model(using, model) else router.db_for_write(model)
+
+
 def has_table(model: type[Model], alias: str) -> bool:
     """Return whether the model's table exists. Database errors are raised, not treated as False."""
     connection = connections[alias]

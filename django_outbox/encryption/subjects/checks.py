@@ -23,6 +23,7 @@ from django_outbox.encryption.subjects import ids
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import subject_fields
 from django_outbox.encryption.subjects.ids import subject_column
+from django_outbox.encryption.subjects.owners import unique_groups
 from django_outbox.encryption.tenancy import detected
 
 _AGAIN = "Run: manage.py outbox_erase --again"
@@ -98,9 +99,7 @@ def _check_kinds() -> Iterator[CheckMessage]:
 
 def _is_unique(column: Any) -> bool:
     """Return whether the column is unique, alone or together with others, such as the tenant."""
-    meta = column.model._meta
-    groups = [*meta.unique_together, *(each.fields for each in meta.total_unique_constraints)]
-    return bool(column.unique) or any(column.name in each for each in groups)
+    return any(column.name in each for each in unique_groups(column.model._meta))
 
 
 def check_journal(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

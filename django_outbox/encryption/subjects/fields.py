@@ -205,7 +205,9 @@ def install() -> None:
     compat.wrap(QuerySet, "bulk_create", _bulk_create)
     compat.wrap(QuerySet, "bulk_update", _bulk_update)
     for module in ("django.contrib.admin.helpers", "django.contrib.admin.templatetags.admin_list"):
-        compat.when_imported(module, _extend_admin)
+        compat.when_imported(
+            module, lambda found: compat.wrap(found, "lookup_field", _lookup_field)
+        )
 
 
 def _save_base(original: Any, instance: Model, raw: bool = False, *args: Any, **kwargs: Any) -> Any:
@@ -364,10 +366,6 @@ def split_selected(selected: str) -> tuple[str, str | None]:
     """
     stored, separator, wrapped = selected.rpartition(_SEPARATOR)
     return (stored, wrapped) if separator and crypto.SUBJECT_PREFIX in stored else (selected, None)
-
-
-def _extend_admin(module: Any) -> None:
-    compat.wrap(module, "lookup_field", _lookup_field)
 
 
 def _lookup_field(original: Any, *args: Any, **kwargs: Any) -> Any:

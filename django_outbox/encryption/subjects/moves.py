@@ -11,11 +11,10 @@ from collections.abc import Collection
 from hashlib import sha256
 from typing import Any
 
-from django.db import router
 from django.db.models import QuerySet
 
 from django_outbox.encryption.models import KeyMove, SubjectKey
-from django_outbox.encryption.scanning.locations import all_rows, has_table
+from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
 from django_outbox.encryption.subjects.keys import in_chunks, key_rows
 
 
@@ -54,8 +53,7 @@ def _living(key_ids: Collection[str], using: str) -> list[SubjectKey]:
 
 
 def _moves(using: str) -> QuerySet[Any]:
-    is_here = router.allow_migrate_model(using, KeyMove)
-    return all_rows(KeyMove, using if is_here else router.db_for_write(KeyMove))
+    return all_rows(KeyMove, home_of(KeyMove, using))
 
 
 def _has_moves(using: str) -> bool:

@@ -76,7 +76,7 @@ def adopt_conflicting_ids(
     __traceback_hide__ = True
     meta = instances[0]._meta
     # MySQL takes no unique_fields, and updates the row that conflicts in any unique index.
-    groups = [unique] if unique else _unique_groups(meta)
+    groups = [unique] if unique else unique_groups(meta)
     groups = [[each.name for each in meta.pk_fields], *groups]
     wanted = [(each, condition) for each in instances if (condition := _conflict(each, groups))]
     found, changed = set(), []
@@ -89,7 +89,8 @@ def adopt_conflicting_ids(
     return [each for each in instances if id(each) not in found], changed
 
 
-def _unique_groups(meta: Any) -> list[Sequence[str]]:
+def unique_groups(meta: Any) -> list[Sequence[str]]:
+    """Return the field names of each of a model's unconditional unique constraints."""
     return [
         *([each.name] for each in meta.concrete_fields if each.unique),
         *meta.unique_together,

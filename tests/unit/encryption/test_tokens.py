@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from django_outbox.encryption import jwe
 from django_outbox.encryption.crypto import forget_ciphers, open_stored, seal
 from django_outbox.encryption.exceptions import DecryptionFailed, UnknownKey
-from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, forget_derived_keys, pae
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, derive, pae
 
 KEY = Key.of("2026a", os.urandom(32))
 RING = Keyring.of("default", [KEY, Key.of("old", os.urandom(32), KeyState.RETIRED)])
@@ -107,7 +107,7 @@ def test_many_threads_share_ciphers_while_the_caches_are_dropped():
         for turn in range(200):
             if number == 0:
                 forget_ciphers()
-                forget_derived_keys()
+                derive.cache_clear()
             plaintext = f"{number} {turn}".encode()
             if (
                 open_stored(

@@ -102,7 +102,7 @@ class Command(BaseCommand):
     @database_errors_in_words()
     def handle(self, *args: Any, subject: str | None, again: bool, **options: Any) -> None:
         """Erase the person, or with ``--again`` repeat the erasures that a restore has undone."""
-        deleted = options["deleted_tenant"]
+        deleted, dry_run = options["deleted_tenant"], options["dry_run"]
         if again == (subject is not None or deleted is not None):
             raise CommandError("Pass either a person, such as customer:7, or --again.")
         self.shows_traceback = options["traceback"]
@@ -123,17 +123,15 @@ class Command(BaseCommand):
                 return
             if subject is None:
                 which = "erasures that a restore has undone"
-                with audited("persons.erase", which, dry_run=options["dry_run"]) as action:
-                    self.again(action, apply, dismiss, dry_run=options["dry_run"])
+                with audited("persons.erase", which, dry_run=dry_run) as action:
+                    self.again(action, apply, dismiss, dry_run=dry_run)
                 return
             person = Subject.of(subject)
             with chosen_tenant(options):
-                if options["interactive"] and not options["dry_run"]:
+                if options["interactive"] and not dry_run:
                     confirm(f"This erases {person} permanently.")
-                with audited(
-                    "persons.erase", f"one {person.kind}", dry_run=options["dry_run"]
-                ) as action:
-                    report = erase(person, dry_run=options["dry_run"])
+                with audited("persons.erase", f"one {person.kind}", dry_run=dry_run) as action:
+                    report = erase(person, dry_run=dry_run)
                     action.count = 1
         except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
             raise CommandError(str(error)) from None
