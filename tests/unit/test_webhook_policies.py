@@ -9,7 +9,6 @@ from hypothesis import strategies as st
 
 from django_outbox.webhooks import signing
 from django_outbox.webhooks.outgoing.addresses import AddressPolicy
-from django_outbox.webhooks.outgoing.headers import keeps_headers
 from django_outbox.webhooks.outgoing.payloads import is_granted
 from django_outbox.webhooks.outgoing.policy import (
     ErrorClass,
@@ -18,6 +17,7 @@ from django_outbox.webhooks.outgoing.policy import (
     next_delay,
     read_retry_after,
 )
+from django_outbox.webhooks.outgoing.validation import keeps_headers
 
 DEFAULT = AddressPolicy()
 NOT_PUBLIC = """

@@ -399,29 +399,21 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
 
     def get_urls(self) -> list[URLPattern]:
         """Return Django's URL patterns, preceded by the pages for actions, events and a replay's progress."""
-
-        def view(request: HttpRequest, pk: int, name: str) -> HttpResponse:
-            return self._operate(request, pk, name)
-
-        def progress(request: HttpRequest, key: UUID) -> HttpResponse:
-            if not self.has_view_permission(request):
-                raise PermissionDenied
-            return progress_page(request, key, [BulkReplay(self, request)])
-
+        admin_view, name = self.admin_site.admin_view, f"{_APP}_endpoint"
         # A replay commits in chunks.
-        steps = self.admin_site.admin_view(outside_transactions(progress))
-        guarded = self.admin_site.admin_view(outside_transactions(view))
-        own = path("<int:pk>/operate/<slug:name>/", guarded, name=f"{_APP}_endpoint_operate")
+        operate = outside_transactions(admin_view(self._operate))
+        progress = outside_transactions(admin_view(self._progress))
         return [
-            own,
-            path(
-                "<int:pk>/events/",
-                self.admin_site.admin_view(self._events),
-                name=f"{_APP}_endpoint_events",
-            ),
-            path("progress/<uuid:key>/", steps, name=f"{_APP}_endpoint_progress"),
+            path("<int:pk>/operate/<slug:name>/", operate, name=f"{name}_operate"),
+            path("<int:pk>/events/", admin_view(self._events), name=f"{name}_events"),
+            path("progress/<uuid:key>/", progress, name=f"{name}_progress"),
             *super().get_urls(),
         ]
+
+    def _progress(self, request: HttpRequest, key: UUID) -> HttpResponse:
+        if not self.has_view_permission(request):
+            raise PermissionDenied
+        return progress_page(request, key, [BulkReplay(self, request)])
 
     def _events(self, request: HttpRequest, pk: int) -> HttpResponse:
         if not self.has_view_permission(request):

@@ -41,12 +41,11 @@ from django_outbox.models import (
 from django_outbox.producer import uuid7
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from django_outbox.webhooks.outgoing.declarations import Owner, activated
-from django_outbox.webhooks.outgoing.headers import keeps_headers
 from django_outbox.webhooks.outgoing.models import KIND, Endpoint, EndpointState
 from django_outbox.webhooks.outgoing.publisher import new_delivery
 from django_outbox.webhooks.outgoing.retirement import begin_succession, is_deleted
 from django_outbox.webhooks.outgoing.schedule import Schedule
-from django_outbox.webhooks.outgoing.validation import cleaned, owner_key
+from django_outbox.webhooks.outgoing.validation import cleaned, keeps_headers, owner_key
 from django_outbox.webhooks.signing import new_secret
 
 TEST_TOPIC: Final = "webhook-endpoint.test"
