@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from enum import Enum
-from functools import partialmethod
+from functools import cache, partialmethod
 from typing import Any
 
 from django.core.exceptions import FullResultSet
@@ -47,17 +47,14 @@ class Method(Enum):
 
 #: The backend's own implementation of each method that has been wrapped.
 originals: dict[Method, Callable[..., Any]] = {}
-_installed: set[tuple[Method, Callable[..., Any]]] = set()
 
 
+@cache
 def wrap(method: Method, wrapper: Callable[..., Any]) -> None:
     """Patch a backend method to call ``wrapper(self, wrapped, *args, **kwargs)`` instead.
 
     ``wrapped`` is the previous implementation. Installing the same wrapper again does nothing.
     """
-    if (method, wrapper) in _installed:
-        return
-    _installed.add((method, wrapper))
     owner, name, _parameters = method.value
     wrapped = getattr(owner, name)
     originals.setdefault(method, wrapped)
