@@ -33,12 +33,23 @@ CONTENT_ENCODING: Final = "utf-8"
 MOVED_PREFIX: Final = "outbox-header-"
 
 _EMBED: Final = '{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
+
+#: The headers of Celery's protocol that are the same in every message.
+_FIXED_HEADERS: Final = {
+    "lang": "py",
+    "parent_id": None,
+    "group": None,
+    "retries": 0,
+    "argsrepr": ARGS_REPR,
+    "kwargsrepr": KWARGS_REPR,
+    "origin": "django_outbox",
+}
 #: The header names that Celery reserves. Celery copies every header to an attribute of
 #: ``task.request``, so these include the attributes and methods of that object.
 _CELERYS_NAMES: Final = frozenset(
     {
+        *_FIXED_HEADERS,
         "args",
-        "argsrepr",
         "as_execution_options",
         "called_directly",
         "callbacks",
@@ -53,7 +64,6 @@ _CELERYS_NAMES: Final = frozenset(
         "eta",
         "expires",
         "get",
-        "group",
         "group_index",
         "headers",
         "hostname",
@@ -61,18 +71,13 @@ _CELERYS_NAMES: Final = frozenset(
         "ignore_result",
         "is_eager",
         "kwargs",
-        "kwargsrepr",
-        "lang",
         "logfile",
         "loglevel",
         "meth",
-        "origin",
-        "parent_id",
         "properties",
         "redelivered",
         "replaced_task_nesting",
         "reply_to",
-        "retries",
         "root_id",
         "shadow",
         "soft_time_limit",
@@ -113,18 +118,7 @@ def to_celery(message: Message, task: str) -> TaskMessage:
     headers: dict[str, Any] = {
         _moved(name): value for name, value in to_amqp(message).headers.items()
     }
-    headers |= {
-        "lang": "py",
-        "task": task,
-        "id": task_id,
-        "root_id": task_id,
-        "parent_id": None,
-        "group": None,
-        "retries": 0,
-        "argsrepr": ARGS_REPR,
-        "kwargsrepr": KWARGS_REPR,
-        "origin": "django_outbox",
-    }
+    headers |= {**_FIXED_HEADERS, "task": task, "id": task_id, "root_id": task_id}
     return TaskMessage(
         headers=headers, body=f"[[{event_text(message)}],{{}},{_EMBED}]", correlation_id=task_id
     )

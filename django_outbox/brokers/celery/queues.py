@@ -79,18 +79,10 @@ def add_consumer_queue(app: Celery, name: str) -> None:
         else:
             names = planned.names if name == planned.name else (name,)
             is_hidden = planned.kind == "quorum" and not quorum_queues(known.values())
-            queues = [
-                Queue(
-                    each,
-                    # Celery sends a task straight to a queue that has a direct exchange. It would
-                    # replace a nameless exchange with the app's default, which can have another type.
-                    Exchange(each, no_declare=True),
-                    routing_key=each,
-                    no_declare=True,
-                    queue_arguments=None if is_hidden else {_TYPE: planned.kind},
-                )
-                for each in names
-            ]
+            kind = None if is_hidden else planned.kind
+            # Celery sends a task straight to a queue that has a direct exchange. It would replace a
+            # nameless exchange with the app's default, which can have another type.
+            queues = [_existing(each, Exchange(each, no_declare=True), kind) for each in names]
             changes.needed.update(names)
             changes.on_request.update(names if is_hidden else ())
         _set_queues(app, list((known | {each.name: each for each in queues}).values()))
@@ -120,13 +112,7 @@ def use_topology_queues(app: Celery, *, default: str = "") -> None:
         queues = {
             # Celery must know the queue type, because quorum queues do not support a global
             # prefetch count.
-            name: Queue(
-                name,
-                Exchange(""),
-                routing_key=name,
-                no_declare=True,
-                queue_arguments={_TYPE: queue.kind},
-            )
+            name: _existing(name, Exchange(""), queue.kind)
             for queue in _topology().queues
             for name in queue.names
         }
@@ -166,6 +152,12 @@ def quorum_queues(queues: Iterable[Any]) -> list[str]:
 def is_on_rabbitmq(app: Any) -> bool:
     """Return whether the app's broker is RabbitMQ."""
     return bool(app.connection_for_read().transport.driver_type == "amqp")
+
+
+def _existing(name: str, exchange: Exchange, kind: str | None) -> Queue:
+    """Describe a queue of the topology to Celery, which must not declare it."""
+    arguments = {_TYPE: kind} if kind else None
+    return Queue(name, exchange, routing_key=name, no_declare=True, queue_arguments=arguments)
 
 
 def _when_configured(app: Any, change: Callable[[], None]) -> None:

@@ -93,12 +93,6 @@ class DeadLettered(RejectMessage):
     """Tells the worker to acknowledge a message that was copied to the dead-letter queue."""
 
 
-def _explained(error: Exception, reason: str, cause: str) -> Exception:
-    """Add the reason and the ``Cause`` for the dead letter to the exception that ends a task."""
-    vars(error)["outbox_failure"] = reason, str(cause)
-    return error
-
-
 def rejection_of(error: BaseException) -> tuple[str, str]:
     """Return the reason and the ``Cause`` of a message whose task has ended with this exception."""
     cause = Cause.HANDLER_REJECTED if isinstance(error, Reject | RejectMessage) else Cause.RAISED
@@ -731,7 +725,9 @@ class ConsumerMixin:
                 type(trouble).__name__,
                 extra=self._extra("delivery_rejected", reason),
             )
-        return _explained(RejectMessage(result), reason, cause)
+        rejection = RejectMessage(result)
+        vars(rejection)["outbox_failure"] = reason, str(cause)  # rejection_of() reads it.
+        return rejection
 
     def _requeue(self, reason: str) -> Reject:
         """Sleep briefly to avoid a busy loop, and return a ``Reject`` that requeues the message."""
