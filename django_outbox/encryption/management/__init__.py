@@ -12,10 +12,12 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
 from typing import Any
 
+from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, ProgrammingError
 
-from django_outbox.encryption.tenancy import detected
+from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.tenancy import UnknownTenant, detected
 
 
 def accept_djangos_options(subcommand: ArgumentParser) -> None:
@@ -56,6 +58,16 @@ def database_errors_in_words() -> Iterator[None]:
             f"The database is unreachable, is read-only, or has not been migrated: {reason}"
             "\nIf this is a conflict with another transaction, run the command again."
         ) from error
+
+
+@contextmanager
+def errors_in_words() -> Iterator[None]:
+    """Turn errors of the database, encryption, settings and tenants into ``CommandError``."""
+    with database_errors_in_words():
+        try:
+            yield
+        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
+            raise CommandError(str(error)) from None
 
 
 def add_tenant_arguments(parser: ArgumentParser) -> None:

@@ -7,7 +7,6 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 
 from django_outbox.encryption.audit import Report, audited
@@ -26,12 +25,12 @@ from django_outbox.encryption.management import (
     add_tenant_arguments,
     chosen_tenant,
     confirm,
-    database_errors_in_words,
+    errors_in_words,
 )
 from django_outbox.encryption.scanning.locations import every_tenant, in_tenant
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.keys import key_rows
-from django_outbox.encryption.tenancy import UnknownTenant, detected
+from django_outbox.encryption.tenancy import detected
 
 #: The maximum number of persons to list for another database.
 _NAMED = 20
@@ -99,7 +98,7 @@ class Command(BaseCommand):
             " person. A tenant that has the name now is not affected",
         )
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, subject: str | None, again: bool, **options: Any) -> None:
         """Erase the person, or with ``--again`` repeat the erasures that a restore has undone."""
         deleted, dry_run = options["deleted_tenant"], options["dry_run"]
@@ -112,29 +111,24 @@ class Command(BaseCommand):
         self.repeats_all = options["all"]
         if (apply or dismiss or self.repeats_all) and not again:
             raise CommandError("--all, --apply-from and --dismiss-from need --again.")
-        try:
-            named = options["tenant"]
-            if subject and named and detected() and not deleted_tenants.tenant_exists(named):
-                deleted = named
-            if deleted is not None:
-                self.erase_deleted(
-                    deleted, None if subject is None else Subject.of(subject), options
-                )
-                return
-            if subject is None:
-                which = "erasures that a restore has undone"
-                with audited("persons.erase", which, dry_run=dry_run) as action:
-                    self.again(action, apply, dismiss, dry_run=dry_run)
-                return
-            person = Subject.of(subject)
-            with chosen_tenant(options):
-                if options["interactive"] and not dry_run:
-                    confirm(f"This erases {person} permanently.")
-                with audited("persons.erase", f"one {person.kind}", dry_run=dry_run) as action:
-                    report = erase(person, dry_run=dry_run)
-                    action.count = 1
-        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
-            raise CommandError(str(error)) from None
+        named = options["tenant"]
+        if subject and named and detected() and not deleted_tenants.tenant_exists(named):
+            deleted = named
+        if deleted is not None:
+            self.erase_deleted(deleted, None if subject is None else Subject.of(subject), options)
+            return
+        if subject is None:
+            which = "erasures that a restore has undone"
+            with audited("persons.erase", which, dry_run=dry_run) as action:
+                self.again(action, apply, dismiss, dry_run=dry_run)
+            return
+        person = Subject.of(subject)
+        with chosen_tenant(options):
+            if options["interactive"] and not dry_run:
+                confirm(f"This erases {person} permanently.")
+            with audited("persons.erase", f"one {person.kind}", dry_run=dry_run) as action:
+                report = erase(person, dry_run=dry_run)
+                action.count = 1
         self.show(report)
         _require_journal(report)
 

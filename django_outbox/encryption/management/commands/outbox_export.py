@@ -6,19 +6,16 @@ import json
 from argparse import ArgumentParser
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
-from django.core.management.base import BaseCommand, CommandError
+from django.core.management.base import BaseCommand
 
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import export_subject
-from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.management import (
     add_tenant_arguments,
     chosen_tenant,
-    database_errors_in_words,
+    errors_in_words,
 )
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.tenancy import UnknownTenant
 
 
 class Command(BaseCommand):
@@ -31,17 +28,14 @@ class Command(BaseCommand):
         parser.add_argument("subject", metavar="KIND:ID", help="the person, such as customer:7")
         add_tenant_arguments(parser)
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, subject: str, **options: Any) -> None:
         """Print the person's data as JSON. Fail without output if a value is unreadable."""
         __traceback_hide__ = True
-        try:
-            which = f"one {Subject.of(subject).kind}"
-            with chosen_tenant(options), audited("persons.export", which) as action:
-                exported = export_subject(subject)
-                action.count = 1
-        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
-            raise CommandError(str(error)) from None
+        which = f"one {Subject.of(subject).kind}"
+        with chosen_tenant(options), audited("persons.export", which) as action:
+            exported = export_subject(subject)
+            action.count = 1
         if not exported["data"] and not exported["erased"]:
             self.stderr.write("Nothing was found. Check the id, and the stores in 'not_searched'.")
         self.stdout.write(json.dumps(exported, indent=2))

@@ -12,13 +12,11 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
-from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import BaseCommand, CommandError
 from django.db import close_old_connections
 
 from django_outbox.encryption import conf, jwe, rotation
 from django_outbox.encryption.audit import audited
-from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, KeyState, entry_of
 from django_outbox.encryption.keys.report import key_report
 from django_outbox.encryption.kms import KeyService, WrappedKeys
@@ -27,11 +25,10 @@ from django_outbox.encryption.management import (
     accept_djangos_options,
     add_ignore_argument,
     confirm,
-    database_errors_in_words,
+    errors_in_words,
 )
 from django_outbox.encryption.models import ExportedKey
 from django_outbox.encryption.subjects import dumps, topic_subjects
-from django_outbox.encryption.tenancy import UnknownTenant
 
 _COST_OF_DESTROYING = (
     "After this key is destroyed, backups that were taken while it was in use cannot be decrypted"
@@ -134,13 +131,10 @@ class Command(BaseCommand):
         for each in actions.choices.values():
             accept_djangos_options(each)
 
-    @database_errors_in_words()
+    @errors_in_words()
     def handle(self, *args: Any, action: str, **options: Any) -> None:
         """Run the method that is named after the selected subcommand."""
-        try:
-            getattr(self, action)(**options)
-        except (EncryptionError, ImproperlyConfigured, UnknownTenant) as error:
-            raise CommandError(str(error)) from None
+        getattr(self, action)(**options)
 
     def generate(self, kid: str | None, state: str, ring: str, **options: Any) -> None:
         """Print a new random key as an entry for the keyring ``ring``. The key is not stored
