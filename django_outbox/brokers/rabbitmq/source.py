@@ -84,11 +84,7 @@ class ConsumerOptions:
 
 
 def read_consumer_options(
-    queues: Sequence[str],
-    names: Sequence[str] = (),
-    prefetch: int = 100,
-    *,
-    publisher: str = "",
+    queues: Sequence[str], names: Sequence[str], prefetch: int = 100, *, publisher: str = ""
 ) -> ConsumerOptions:
     """Return the ``ConsumerOptions`` for consuming these queues.
 

@@ -221,15 +221,12 @@ class Subscription(Connection):
 
     # The methods below run only in the I/O thread.
 
-    def on_open(self) -> None:
-        """Open the channel."""
-        self._open_channel()
-
     def on_closed(self, reason: CloseReason) -> None:
         """Wake the thread that is waiting for a delivery."""
         self._deliveries.put(None)
 
-    def _open_channel(self) -> None:
+    def on_open(self) -> None:
+        """Open the channel. This runs again after RabbitMQ has closed it to refuse a declaration."""
         if self.pika.is_open:
             self._channel = self.pika.channel(on_open_callback=lambda _: self._check_next())
             self._channel.add_on_close_callback(self._on_lost)
@@ -295,11 +292,11 @@ class Subscription(Connection):
             # RabbitMQ 4 answers a passive declare only if the user has a permission on the
             # resource. Versions 4.2.6 and 4.3.0 require the configure permission.
             self._unchecked.popleft()
-            self.loop.call_later(0, self._open_channel)
+            self.loop.call_later(0, self.on_open)
             return
         if not self._unchecked and self._unbound:
             self.refused.append(self._unbound.popleft())
-            self.loop.call_later(0, self._open_channel)
+            self.loop.call_later(0, self.on_open)
             return
         reason = refusal(error)
         # The same code is used if another client consumes the queue exclusively, which is
