@@ -53,5 +53,11 @@ def wrap_long_names(
         context["body"] = _TABLE.sub(lambda t: _LONG_WORD.sub(breakable, t[0]), context["body"])
 
 
+def link_changelog(app: Sphinx, page: str, source: list[str]) -> None:
+    """Offer the changelog as a download, because it is not a page of the site."""
+    source[0] = source[0].replace("](../../CHANGELOG.md)", "](path:../../CHANGELOG.md)")
+
+
 def setup(app: Sphinx) -> None:
+    app.connect("source-read", link_changelog)
     app.connect("html-page-context", wrap_long_names)

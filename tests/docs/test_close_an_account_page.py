@@ -5,15 +5,15 @@ from textwrap import indent
 
 import pytest
 
-from tests.docs.test_erasure_page import EXAMPLES as ERASURE_EXAMPLES
 from tests.integration.encryption.conftest import entry
-from tests.support.pages import DOCS
+from tests.support.pages import DOCS, Reader
 from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (DOCS / "howto/close-an-account.md").read_text("utf-8")
-EXAMPLES = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
+EXAMPLES = dict(re.findall(r"python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
 CHECK_OF_THE_REPORT = re.search(r"```python\n(report = .*?)```", PAGE, re.DOTALL)[1]
 
+BARE = f"{SETTINGS}from pathlib import Path\nBASE_DIR, INSTALLED_APPS = Path(), []\n"
 SITE = """
 import django
 
@@ -51,6 +51,15 @@ ACCOUNT_LOGIN_METHODS = {"email"}
 ACCOUNT_SIGNUP_FIELDS = ["email*", "password1*"]
 ACCOUNT_RATE_LIMITS = False
 ACCOUNT_ADAPTER = "accounts.adapter.Adapter"
+"""
+CLOSING = """
+```pycon
+>>> from django_outbox.encryption import erase
+>>> user = User.objects.create_user("ada", "ada@example.com")
+>>> report = erase(("user", user.uid))
+>>> User.objects.values_list("email", "is_active").get()
+(<erased>, False)
+```
 """
 APP = """
 from django.apps import AppConfig
@@ -205,9 +214,9 @@ def migrate_a_plain_user_first(project, models):
 
 
 def run_site(directory, scene, *, settings, models, closing, views):
-    with small_project(directory, "sqlite", "django_outbox", "accounts") as project:
-        project.env |= {"SUBJECT_KEYS": entry("s1"), "ERASURE_JOURNAL": "journal"}
-        project.write("settings.py", SETTINGS + ERASURE_EXAMPLES["settings.py"] + SITE + settings)
+    with small_project(directory, "sqlite") as project:
+        project.env |= {name: entry(name) for name in re.findall(r"\$ export (\w+)=", PAGE)}
+        project.write("settings.py", BARE + EXAMPLES["settings.py"] + SITE + settings)
         if ALLAUTH in settings:
             migrate_a_plain_user_first(project, models)
         files = {"apps": APP, "models": models, "closing": closing, "views": views}
@@ -220,12 +229,23 @@ def run_site(directory, scene, *, settings, models, closing, views):
         project.run("$ makemigrations accounts", "$ migrate -v 0", "import story")
 
 
+@pytest.mark.thorough
+def test_the_opening_recipe_needs_no_other_page(tmp_path):
+    reader = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"})
+    reader.run(["python", "-m", "django", "startproject", "shop", "."])
+    reader.run(["python", "manage.py", "startapp", "accounts"])
+    with (tmp_path / "shop/settings.py").open("a") as settings:
+        settings.write(EXAMPLES["settings.py"])
+    (tmp_path / "accounts/models.py").write_text(EXAMPLES["accounts/models.py"])
+    reader.do(PAGE.partition("\n## ")[0] + CLOSING)
+
+
 @pytest.mark.slow
 def test_a_closed_account_cannot_log_in_and_its_address_is_in_no_table(tmp_path):
     run_site(
         tmp_path,
         WITH_DJANGO_ALONE,
-        settings='AUTH_USER_MODEL = "accounts.User"',
+        settings="",
         **{name: EXAMPLES[f"accounts/{name}.py"] for name in ("models", "closing", "views")},
     )
 
@@ -235,7 +255,7 @@ def test_a_closed_allauth_account_is_found_in_no_table_and_by_no_lookup(tmp_path
     run_site(
         tmp_path,
         WITH_ALLAUTH,
-        settings=f'AUTH_USER_MODEL = "accounts.User"\n{ALLAUTH}',
+        settings=ALLAUTH,
         models=EXAMPLES["accounts/models.py"],
         **{
             name: EXAMPLES[f"accounts/{name}.py"] + EXAMPLES[f"accounts/{name}.py, continued"]
@@ -247,12 +267,12 @@ def test_a_closed_allauth_account_is_found_in_no_table_and_by_no_lookup(tmp_path
 @pytest.mark.slow
 def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
     blocking = "from django.contrib.auth.hashers import make_password\n"
-    blocking += EXAMPLES["accounts/models.py"].rpartition("\n\n\n")[2]
+    blocking += EXAMPLES["accounts/models.py"].rpartition("\n\n")[2]
     clearing = indent(EXAMPLES["accounts/closing.py, with Django's user model"], "    ")
     run_site(
         tmp_path,
         WITH_DJANGO_ALONE,
-        settings="",
+        settings="del AUTH_USER_MODEL",
         models=EXAMPLES["accounts/models.py, with Django's user model"],
         closing=(EXAMPLES["accounts/closing.py"] + clearing + blocking).replace("uid", "pk"),
         views=EXAMPLES["accounts/views.py"].replace("uid", "pk")

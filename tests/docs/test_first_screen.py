@@ -12,12 +12,16 @@ SCREEN = 45
 #: The words of the README's link, and code that its page must show.
 RECIPES = {
     "Run the relay from Celery beat": ["django_outbox.tasks.relay"],
-    "Consume events in a Celery task with the mixin": ["ConsumerMixin", "@shared_task"],
+    "Consume events in a Celery task with the mixin": [
+        "ConsumerMixin",
+        "@shared_task",
+        "shop beat",
+    ],
     "Encrypt a field and search it": ["KEYRINGS", "BlindIndexField(", "outbox_keys generate"],
     "Rotate keys": ["outbox_keys generate", "outbox_reencrypt"],
     "Requeue failed messages": ["outbox_dead_letters --requeue", "outbox_requeue"],
     "Run a nightly task": ["@task", "cron="],
-    "Close an account": ["subject=", "is_active=False", "outbox_erase"],
+    "Close an account": ["ERASURE_JOURNAL", "subject=", "is_active=False", "manage.py migrate"],
     "Upgrade": ["pip install", "manage.py migrate"],
 }
 
