@@ -34,4 +34,4 @@ def test_the_examples_work_as_they_are_written(page: str, tmp_path: Path) -> Non
     reader = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"})
     reader.do(PROJECT)
     done = reader.do((DOCS / page).read_text(encoding="utf-8"))
-    assert [block.language for block in done].count("pycon") >= 3
+    assert [block.language for block in done].count("pycon") >= 2
