@@ -6,9 +6,10 @@ import json
 import os
 
 from tests.settings import *  # noqa: F403
-from tests.settings import DATABASES, INSTALLED_APPS
+from tests.settings import INSTALLED_APPS
 
-DATABASES["default"] = json.loads(os.environ["CHILD_DATABASE"])
+# No other alias, because a Celery worker runs the system checks, which connect to each of them.
+DATABASES = {"default": json.loads(os.environ["CHILD_DATABASE"])}
 OUTBOX = json.loads(os.environ["CHILD_OUTBOX"])
 TASKS = json.loads(os.environ.get("CHILD_TASKS", "{}"))
 INSTALLED_APPS = [*INSTALLED_APPS, "tests.transports"]
