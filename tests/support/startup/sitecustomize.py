@@ -1,11 +1,24 @@
-"""Run by every Python that a test starts: tests/conftest.py puts this folder on their path.
-
-A fifth of a short Django process goes into looking for garbage among its modules, as they are
-imported and again at the end.
-"""
+"""Run by every Python that a test starts: tests/conftest.py puts this folder on their path."""
 
 import atexit
 import gc
+import sys
+from importlib.machinery import SourceFileLoader
 
-gc.set_threshold(50_000)
+# A fifth of a short Django process goes into looking for garbage among its modules, as they are
+# imported and again at the end.
+gc.set_threshold(250_000)
 atexit.register(gc.freeze)
+
+# Tests turn the bytecode cache off for projects whose files they rewrite. Keep it for the libraries.
+_LIBRARIES = (sys.prefix, sys.base_prefix, __file__.rpartition("tests")[0] + "django_outbox")
+
+
+def _cache_libraries(loader, path, data, write=SourceFileLoader.set_data, **options):
+    if loader.path.startswith(_LIBRARIES):
+        write(loader, path, data, **options)
+
+
+if sys.dont_write_bytecode:
+    sys.dont_write_bytecode = False
+    SourceFileLoader.set_data = _cache_libraries
