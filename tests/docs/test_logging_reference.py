@@ -73,17 +73,18 @@ def event_of(call: ast.Call) -> str | None:
     return None
 
 
-CALLS = list(calls())
+@pytest.fixture(scope="module")
+def log_calls() -> list[tuple[str, ast.Call]]:
+    return list(calls())
 
 
-@pytest.mark.parametrize(("where", "call"), CALLS, ids=[where for where, _ in CALLS])
-def test_every_line_says_what_happened_by_a_word(where: str, call: ast.Call) -> None:
-    assert event_of(call), where
+def test_every_line_says_what_happened_by_a_word(log_calls: list[tuple[str, ast.Call]]) -> None:
+    assert [where for where, call in log_calls if not event_of(call)] == []
 
 
-def test_the_page_lists_every_event_with_its_level() -> None:
+def test_the_page_lists_every_event_with_its_level(log_calls: list[tuple[str, ast.Call]]) -> None:
     levels: dict[str, set[str]] = {}
-    for _, call in CALLS:
+    for _, call in log_calls:
         assert isinstance(call.func, ast.Attribute)
         level = call.func.attr.replace("exception", "error")
         levels.setdefault(str(event_of(call)), set()).add(level)

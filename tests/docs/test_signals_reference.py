@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ast
 import re
+from functools import cache
 from pathlib import Path
 from typing import Any
 
@@ -28,6 +29,7 @@ LISTED = {name: set(re.findall(r"`(\w+)`", arguments)) for name, arguments in RO
 IN_CODE = {name for name, value in vars(signals).items() if isinstance(value, Signal)}
 
 
+@cache
 def sent() -> dict[str, set[str]]:
     """By signal: the arguments that the package sends it with."""
     found: dict[str, set[str]] = {}
@@ -43,15 +45,12 @@ def sent() -> dict[str, set[str]]:
     return found
 
 
-SENT = sent()
-
-
 def test_every_signal_is_sent() -> None:
-    assert set(SENT) == IN_CODE
+    assert set(sent()) == IN_CODE
 
 
 def test_the_reference_lists_every_signal_with_its_arguments() -> None:
-    assert LISTED == SENT
+    assert sent() == LISTED
 
 
 def test_the_causes_in_the_reference_are_those_of_the_code() -> None:
