@@ -85,10 +85,10 @@ def sql(database: Database) -> None:
 @pytest.fixture
 def closed_cursors(database: Database) -> Iterator[None]:
     """Let go of cursors that an error left half read while their connection is still open."""
-    gc.freeze()  # only what this test makes need be looked through
+    gc.disable()  # The test's objects stay in the youngest generation, which is quick to collect.
     yield
-    gc.collect()
-    gc.unfreeze()
+    gc.collect(0)
+    gc.enable()
 
 
 @pytest.fixture
