@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 from collections.abc import Generator, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
@@ -15,7 +16,6 @@ import redis
 from django.apps import apps
 from django.conf import settings
 from django.db import connections
-from django.db.backends.utils import CursorWrapper
 from django.test.utils import setup_databases, teardown_databases
 from pytest_django.plugin import DjangoDbBlocker
 
@@ -26,25 +26,22 @@ from tests.support import services
 from tests.support.children import python_path
 from tests.support.mongodb import mongodb
 from tests.support.rabbitmq import rabbitmq, rabbitmq_node, rabbitmq_publisher, rabbitmq_vhost
+from tests.support.tables import Cleaner, empty_tables
 
-__all__ = ["mongodb", "rabbitmq", "rabbitmq_node", "rabbitmq_publisher", "rabbitmq_vhost"]
+__all__ = [
+    "empty_tables",
+    "mongodb",
+    "rabbitmq",
+    "rabbitmq_node",
+    "rabbitmq_publisher",
+    "rabbitmq_vhost",
+]
 
 EVERY_DATABASE = ["postgresql", "mysql", "sqlite"]
 #: The models of these tests have no place in MongoDB; the outbox's own have.
 WITH_MONGODB = [*EVERY_DATABASE, "mongodb"]
 _URLS = {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}
 _NAMES = {"postgresql": "PostgreSQL", "mysql": "MariaDB"}
-#: The apps whose tables are emptied around a test.
-_APPS = {
-    "django_outbox",
-    "django_outbox_encryption",
-    "django_outbox_webhooks",
-    "testapp",
-    "encryptionapp",
-    "admin",
-    "auth",
-}
-
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.
 _THOROUGH = {"acceptance", "browser", "deploy", "faults"}
@@ -140,55 +137,26 @@ def point_default_at(alias: str, found: dict[str, Any] | None = None) -> None:
     apps.get_model("contenttypes", "ContentType").objects.clear_cache()
 
 
-def empty_tables() -> None:
-    """Delete what a test has written on ``default``, as fast as each database can."""
-    connection = connections["default"]
-    if connection.vendor == "mongodb":
-        for name in connection.introspection.table_names():
-            connection.get_collection(name).delete_many({})
-        return
-    tables = [
-        model._meta.db_table
-        for model in apps.get_models(include_auto_created=True)
-        if model._meta.app_label in _APPS
-        and model._meta.managed
-        and model._meta.label_lower not in {"auth.permission"}
-    ]
-    with connection.constraint_checks_disabled(), connection.cursor() as cursor:
-        quoted = [connection.ops.quote_name(table) for table in tables]
-        if connection.vendor == "postgresql":
-            _empty_postgresql(cursor, quoted)
-        else:
-            for table in quoted:
-                cursor.execute(f"DELETE FROM {table}")
-
-
-def _empty_postgresql(cursor: CursorWrapper, tables: list[str]) -> None:
-    """TRUNCATE makes a new file for every index: only for what would leave much to be vacuumed."""
-    size = "SELECT '{0}', pg_relation_size('{0}') > 1048576 WHERE EXISTS (SELECT 1 FROM {0})"
-    cursor.execute(" UNION ALL ".join(size.format(table) for table in tables))
-    commands = [
-        f"TRUNCATE {table} CASCADE" if is_large else f"DELETE FROM {table}"
-        for table, is_large in cursor.fetchall()
-    ]
-    if commands:  # together, because references are held against each other at the commit
-        cursor.execute("; ".join(commands))
-
-
 @pytest.fixture(scope="session")
 def django_db_setup(django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
     """Make the test databases of every alias: any test may ask for any of them."""
     with django_db_blocker.unblock():
-        made = setup_databases(verbosity=0, interactive=False)
+        made = setup_databases(verbosity=0, interactive=False, serialized_aliases=())
     yield
     with django_db_blocker.unblock():
         connections.close_all()
         teardown_databases(made, verbosity=0)
 
 
+@pytest.fixture(scope="session")
+def table_cleaner(django_db_setup: None) -> Iterator[Cleaner]:
+    with closing(Cleaner()) as cleaner:
+        yield cleaner
+
+
 @pytest.fixture
 def database(
-    request: pytest.FixtureRequest, django_db_setup: None, django_db_blocker: DjangoDbBlocker
+    request: pytest.FixtureRequest, table_cleaner: Cleaner, django_db_blocker: DjangoDbBlocker
 ) -> Iterator[Database]:
     """The database of the test, with real commits; tables are emptied afterwards.
 
@@ -201,7 +169,8 @@ def database(
         services.require(_URLS[alias], _NAMES[alias])
     with django_db_blocker.unblock():
         point_default_at(alias, found)
-        empty_tables()
+        table_cleaner.empty_tables()
+        connections["default"].ensure_connection()
         locmem.outbox.clear()  # what relays of earlier tests have published
         try:
             yield database_for("default")
@@ -210,7 +179,7 @@ def database(
                 # All of them: a test that ends a server's connections ends those of every alias.
                 connections.close_all()
                 if not request.node.stash.get(_NEXT_TEST_EMPTIES, False):
-                    empty_tables()
+                    table_cleaner.empty_tables()
             finally:
                 point_default_at(settings.TEST_DEFAULT_DATABASE)
 
@@ -247,6 +216,19 @@ def children_start_quickly() -> Iterator[None]:
     with pytest.MonkeyPatch.context() as patched:
         patched.setenv("PYTHONPATH", python_path(Path(__file__).parent / "support" / "startup"))
         patched.setenv("RABBITMQ_CTL_ERL_ARGS", "+S 1 +sbwt none +sbwtdcpu none +sbwtdio none")
+        yield
+
+
+@pytest.fixture(autouse=True)
+def connections_open_quickly(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Connect to the local PostgreSQL without TLS, which doubles the cost of a connection.
+
+    The tests of broken connections still use TLS if the server offers it.
+    """
+    is_configured = {"TEST_POSTGRESQL_URL", "PGSSLMODE"} & os.environ.keys()
+    with pytest.MonkeyPatch.context() as patched:
+        if not is_configured and request.path.parent.name not in {"databases", "faults"}:
+            patched.setenv("PGSSLMODE", "disable")
         yield
 
 

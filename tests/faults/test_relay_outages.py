@@ -146,6 +146,7 @@ def backends_of_others():
         cursor.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity"
             " WHERE datname = current_database() AND pid <> pg_backend_pid()"
+            " AND application_name <> 'cleaner'"  # See tests/support/tables.py.
         )
         return len(cursor.fetchall())
 
