@@ -50,6 +50,7 @@ class MongoDBServer:
                 *("--dbpath", self._folder, "--port", str(self.port), "--bind_ip", "127.0.0.1"),
                 *("--nounixsocket", "--wiredTigerCacheSizeGB", "0.25", *replica_set),
                 *("--setParameter", "enableTestCommands=1"),  # for failing()
+                *("--setParameter", "diagnosticDataCollectionEnabled=false"),  # costs CPU when idle
             ],
             stdout=subprocess.DEVNULL,
             **user,

@@ -49,13 +49,17 @@ class Worker(Generic[T]):
 
 
 def wait_until(
-    condition: Callable[[], object], what: str, every: float = 0.01, patience: float = PATIENCE
+    condition: Callable[[], object],
+    what: str,
+    every: float | None = None,
+    patience: float = PATIENCE,
 ) -> None:
-    """Ask every so many seconds until the condition holds."""
-    deadline = time.monotonic() + patience
+    """Ask every so many seconds until the condition holds. By default, the interval grows from 10 to 50 ms."""
+    began = time.monotonic()
     while not condition():
-        assert time.monotonic() < deadline, f"waited in vain until {what}"
-        time.sleep(every)
+        waited = time.monotonic() - began
+        assert waited < patience, f"waited in vain until {what}"
+        time.sleep(min(0.01 + waited / 50, 0.05) if every is None else every)
 
 
 def wait_for(event: threading.Event, what: str) -> None:
