@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 from importlib.util import find_spec
@@ -24,17 +25,27 @@ FAULTS = """() => [
 ]"""
 
 
-@pytest.mark.timeout(900)
-def test_no_table_is_cut_off_and_no_picture_is_missing(chromium: Browser, tmp_path: Path) -> None:
+@pytest.fixture
+def html(tmp_path: Path) -> Path:
+    """Build the documentation, unless ``.ci/run`` has just done so, and return its folder."""
+    if (built := os.environ.get("TEST_BUILT_DOCS")) and Path(built).exists():
+        return Path(built)
     if not find_spec("sphinx"):
         services.do_without("Sphinx is in the dependency group 'docs'")
     env = {name: value for name, value in os.environ.items() if name != "DJANGO_SETTINGS_MODULE"}
     subprocess.run([sys.executable, "-m", "sphinx", "-q", DOCS, tmp_path], env=env, check=True)
+    return tmp_path
+
+
+@pytest.mark.timeout(900)
+def test_no_table_is_cut_off_and_no_picture_is_missing(chromium: Browser, html: Path) -> None:
     page = chromium.new_page(viewport={"width": 1280, "height": 900})
     faults = {}
     for source in sorted(DOCS.rglob("*.md")):
         name = source.relative_to(DOCS).with_suffix(".html")
-        page.goto((tmp_path / name).as_uri(), timeout=0)
+        if not re.search("<table|<img", (html / name).read_text("utf-8")):
+            continue
+        page.goto((html / name).as_uri(), timeout=0)
         if found := page.evaluate(FAULTS):
             faults[name.as_posix()] = found
     assert faults == {}

@@ -29,6 +29,12 @@ CALLS = "/admin/django_outbox/externalcall/"
 DJANGOS = ["#header", "#nav-sidebar", ".breadcrumbs", "#footer"]
 
 
+@pytest.fixture(autouse=True)
+def rare_refreshes(server: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """These tests change no data, so the dashboard need not be rendered five times a second."""
+    monkeypatch.setattr("django_outbox.admin.dashboard.SECONDS", 30)
+
+
 @pytest.fixture
 def everything(person: Any) -> dict[str, Any]:
     """Something of all that the pages can show."""
@@ -107,7 +113,7 @@ EVERY_PERMISSION = (
 
 
 @pytest.mark.parametrize("name", PAGES)
-def test_a_page_breaks_no_rule_of_axe_and_of_the_policy(
+def test_a_page_breaks_no_rule_of_axe_or_the_policy_and_fits_into_400_px(
     name: str, sit_down: Any, everything: dict[str, Any]
 ):
     somebody = sit_down(*EVERY_PERMISSION)
@@ -119,14 +125,7 @@ def test_a_page_breaks_no_rule_of_axe_and_of_the_policy(
         wait_until(lambda: page.evaluate("!document.getAnimations().length"), "nothing fades", 0.05)
         found = Axe().run(page, context={"exclude": [[each] for each in DJANGOS]})
         assert found.violations_count == 0, f"{scheme}\n{found.generate_report()}"
-
-
-@pytest.mark.parametrize("name", PAGES)
-def test_at_400_px_nothing_has_to_be_scrolled_sideways(
-    name: str, sit_down: Any, everything: dict[str, Any]
-):
-    somebody = sit_down(*EVERY_PERMISSION, viewport={"width": 400, "height": 800})
-    open_page(somebody, name, everything)
+    page.set_viewport_size({"width": 400, "height": 800})
     assert somebody.fits()
 
 
