@@ -70,6 +70,7 @@ def test_killed_in_a_call_to_another_system_its_outcome_is_unknown(database):
 
 
 @pytest.mark.parametrize("took_effect", [True, False])
+@pytest.mark.deep_on("mysql", "sqlite")
 def test_a_call_that_was_killed_is_looked_up_when_its_lease_is_over(database, took_effect):
     message = received()
     with Child(children.call_and_stand_still, str(message.id), "0.2") as child:
@@ -92,6 +93,7 @@ def test_a_call_that_was_killed_is_looked_up_when_its_lease_is_over(database, to
     assert calls == ([] if took_effect else [str(message.id)])
 
 
+@pytest.mark.deep_on("mysql", "sqlite")
 def test_a_call_that_was_killed_is_not_made_again_by_guess(database):
     message = received()
     with Child(children.call_and_stand_still, str(message.id), "0.2") as child:

@@ -200,7 +200,7 @@ def let_silence_pass(model: Any, silence: timedelta) -> None:
     model.objects.update(seen_at=F("seen_at") - silence)
 
 
-@everywhere()
+@everywhere("database", "rabbitmq", deep("kafka"), "celery")
 def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, outbox_settings):
     outbox_settings(ALERT_AGE=2)
     process, released = stage.running("--concurrency", "2"), workers.folder / "released"
@@ -225,7 +225,7 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
     wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
 
 
-@everywhere()
+@everywhere("database", "rabbitmq", deep("kafka"), "celery")
 def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
     outbox_settings(ALERT_AGE=2)
     process = stage.running()

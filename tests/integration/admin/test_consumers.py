@@ -464,6 +464,7 @@ def test_the_database_transport_is_not_told_about_brokers(browse, failing):
 
 @pytest.mark.slow
 @everywhere
+@pytest.mark.deep_on("mysql")
 def test_a_thousand_failing_consumers_take_no_more_queries_and_fit_on_a_page(browse, failing):
     client = browse(*OPERATOR)
     to("search").update(status="dead", finished_at=timezone.now())
