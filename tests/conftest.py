@@ -45,6 +45,28 @@ _NAMES = {"postgresql": "PostgreSQL", "mysql": "MariaDB"}
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.
 _THOROUGH = {"acceptance", "browser", "deploy", "faults"}
+#: The tests that depend most on the versions of Python, Django and other libraries.
+_COMPATIBILITY = (
+    "test_",
+    "unit/test_",
+    "docs/test_patches_reference.py",
+    "integration/admin/test_bulk.py",
+    "integration/admin/test_message",
+    "integration/checks/",
+    "integration/consumers/test_celery",
+    "integration/consumers/test_guard.py",
+    "integration/contrib/",
+    "integration/databases/test_connections.py",
+    "integration/databases/test_failover.py",
+    "integration/databases/test_migration",
+    "integration/django_tasks/",
+    "integration/encryption/test_kms.py",
+    "integration/erasure/test_model_shapes.py",
+    "integration/mail/",
+    "integration/publishers/",
+    "integration/testing/",
+    "integration/transports/",
+)
 _NEXT_TEST_EMPTIES = pytest.StashKey[bool]()
 
 # How long an example takes says more about the machine than about the code.
@@ -83,8 +105,10 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 
     ``tests/contract`` asks every database what each has to do; elsewhere one is enough to begin with.
     """
+    root = f"{Path(__file__).parent.as_posix()}/"
     for item in items:
-        folder = item.path.relative_to(Path(__file__).parent).parts[0]
+        path = item.path.as_posix().removeprefix(root)
+        folder = path.partition("/")[0]
         alias = getattr(item, "callspec", None) and item.callspec.params.get("database")
         is_elsewhere = alias not in {None, settings.TEST_DEFAULT_DATABASE} and folder != "contract"
         starts_a_broker = "rabbitmq_node" in getattr(item, "fixturenames", ())
@@ -94,6 +118,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
             settings.TEST_DEFAULT_DATABASE
         }:
             item.add_marker("slow")
+        # Each version of Django has its own version of the MongoDB backend.
+        if path.startswith(_COMPATIBILITY) or alias == "mongodb":
+            item.add_marker("compatibility")
         is_slow_here = any(alias in mark.args for mark in item.iter_markers("deep_on"))
         # .ci/run has a step for Debezium's tests, which installs it.
         if folder == "debezium" or is_slow_here:
