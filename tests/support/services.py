@@ -47,7 +47,9 @@ def require(url: str, name: str) -> None:
 
 def chromium() -> str:
     """The path of Debian's Chromium. Skips the running test where there is none; fails it in CI."""
-    found = env.str("TEST_CHROMIUM", "") or shutil.which("chromium") or ""
+    # The headless shell starts and opens a page with less than half the work.
+    installed = shutil.which("chromium-headless-shell") or shutil.which("chromium")
+    found = env.str("TEST_CHROMIUM", "") or installed
     if not found:
         do_without("there is no chromium on the PATH, and TEST_CHROMIUM names none")
     return found
