@@ -44,6 +44,15 @@ class EncryptionError(Exception):
             where.append(f"key {self.kid!r}")
         return f"{', '.join(where)}: {self.reason}" if where else self.reason
 
+    def __reduce__(self) -> tuple[object, ...]:
+        return _rebuilt, (type(self), self.reason, self.kid, self.place, self.pk)
+
+
+def _rebuilt(
+    cls: type[EncryptionError], reason: str, kid: str | None, place: str | None, pk: object
+) -> EncryptionError:
+    return cls(reason, kid=kid, place=place, pk=pk)
+
 
 class EncryptionSettingsError(EncryptionError):
     """The ``OUTBOX_ENCRYPTION`` setting is invalid. Nothing was read or written."""
@@ -59,6 +68,9 @@ class KeyringError(EncryptionError):
     def __init__(self, reason: str, *, cause: str = "form", **where: Any) -> None:
         super().__init__(reason, **where)
         self.cause = cause
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return *super().__reduce__(), {"cause": self.cause}
 
 
 def provider_outage(error: BaseException) -> KeyringError | None:

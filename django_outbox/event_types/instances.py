@@ -3,46 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
-from functools import cached_property
+from dataclasses import fields
 from typing import Any, TypeVar
 
-from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.wrapper import WRAPPER
 from django_outbox.event_types.adapters import UnreadablePayload, instance_reader
 from django_outbox.event_types.erased_instances import instance_with_erased
+from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import EventType, event_types_of
-from django_outbox.event_types.schemas import escape_step, member_at, unescape_step
+from django_outbox.event_types.schemas import escape_step
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark
 from django_outbox.exceptions import InvalidReceivedPayload, MalformedMessage, UnknownSchemaVersion
-from django_outbox.messages import Message, TypedMessage, read_json
+from django_outbox.messages import Message, TypedMessage
 
 Instance = TypeVar("Instance")
 
 _FIELDS = tuple(each.name for each in fields(Message))
-
-
-@dataclass(frozen=True, kw_only=True, repr=False)
-class ErasedMessage(Message):
-    """A received message about an erased person.
-
-    Its personal fields are ``null`` in ``body``, and ``Erased`` in ``payload``.
-    """
-
-    erased: tuple[str, ...]
-    """The JSON pointers of the erased fields."""
-
-    @cached_property
-    def payload(self) -> Any:
-        """The payload, with ``Erased`` in place of each personal field."""
-        payload = read_json(self.body)
-        for pointer in self.erased:
-            parent, _, step = pointer.rpartition("/")
-            container = member_at(payload, parent)
-            key = int(step) if isinstance(container, list) else unescape_step(step)
-            container[key] = Erased(is_from_message=True)
-        return payload
 
 
 class UnhandledSchemaVersion(UnknownSchemaVersion):

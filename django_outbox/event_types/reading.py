@@ -22,7 +22,7 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.wrapper import WRAPPER, wrap
-from django_outbox.event_types.instances import ErasedMessage
+from django_outbox.event_types.erased_message import ErasedMessage
 from django_outbox.event_types.registry import (
     EventType,
     find_event_type,
