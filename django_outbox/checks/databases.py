@@ -60,7 +60,7 @@ def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
     if connection.vendor == "mysql" and isolation not in (_READ_COMMITTED, None):
         yield mysql_isolation(alias, isolation)
     for problem, hint in database_for(alias).problems():
-        yield checks.Warning(problem, hint=hint, id="django_outbox.W013")
+        yield unfit_database(problem, hint)
 
 
 def check_business_models(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -111,7 +111,7 @@ def check_server(
         if isolation != _READ_COMMITTED:
             yield mysql_isolation(alias, isolation)
     for problem, hint in database_for(alias).server_problems():
-        yield checks.Warning(problem, hint=hint, id="django_outbox.W014")
+        yield unfit_server(problem, hint)
 
 
 def _begins_immediate(connection: BaseDatabaseWrapper) -> bool:
@@ -263,6 +263,14 @@ def mysql_isolation(alias: str, isolation: str | None) -> checks.Warning:
         hint=f"Set OPTIONS['isolation_level'] to '{_READ_COMMITTED}', Django's default.",
         id="django_outbox.W012",
     )
+
+
+def unfit_database(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W013")
+
+
+def unfit_server(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W014")
 
 
 # Checks of the state of a deployed outbox. They run with ``--deploy --database ALIAS``.

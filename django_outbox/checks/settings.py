@@ -76,7 +76,7 @@ def _check_publisher(alias: str, config: PublisherConfig) -> Iterator[CheckMessa
         yield not_a_publisher(alias, config.backend, missing)
         return
     for problem, hint in backend.check(alias, config.options):
-        yield Error(problem, hint=hint or None, id="django_outbox.E004")
+        yield wrong_publisher_option(problem, hint)
 
 
 def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -91,7 +91,7 @@ def check_lease(**kwargs: Any) -> Iterator[CheckMessage]:
         with suppress(Exception):
             made[alias] = make_publisher(alias)
     for problem, hint in lease_problems(settings, made):
-        yield Error(problem, hint=hint, id="django_outbox.E006")
+        yield lease_too_short(problem, hint)
 
 
 def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -101,12 +101,7 @@ def check_archive(**kwargs: Any) -> Iterator[CheckMessage]:
     try:
         configured_archive()
     except ImproperlyConfiguredOutbox as error:
-        yield Error(
-            str(error),
-            hint="Set OUTBOX['ARCHIVE'] to a callable that takes a list of ArchivedMessage, or to a "
-            "class with callable instances. Until then, pruning deletes nothing.",
-            id="django_outbox.E007",
-        )
+        yield unusable_archive(str(error))
 
 
 def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -131,12 +126,7 @@ def check_source(**kwargs: Any) -> Iterator[CheckMessage]:
     from django_outbox.event_types.schemas import CompiledSchema
 
     if CompiledSchema({"format": "uri-reference"}).violations(source):
-        yield checks.Warning(
-            f"OUTBOX['SOURCE'] is {source!r}, which is not a URI reference. Other services may "
-            "reject the events.",
-            hint="Write it without spaces, accents and quotes, for example '/billing'.",
-            id="django_outbox.W006",
-        )
+        yield no_uri_reference(source)
 
 
 def wrong_setting(problem: str, hint: str) -> Error:
@@ -159,6 +149,32 @@ def not_a_publisher(alias: str, backend: str, missing: Sequence[str]) -> Error:
         f"publisher.{lacks}",
         hint="Use a class that implements django_outbox.publishers.base.Publisher.",
         id="django_outbox.E003",
+    )
+
+
+def wrong_publisher_option(problem: str, hint: str) -> Error:
+    return Error(problem, hint=hint or None, id="django_outbox.E004")
+
+
+def lease_too_short(problem: str, hint: str) -> Error:
+    return Error(problem, hint=hint, id="django_outbox.E006")
+
+
+def no_uri_reference(source: str) -> checks.Warning:
+    return checks.Warning(
+        f"OUTBOX['SOURCE'] is {source!r}, which is not a URI reference. Other services may "
+        "reject the events.",
+        hint="Write it without spaces, accents and quotes, for example '/billing'.",
+        id="django_outbox.W006",
+    )
+
+
+def unusable_archive(problem: str) -> Error:
+    return Error(
+        problem,
+        hint="Set OUTBOX['ARCHIVE'] to a callable that takes a list of ArchivedMessage, or to a "
+        "class with callable instances. Until then, pruning deletes nothing.",
+        id="django_outbox.E007",
     )
 
 
@@ -227,14 +243,18 @@ def check_debezium(**kwargs: Any) -> Iterator[CheckMessage]:
         try:
             needed()
         except ImproperlyConfiguredOutbox as error:
-            yield checks.Warning(
-                str(error),
-                hint="In an environment without Debezium, such as a development machine, set "
-                "'published_by': 'relay' in the route.",
-                id="django_outbox.W032",
-            )
+            yield nothing_for_debezium(str(error))
         except ImportError:
             continue  # check_publishers() reports the missing package.
+
+
+def nothing_for_debezium(problem: str) -> checks.Warning:
+    return checks.Warning(
+        problem,
+        hint="In an environment without Debezium, such as a development machine, set "
+        "'published_by': 'relay' in the route.",
+        id="django_outbox.W032",
+    )
 
 
 def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -248,20 +268,16 @@ def check_topology(**kwargs: Any) -> Iterator[CheckMessage]:
     try:
         queues = [queue for broker in all_brokers() for queue in broker.queues()]
     except ImproperlyConfiguredOutbox as error:
-        yield checks.Warning(
-            str(error),
-            hint="Fix the topology. Until then, outbox_topology and outbox_consume refuse to run.",
-            id="django_outbox.W019",
-        )
+        yield unusable_topology(str(error))
         return
     about = {
-        Gap.CONSUMER: partial(checks.Warning, id="django_outbox.W016"),
-        Gap.CONSUMER_OF_TOPIC: partial(checks.Warning, id="django_outbox.W017"),
-        Gap.QUEUE_OF_CONSUMER: partial(checks.Warning, id="django_outbox.W018"),
+        Gap.CONSUMER: queue_without_consumer,
+        Gap.CONSUMER_OF_TOPIC: topic_without_consumer,
+        Gap.QUEUE_OF_CONSUMER: consumer_without_queue,
     }
     for found in dead_ends(all_bindings()) if queues or in_publishers else ():
         if found.gap in about:
-            yield about[found.gap](found.text, hint=found.hint)
+            yield about[found.gap](found.text, found.hint)
 
 
 def wrong_consumer(problem: str, hint: str) -> Error:
@@ -284,6 +300,26 @@ def topic_without_route(topic: str) -> checks.Warning:
         "it, so enqueue() rejects it.",
         hint="Add a route. If the project only consumes the topic, silence this warning.",
         id="django_outbox.W005",
+    )
+
+
+def queue_without_consumer(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W016")
+
+
+def topic_without_consumer(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W017")
+
+
+def consumer_without_queue(problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(problem, hint=hint, id="django_outbox.W018")
+
+
+def unusable_topology(problem: str) -> checks.Warning:
+    return checks.Warning(
+        problem,
+        hint="Fix the topology. Until then, outbox_topology and outbox_consume refuse to run.",
+        id="django_outbox.W019",
     )
 
 
@@ -413,12 +449,7 @@ def check_publishers_for_production(**kwargs: Any) -> Iterator[CheckMessage]:
 def check_relay_of_its_own(**kwargs: Any) -> Iterator[CheckMessage]:
     """Check that the development setting ``PUBLISH_ON_COMMIT`` is off."""
     if outbox_settings().publish_on_commit:
-        yield checks.Warning(
-            "OUTBOX['PUBLISH_ON_COMMIT'] is on. It is meant for development, and has no effect "
-            "when DEBUG is off.",
-            hint="Run manage.py outbox_relay as a service, and set 'PUBLISH_ON_COMMIT': DEBUG.",
-            id="django_outbox.W030",
-        )
+        yield published_by_requests()
 
 
 def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -426,12 +457,7 @@ def check_retention(**kwargs: Any) -> Iterator[CheckMessage]:
     retention = outbox_settings().retention
     kept = [name for name in ("published", "processed") if getattr(retention, name) is None]
     if kept:
-        yield checks.Warning(
-            f"OUTBOX['RETENTION'] keeps {' and '.join(kept)} messages forever, so the tables "
-            "grow without limit.",
-            hint="Set a retention period, and run outbox_prune regularly.",
-            id="django_outbox.W024",
-        )
+        yield kept_for_ever(kept)
 
 
 def check_source_is_set(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -448,13 +474,7 @@ def check_seen_in_cache(**kwargs: Any) -> Iterator[CheckMessage]:
     consumers = outbox_settings().consumers
     backend = django_settings.CACHES.get(consumers.cache, {}).get("BACKEND", "")
     if consumers.seen_in == "cache" and backend in _NOT_SHARED:
-        yield checks.Warning(
-            f"OUTBOX['CONSUMERS']['SEEN_IN'] is 'cache', but the cache {consumers.cache!r} is a "
-            f"{backend.rsplit('.', 1)[1]}, which is not shared between processes. Duplicate "
-            "messages can go undetected.",
-            hint="Use a cache that all consumer processes share, or set 'SEEN_IN' to 'table'.",
-            id="django_outbox.W026",
-        )
+        yield cache_not_shared(consumers.cache, backend)
 
 
 def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
@@ -469,6 +489,24 @@ def forgetful_publisher(alias: str, backend: str) -> checks.Warning:
     )
 
 
+def published_by_requests() -> checks.Warning:
+    return checks.Warning(
+        "OUTBOX['PUBLISH_ON_COMMIT'] is on. It is meant for development, and has no effect "
+        "when DEBUG is off.",
+        hint="Run manage.py outbox_relay as a service, and set 'PUBLISH_ON_COMMIT': DEBUG.",
+        id="django_outbox.W030",
+    )
+
+
+def kept_for_ever(kept: Sequence[str]) -> checks.Warning:
+    return checks.Warning(
+        f"OUTBOX['RETENTION'] keeps {' and '.join(kept)} messages forever, so the tables "
+        "grow without limit.",
+        hint="Set a retention period, and run outbox_prune regularly.",
+        id="django_outbox.W024",
+    )
+
+
 def source_not_set(default: str) -> checks.Warning:
     return checks.Warning(
         f"OUTBOX['SOURCE'] is not set, so events have the default source {default!r}, which "
@@ -476,4 +514,14 @@ def source_not_set(default: str) -> checks.Warning:
         hint="Name your service, for example 'SOURCE': '/billing'. Do not change it later, "
         "because consumers identify events by their source and id.",
         id="django_outbox.W029",
+    )
+
+
+def cache_not_shared(alias: str, backend: str) -> checks.Warning:
+    return checks.Warning(
+        f"OUTBOX['CONSUMERS']['SEEN_IN'] is 'cache', but the cache {alias!r} is a "
+        f"{backend.rsplit('.', 1)[1]}, which is not shared between processes. Duplicate "
+        "messages can go undetected.",
+        hint="Use a cache that all consumer processes share, or set 'SEEN_IN' to 'table'.",
+        id="django_outbox.W026",
     )
