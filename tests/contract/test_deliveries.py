@@ -11,6 +11,7 @@ from django_outbox.consumers.registry import Consumer, isolated_registry, regist
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
+from django_outbox.deliveries.lifecycle import CANCELLED
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMessage
 from django_outbox.publishers.base import Outcome
@@ -238,8 +239,9 @@ def test_only_what_never_started_can_be_cancelled(store):
     store.start([third])
     third.may_have_run = False
     store.release([third])
-    cancelled = [store.cancel(each.message.id, "cancelled") for each in (first, second, third)]
+    cancelled = [store.cancel(each.message.id, CANCELLED) for each in (first, second, third)]
     assert cancelled == [0, 1, 1]
+    assert store.requeue(Delivery.objects.all()) == 0
     assert not store.start([second])
     assert store.finish([first]) == (True, False)
 

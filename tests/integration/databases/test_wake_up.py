@@ -237,11 +237,13 @@ def test_a_role_that_may_not_listen_polls_and_says_so_once(
 def test_no_wake_up_is_lost_whenever_writers_commit(database: Database, each: int) -> None:
     """The relay sleeps whenever it finds nothing, for good."""
     writers = 4
-    stop = threading.Event()
+    stop, has_slept = threading.Event(), threading.Event()
 
     def produce(number: int) -> None:
         chance = random.Random(number)
-        for _turn in range(each):
+        for turn in range(each):
+            if turn == each // 2:  # On a busy machine, the relay might otherwise never catch up.
+                assert has_slept.wait(LONG)
             with transaction.atomic():
                 database.insert_messages([new_message()])
                 if chance.random() < 0.02:
@@ -264,6 +266,7 @@ def test_no_wake_up_is_lost_whenever_writers_commit(database: Database, each: in
                     listener.cancel()
                     continue
                 sleeps += 1
+                has_slept.set()
                 if not listener.wait(LONG):
                     overslept += 1
         finally:

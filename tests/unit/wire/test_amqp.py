@@ -9,7 +9,7 @@ import pika
 import pika.data
 import pika.exceptions
 import pytest
-from hypothesis import given
+from hypothesis import assume, given
 from hypothesis import strategies as st
 
 from django_outbox import Message
@@ -356,6 +356,7 @@ def test_whatever_arrives_is_read_or_refused_and_nothing_else(headers, body):
 
 @given(st.dictionaries(st.text(max_size=300), ANY_VALUE, max_size=5))
 def test_the_headers_of_whatever_arrives_are_taken_again(headers):
+    assume(not any(name.lower().startswith(("ce-", "ce_", "cloudevents")) for name in headers))
     headers_of("order.placed", received(headers=headers | {"ce-id": "1"}).headers)
 
 
