@@ -6,6 +6,7 @@ from typing import Any, cast
 
 from django import forms
 from django.contrib import messages
+from django.core.exceptions import PermissionDenied
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
@@ -84,7 +85,8 @@ def resolve_page(
     """
     if request.method != "POST":
         return HttpResponseRedirect(admin.list_address())
-    admin.require(request, "resolve")
+    if not admin.has_resolve_permission(request):
+        raise PermissionDenied
     if chosen is None:
         rows = cast("ExternalCallQuerySet", admin.get_queryset(request))
         chosen = rows.filter(pk__in=chosen_ids(request.POST))

@@ -198,7 +198,6 @@ def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[De
     :param kind: ``consumer``, ``publisher`` or ``task``.
     :param name: The name of the consumer, publisher or task.
     :param state: One of the ``STATES``. The default is every delivery, including finished ones.
-    :param database: The database alias. The default is the outbox's database.
     """
     alias = outbox_alias()
     rows: QuerySet[Delivery] = Delivery.objects.using(alias)

@@ -327,9 +327,11 @@ class EndpointAdmin(OutboxAdmin[Endpoint]):
 
     def delete_model(self, request: HttpRequest, obj: Endpoint) -> None:
         """Delete the endpoint with its deliveries and attempts."""
-        self.delete_queryset(request, [obj])
+        with _audited(request, "delete", [obj.pk]) as entry:
+            api.delete_endpoint(obj)
+            entry.count = 1
 
-    def delete_queryset(self, request: HttpRequest, queryset: Iterable[Endpoint]) -> None:
+    def delete_queryset(self, request: HttpRequest, queryset: QuerySet[Endpoint]) -> None:
         """Delete the endpoints with their deliveries and attempts."""
         with _audited(request, "delete", [each.pk for each in queryset]) as entry:
             for endpoint in queryset:

@@ -92,3 +92,12 @@ def test_it_takes_a_permission_a_post_an_answer_and_a_reason(browse):
     assert "Enter a valid JSON" in client.post(RESOLVE, {**form, "outcome": "{"}).content.decode()
     assert states() == [CallState.UNKNOWN]
     assert not LogEntry.objects.exists()
+
+
+def test_a_subclass_can_refuse_the_permission(browse, monkeypatch):
+    monkeypatch.setattr(
+        "django_outbox.admin.ExternalCallAdmin.has_resolve_permission", lambda *arguments: False
+    )
+    client = browse("view_externalcall", "resolve_externalcall")
+    assert client.post(RESOLVE, {"_selected_action": [unknown().pk], **ANSWER}).status_code == 403
+    assert states() == [CallState.UNKNOWN]
