@@ -91,7 +91,9 @@ class Command(BaseCommand):
             help="print a topic's key as a JWK; its holder can decrypt and encrypt the topic's"
             " personal fields",
         )
-        export.add_argument("--topic", required=True, help="The topic that the keys can decrypt.")
+        export.add_argument(
+            "--topic", required=True, help="the topic that the exported key can decrypt"
+        )
         export.add_argument(
             "--kid",
             help="the id of the key to derive the topic's key from (default: the primary key)",
@@ -112,7 +114,7 @@ class Command(BaseCommand):
             "destroy", help="destroy a key permanently; refused while a stored value uses the key"
         )
         # This must not be named "kid", because call_command() would confuse it with --kid.
-        destroy.add_argument("given_up", metavar="KID", help="The id of the key to destroy.")
+        destroy.add_argument("given_up", metavar="KID", help="the id of the key to destroy")
         destroy.add_argument("--ring", choices=conf.RINGS, default=conf.DEFAULT)
         destroy.add_argument(
             "--dump",
