@@ -67,6 +67,7 @@ class OutboxMessageAdmin(MessagesAdmin):
     )
 
     class Media:
+        css = {"all": ["django_outbox/admin.css"]}
         js = ["django_outbox/dashboard.js"]
 
     def __init__(self, model: type[OutboxMessage], admin_site: admin.AdminSite) -> None:

@@ -313,7 +313,9 @@ class ActionCommand(OutboxCommand):
             self._preview(selection, search, options)
             return
         which = self.describe(selection, options)
-        with audited(f"messages.{self.action.name}", which, reason=options["reason"]) as entry:
+        with audited(
+            f"messages.{self.action.name}", which, reason=options.get("reason", "")
+        ) as entry:
             done = self.apply(search, progress.counting_in(entry), options)
             entry.count, entry.skipped = done.changed, done.in_flight
         progress.end()

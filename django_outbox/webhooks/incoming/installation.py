@@ -6,7 +6,6 @@ from django.core import checks
 from django.db.models import QuerySet
 
 from django_outbox.conf import derive_routes
-from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.event_types.reading import register_reader
 from django_outbox.messages.routing import INCOMING_WEBHOOKS
@@ -32,5 +31,4 @@ def install() -> None:
 def _expired(alias: str) -> QuerySet[ReceivedWebhook] | None:
     if not has_table(ReceivedWebhook, alias):
         return None
-    expired = ReceivedWebhook.objects.using(alias).filter(expires_at__lt=DatabaseNow())
-    return expired.order_by("expires_at")
+    return ReceivedWebhook.objects.using(alias).expired().order_by("expires_at")

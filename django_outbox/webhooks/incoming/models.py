@@ -5,7 +5,16 @@ from __future__ import annotations
 from django.db import models
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import DATABASE_FEATURES
+
+
+class ReceivedWebhookQuerySet(models.QuerySet["ReceivedWebhook"]):
+    """Filters for remembered webhooks. Times are compared with the database's clock."""
+
+    def expired(self) -> ReceivedWebhookQuerySet:
+        """Return the records that are no longer needed to detect duplicates. Pruning deletes them."""
+        return self.filter(expires_at__lt=DatabaseNow())
 
 
 class ReceivedWebhook(models.Model):
@@ -20,6 +29,8 @@ class ReceivedWebhook(models.Model):
     sender = models.CharField(_("sender"), max_length=50)
     message_id = models.UUIDField(_("message id"))
     expires_at = models.DateTimeField(_("expires at"), db_index=True)
+
+    objects = ReceivedWebhookQuerySet.as_manager()
 
     class Meta:
         required_db_features = DATABASE_FEATURES

@@ -35,7 +35,7 @@ def operate(client, made, name, **data):
 
 
 @pytest.mark.slow
-def test_an_endpoint_is_added_changed_and_deleted(database, receiver):
+def test_an_endpoint_is_added_changed_and_deleted(database, receiver, monkeypatch):
     client, form = staff(), {**FORM, "url": receiver.url("/?token=private")}
     assert client.get(page("endpoint_add")).status_code == 200
     assert client.post(page("endpoint_add"), form).status_code == 302
@@ -52,6 +52,8 @@ def test_an_endpoint_is_added_changed_and_deleted(database, receiver):
     assert (made.owner, made.personal_fields, made.failures) == ("a", ["/email"], 3)
     assert made.secret not in client.get(page("endpoint_change", made.pk)).text
 
+    # A subclass may implement this method with delete_model(), which therefore must not call it.
+    monkeypatch.setattr("django_outbox.webhooks.outgoing.admin.EndpointAdmin.delete_queryset", None)
     client.post(page("endpoint_delete", made.pk), {"post": "yes"})
     assert [each.objects.count() for each in (Endpoint, Destination, Attempt)] == [0, 0, 0]
     assert "private" not in str(list(LogEntry.objects.values()))

@@ -135,20 +135,48 @@ class Command(BaseCommand):
 
     @errors_in_words()
     def handle(self, *args: Any, action: str, **options: Any) -> None:
-        """Run the method that is named after the selected subcommand."""
-        getattr(self, action)(**options)
+        """Run the selected subcommand."""
+        match action:
+            case "generate":
+                self.generate(
+                    options["kid"],
+                    KeyState(options["state"]),
+                    options["ring"],
+                    options["wrap"],
+                    options["kms"],
+                )
+            case "wrap":
+                self.wrap(options["ring"], options["kms_key"], options["kid"], options["kms"])
+            case "status":
+                self.status(as_json=options["json"], ignore=options["ignore"])
+            case "export":
+                self.export(options["topic"], options["kid"], options["recipient"])
+            case "dump":
+                self.dump(options["directory"], options["ignore"])
+            case "destroy":
+                if options["ring"] == conf.SUBJECTS:
+                    self.protect_backups(options)
+                elif options["dump"]:
+                    raise CommandError("--dump needs --ring subjects.")
+                self.destroy(options["ring"], options["given_up"], options["ignore"])
 
-    def generate(self, kid: str | None, state: str, ring: str, **options: Any) -> None:
+    def generate(
+        self,
+        kid: str | None,
+        state: KeyState,
+        ring: str = conf.DEFAULT,
+        kms_key: str | None = None,
+        kms: str | None = None,
+    ) -> None:
         """Print a new random key as an entry for the keyring ``ring``. The key is not stored
         anywhere.
 
-        With ``--wrap``, the new key is printed encrypted with that key of the KMS that ``--kms``
-        names, by default the keyring's own KMS. ``--wrap`` is required if ``--kms`` is given or the
-        keyring uses a KMS.
+        If ``kms_key`` is given, the new key is printed encrypted with that key of the KMS named
+        ``kms``, by default the keyring's own KMS. ``kms_key`` is required if ``kms`` is given or
+        the keyring uses a KMS.
         """
         kid = kid or f"{datetime.now(UTC):%Y%m%d}"
-        key = Key.of(kid, os.urandom(KEY_BYTES), KeyState(state))
-        kms_key, kms = options["wrap"], options["kms"]
+        key = Key.of(kid, os.urandom(KEY_BYTES), state)
         if kms_key is not None:
             self.stdout.write(wrapped_entry(_service(ring, kms), kms_key, ring, key))
         elif kms is not None or (not conf.settings_problems() and _own_kms(ring)):
@@ -162,7 +190,7 @@ class Command(BaseCommand):
             "Add this key to the keyring. Store it separately from your database backups."
         )
 
-    def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None, **_: Any) -> None:
+    def wrap(self, ring: str, kms_key: str, kid: str | None, kms: str | None) -> None:
         """Print the keyring's entries encrypted with this KMS key, or only the entry ``kid``.
 
         If one key cannot be encrypted, the error is raised before anything is printed.
@@ -177,7 +205,7 @@ class Command(BaseCommand):
             " no value needs to be re-encrypted, and older copies of the keyring still work."
         )
 
-    def export(self, topic: str, kid: str | None, recipient: str, **_: Any) -> None:
+    def export(self, topic: str, kid: str | None, recipient: str) -> None:
         """Print the topic's key for another service, and record the recipient if one is given.
 
         Raise ``CommandError`` if the topic's latest version is encrypted with per-person keys.
@@ -197,17 +225,17 @@ class Command(BaseCommand):
             action.count = 1
         self.stdout.write(json.dumps(jwk))
 
-    def status(self, ignore: Collection[str], **options: Any) -> None:
+    def status(self, *, as_json: bool, ignore: Collection[str] = ()) -> None:
         """Print the key report, and raise ``CommandError`` if it lists problems."""
         report = key_report(ignore=ignore)
-        if options["json"]:
+        if as_json:
             self.stdout.write(json.dumps(asdict(report), default=str, indent=2))
         else:
             self.stdout.write("\n".join(report.lines()))
         if report.problems:
             raise CommandError("; ".join(report.problems))
 
-    def dump(self, directory: Path, ignore: Collection[str], **_: Any) -> None:
+    def dump(self, directory: Path, ignore: Collection[str]) -> None:
         """Write one fixture for each table of persons' keys, and print what each file contains."""
         try:
             for path, location, count in dumps.write(directory, ignore):
@@ -228,18 +256,13 @@ class Command(BaseCommand):
         elif not options["dump"]:
             self.stderr.write(f"Warning: {text}", self.style.WARNING)
 
-    def destroy(self, **options: Any) -> None:
+    def destroy(self, ring: str, kid: str, ignore: Collection[str] = ()) -> None:
         """Mark the key as destroyed, and print the entry that must replace it in the keyring.
 
         This waits until other processes have stopped encrypting with the key. Raise ``StillInUse``
         if a value uses the key, or if a table cannot be inspected. ``ignore`` names the schemas,
         databases or fields that need not be inspected.
         """
-        ring, kid, ignore = options["ring"], options["given_up"], options["ignore"]
-        if ring == conf.SUBJECTS:
-            self.protect_backups(options)
-        elif options["dump"]:
-            raise CommandError("--dump needs --ring subjects.")
 
         def wait(seconds: float) -> None:
             self.stderr.write(
