@@ -8,7 +8,6 @@ The rate is that of the last 1,500 tasks. The WAL covers enqueuing and running, 
 server that does nothing else.
 
 ``by_hand`` is the least that the design allows: our relay and our statements, in a loop that does nothing else.
-``guarded`` is that loop with the watch for silent connections and the clean-up after each task.
 """
 
 import argparse
@@ -31,8 +30,7 @@ COMMANDS = {
     "django_tasks_db": ["db_worker", "--no-startup-delay", "--no-reload"],
     "by_hand": ["shell", "-c", "from tests.benchmarks.workers_project.by_hand import run; run()"],
 }
-COMMANDS["guarded"] = COMMANDS["by_hand"]
-OURS = ("outbox", "by_hand", "guarded")
+OURS = ("outbox", "by_hand")
 DATABASE = f"bench_workers_{os.getpid()}"
 URL = urlsplit(POSTGRESQL_URL)._replace(path=f"/{DATABASE}").geturl()
 # The WAL records in a range, added up by table. Those of an index count for its table.
@@ -55,7 +53,7 @@ def measure(worker, options):
         "BENCH_WAIT": str(options.wait),
     }
     command = COMMANDS[worker]
-    if options.threads > 1 and command[0] != "shell":
+    if options.threads > 1 and worker != "by_hand":
         command = [*command, "--concurrency", str(options.threads)]
     quiet = {"env": os.environ | variables, "stdout": subprocess.DEVNULL}
     manage = [sys.executable, "-m", "django"]

@@ -2,23 +2,17 @@
 
 Each task gets its inbox row, its result and Django's two signals, through Django's transactions and cursors.
 Nothing here handles a failure, a time limit, a pause, a tenant or a silent connection.
-The variant ``guarded`` adds two of the worker's protections: it watches the connection, and restores the thread's state
-after each task.
 """
 
 import os
 import threading
 import time
 from datetime import timedelta
-from functools import partial
 
-from django.conf import settings
 from django.db import transaction
 from django.tasks import TaskResult, TaskResultStatus, signals
 from django.utils import timezone
 
-from django_outbox.consumers.guard import guarded
-from django_outbox.consumers.registry import consumer_named
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import MOST_ROWS, SLICE, TASK_CONSUMER
@@ -43,9 +37,6 @@ def work():
     rows = max(1, min(int(SLICE / WAIT), MOST_ROWS)) if WAIT else MOST_ROWS
     store = store_for()
     database = store.database
-    is_guarded, consumer = settings.WORKER == "guarded", consumer_named(TASK_CONSUMER)
-    if is_guarded:
-        database.notice_lost_server()
     database.prepare_inbox(is_on=True)
     sql, params = json_value(database.connection, '{"return_value": null}', "")
     result = Statement(*_statement(database, sql), ['["host:1"]', *params])
@@ -64,8 +55,7 @@ def work():
                 database.insert_new(
                     TASK_CONSUMER, [{"message_id": message.id, "topic": message.topic}]
                 )
-                call = partial(insert.call, **message.payload["arguments"]["kwargs"])
-                guarded(consumer, [message], call) if is_guarded else call()
+                insert.call(**message.payload["arguments"]["kwargs"])
                 store.finish([delivery], following, result=result)
             announce(signals.task_finished, message, TaskResultStatus.SUCCESSFUL)
 

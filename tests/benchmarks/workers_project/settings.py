@@ -8,7 +8,6 @@ WORKER = os.environ["BENCH_WORKER"]
 app, backend = {
     "outbox": ("django_outbox", "django_outbox.django_tasks.OutboxBackend"),
     "by_hand": ("django_outbox", "django_outbox.django_tasks.OutboxBackend"),
-    "guarded": ("django_outbox", "django_outbox.django_tasks.OutboxBackend"),
     "procrastinate": ("procrastinate.contrib.django", None),
     "django_ox": ("django_ox", "django_ox.backend.OxBackend"),
     "django_tasks_db": ("django_tasks_db", "django_tasks_db.DatabaseBackend"),
