@@ -390,11 +390,6 @@ def retry_policy(consumer: Consumer, message: Message | None = None) -> RetryPol
     return consumer.options_for(message).applied_to(outbox_settings().consumers.retry)
 
 
-def max_attempts(consumer: Consumer, message: Message | None) -> int:
-    """Return the ``max_attempts`` of ``retry_policy()``, without building the policy."""
-    return consumer.options_for(message).attempts or outbox_settings().consumers.retry.max_attempts
-
-
 def report_failure(
     consumer: Consumer, message: Message, error: BaseException, failed: Failed
 ) -> None:

@@ -65,7 +65,7 @@ def effect_transaction(
     When the handler has returned, add its messages to the list that is yielded. A connection that
     turns out to be lost after that, for example at the commit, is counted against them.
     """
-    consumer, began, connection = declared.name, monotonic(), database.connection
+    consumer, began = declared.name, monotonic()
     handled: list[Message] = []
     is_outermost = not database.is_in_transaction
     is_committed = False
@@ -85,10 +85,10 @@ def effect_transaction(
         with database.sharing_write_lock(), database.atomic():
             if is_outermost:
                 # Callbacks run in the order of their registration, so this one precedes the handler's.
-                connection.on_commit(note_commit)
+                database.connection.on_commit(note_commit)
             yield handled
-            if is_outermost and compat.commit_callbacks(connection) > 1:
-                compat.wrap_commit_callbacks(connection, 1, guard)
+            if is_outermost and compat.commit_callbacks(database.connection) > 1:
+                compat.wrap_commit_callbacks(database.connection, 1, guard)
             if hook and hook[0] == consumer:
                 hook[1](messages, database.alias)
     except BaseException as error:

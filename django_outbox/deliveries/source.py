@@ -21,7 +21,7 @@ from django.db import connections
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempt import max_attempts, waiting_for_new_code
+from django_outbox.consumers.attempt import retry_policy, waiting_for_new_code
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
@@ -313,8 +313,8 @@ class DatabaseSource(Source):
         remaining = [each for each in held if each.state is not _State.LOST]
         if self._turns and claim and remaining:
             # A crash in the last attempt counts only if no other handler could have caused it.
-            attempts = max_attempts(claim.consumer, remaining[0].delivery.message)
-            is_last = items[0].failures + 1 >= attempts
+            policy = retry_policy(claim.consumer, remaining[0].delivery.message)
+            is_last = items[0].failures + 1 >= policy.max_attempts
             is_counted = not is_last or items[0].crashed
             self._called = now  # The lease is extended during the wait.
             self._turns.begin(claim.consumer.name, alone=is_last and items[0].crashed)
@@ -400,7 +400,7 @@ class DatabaseSource(Source):
             if following.delivery.was_attempted:
                 return None
             # If the process is killed between two handlers, the second one loses an attempt.
-            if max_attempts(claim.consumer, following.decoded) == 1:
+            if retry_policy(claim.consumer, following.decoded).max_attempts == 1:
                 return None
             following.state = _State.STARTING
             return following

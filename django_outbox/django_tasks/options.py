@@ -168,9 +168,9 @@ def marks_of(function: object) -> dict[str, Any]:
     return vars(function.func if is_task(function) else function)
 
 
-def options_for(task: Any, path: str, backend: str) -> AttemptOptions:
+def options_for(task: object, path: str, backend: str) -> AttemptOptions:
     """Return the options of the task with this import path. The settings override its decorator."""
-    return _overridden(vars(task.func).get(_ATTRIBUTE, _NONE), path, backend)
+    return _overridden(marks_of(task).get(_ATTRIBUTE, _NONE), path, backend)
 
 
 def options_of_message(message: Message) -> AttemptOptions:

@@ -33,7 +33,7 @@ from django_outbox.consumers.registry import (
     is_registered,
     register_declared,
 )
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -91,7 +91,7 @@ if TYPE_CHECKING:
 
 #: The name of the consumer that runs tasks.
 CONSUMER: Final = TASK_CONSUMER
-_RETURNED_NOTHING: Final = ("%s", [json.dumps({"return_value": None})])
+_RETURNED_NOTHING: Final = json.dumps({"return_value": None})
 
 
 def register_consumer() -> None:
@@ -196,15 +196,14 @@ class _Call(Effect):
         """
         self._framework = framework_of(self._result.task)
         self._backend = type(self._result.task.get_backend())
-        self._worker, self._is_sealed = _worker_id(), is_wrapper(message.payload["arguments"])
         self.on_abandon = partial(_note_abandoned, message)
 
     def announce_start(self) -> None:
         if self._run is None:
-            now = timezone.now()
+            now, worker = timezone.now(), _worker_id()
             for result in (self._result, self._finished):
                 self._framework.update(
-                    result, started_at=now, last_attempted_at=now, worker_ids=[self._worker]
+                    result, started_at=now, last_attempted_at=now, worker_ids=[worker]
                 )
         if self._framework.task_started:
             notify(self._framework.task_started, self._backend, task_result=self._result)
@@ -214,19 +213,8 @@ class _Call(Effect):
         yield partial(self._framework.call, self._result)
 
     def store(self, returned: object) -> None:
-        """Store that the task has succeeded."""
         __traceback_hide__ = True
-        database = database_for(runs_alias())
-        if returned is None and not self._is_sealed:
-            value, exact = {"return_value": None}, _RETURNED_NOTHING
-        else:
-            self._returned, value, exact = _storable(database, self._message, returned)
-        if run := self._run:
-            now: Any = DatabaseNow()
-            run.status, run.finished_at, run.return_value = SUCCESSFUL, now, value
-            run.save(update_fields=["status", "finished_at", "return_value"])
-        else:
-            store_success(database, self._worker, exact)
+        self._returned = _succeed(self._message, self._run, returned)
 
     def announce_success(self) -> None:
         if self._run:
@@ -435,22 +423,29 @@ def _note_abandoned(message: Message, error: Exception) -> None:
             _note_error(message, run, error, failure_of(error, runs_alias()), is_final=False)
 
 
-def _storable(
-    database: Database, message: Message, returned: Any
-) -> tuple[Any, Any, tuple[str, list[Any]]]:
-    """Return a task's return value as JSON data, as the value of its field, and as SQL."""
+def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
+    """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
+    database, text = database_for(runs_alias()), _RETURNED_NOTHING
     with _refusing_return_value():
-        # This turns numbers that are keys into strings, as Django's other backends do.
-        returned = json.loads(json.dumps(default_framework().normalize_json(returned)))
-        text = json_text(message.topic, {"return_value": returned})
+        if returned is not None:
+            # This turns numbers that are keys into strings, as Django's other backends do.
+            returned = json.loads(json.dumps(default_framework().normalize_json(returned)))
+            text = json_text(message.topic, {"return_value": returned})
     value: Any = {"return_value": returned}
     if is_wrapper(message.payload["arguments"]):
         value = sealed(value, message.topic, message.id, "return_value", runs_alias())
         text = json.dumps(value)
     with _refusing_return_value():
         refuse_unstorable(database, message.topic, text)
-        return returned, value, json_value(database.connection, text, message.topic)
+        exact = json_value(database.connection, text, message.topic)
+    if run is None:
+        store_success(database, _worker_id(), exact)
+    else:
+        now: Any = DatabaseNow()
+        run.status, run.finished_at, run.return_value = SUCCESSFUL, now, value
+        run.save(update_fields=["status", "finished_at", "return_value"])
+    return returned
 
 
 @contextmanager

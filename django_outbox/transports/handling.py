@@ -23,8 +23,8 @@ from django_outbox.consumers.attempt import (
     deliver,
     dispose,
     dispose_unknown,
-    max_attempts,
     report_failure,
+    retry_policy,
 )
 from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.commit import BeforeCommit
@@ -122,7 +122,7 @@ class Received:
     @property
     def max_attempts(self) -> int:
         """Return the highest ``max_attempts`` among the consumers that handle this message."""
-        return max(max_attempts(each, self.message) for each in self.consumers)
+        return max(retry_policy(each, self.message).max_attempts for each in self.consumers)
 
     @property
     def identity(self) -> tuple[str, UUID]:
@@ -288,7 +288,8 @@ class Handlers:
         attempt = received.message.attempt
         # A crash in the last attempt dead-letters the message, so no other handler may cause one.
         is_last = any(
-            attempt >= max_attempts(each, received.message) for each in received.consumers
+            attempt >= retry_policy(each, received.message).max_attempts
+            for each in received.consumers
         )
         with self._turn(received, alone=is_last), record.recorded(attempt):
             return self._run([received])
