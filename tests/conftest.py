@@ -26,6 +26,7 @@ from tests.support import services
 from tests.support.children import python_path
 from tests.support.mongodb import mongodb
 from tests.support.rabbitmq import rabbitmq, rabbitmq_node, rabbitmq_publisher, rabbitmq_vhost
+from tests.support.redis_server import redis_server
 from tests.support.tables import Cleaner, empty_tables
 
 __all__ = [
@@ -35,6 +36,7 @@ __all__ = [
     "rabbitmq_node",
     "rabbitmq_publisher",
     "rabbitmq_vhost",
+    "redis_server",
 ]
 
 EVERY_DATABASE = ["postgresql", "mysql", "sqlite"]

@@ -14,10 +14,7 @@ from tests.acceptance.example import celery, consuming, manage, manage_well
 from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.rabbitmq import Broker
-from tests.support.redis_server import redis_server
 from tests.support.threads import wait_until
-
-__all__ = ["redis_server"]
 
 ISSUE = """
 from example_project.billing.demo import draft

@@ -11,10 +11,7 @@ import pytest
 from tests.docs.celery_project import HOLDS, CeleryProject
 from tests.support import services
 from tests.support.pages import DOCS, section
-from tests.support.redis_server import redis_server
 from tests.support.small_project import own_database
-
-__all__ = ["redis_server"]
 
 pytestmark = pytest.mark.thorough
 

@@ -4,9 +4,7 @@ import ast
 from importlib import import_module
 
 import pytest
-import redis
 
-from tests.support import services
 from tests.support.pages import DOCS, Reader
 
 PROJECT = """
@@ -72,16 +70,10 @@ PAGE = (DOCS / "howto/add-a-transport.md").read_text(encoding="utf-8")
 
 
 @pytest.mark.thorough
-def test_the_transport_of_the_page_conforms_and_delivers(tmp_path):
-    services.require(services.REDIS_URL, "Redis")
-    queue = services.session_name("events")
-    page = PAGE.replace("redis://127.0.0.1:6379/0", services.REDIS_URL)
-    with redis.Redis.from_url(services.REDIS_URL) as client:
-        try:
-            Reader(tmp_path).do(PROJECT + page.replace('"events"', repr(queue)) + USE)
-            assert not client.exists(queue)
-        finally:
-            client.delete(queue, f"{queue}:fetches")
+def test_the_transport_of_the_page_conforms_and_delivers(tmp_path, redis_server):
+    page = PAGE.replace("redis://127.0.0.1:6379/0", redis_server.url)
+    Reader(tmp_path).do(PROJECT + page + USE)
+    assert not redis_server.client.exists("events")
 
 
 def test_the_page_imports_only_names_of_the_api_reference():

@@ -9,12 +9,11 @@ from tests.docs.test_celery_project_page import (
     enqueue,
     follow_the_page,
     project,
-    redis_server,
     wait_for_entries,
 )
 from tests.support.pages import section
 
-__all__ = ["project", "redis_server"]
+__all__ = ["project"]
 
 
 @pytest.mark.thorough

@@ -19,12 +19,11 @@ from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.proxy import TcpProxy
 from tests.support.publishing import outcomes
-from tests.support.redis_server import redis_server
 from tests.support.threads import wait_until
 from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
 
-__all__ = ["browse", "redis_server", "workers"]
+__all__ = ["browse", "workers"]
 
 PAGE = f"{LIST}dead-letters/"
 IN_TABLE = {"CONSUMERS": {"DEAD_LETTERS_IN": "table", "BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}}

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 from uuid import uuid4
@@ -20,21 +19,19 @@ from django_outbox.databases import Database
 from django_outbox.models import ProcessedMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.celery import CeleryPublisher
-from tests.support import services
 from tests.support.messages import received
 from tests.support.publishing import outcomes
-from tests.support.redis_server import RedisServer, redis_server
+from tests.support.redis_server import RedisServer
 from tests.support.threads import wait_until
 from tests.support.workers import Workers, workers
 from tests.testapp.models import Balance, LedgerEntry
 
-__all__ = ["redis_server", "workers"]
+__all__ = ["workers"]
 
 
 @pytest.fixture
-def redis_url() -> Iterator[str]:
-    with services.own_redis() as url:
-        yield url
+def redis_url(redis_server):
+    return redis_server.url
 
 
 def test_an_event_takes_effect_once_and_a_task_that_raises_is_tried_again(

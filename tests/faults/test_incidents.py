@@ -44,7 +44,6 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
-from tests.support import services
 from tests.support.history import recorded
 from tests.support.plants import Plant, plant
 from tests.support.registries import forget_event_type
@@ -127,7 +126,7 @@ def stage(
             outbox, served, url = made.outbox, made.queue, made.broker.url
             to_tasks = {"URL": url, "EXCHANGE": made.exchange}
         elif transport == "celery":
-            url, served = stack.enter_context(services.own_redis()), f"ledger.{uuid4().hex[:8]}"
+            url, served = request.getfixturevalue("redis_server").url, f"ledger.{uuid4().hex[:8]}"
             app = Celery("project", broker=url, set_as_current=False)
             monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
             outbox, to_tasks = {}, {"APP": f"{__name__}:app", "QUEUE": served}

@@ -6,14 +6,9 @@ reason; where ``CI`` is set it is an error instead.
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
-from collections.abc import Iterator
-from contextlib import contextmanager
 from functools import lru_cache
-from pathlib import Path
-from tempfile import gettempdir
 from typing import NoReturn
 from urllib.parse import urlsplit
 
@@ -26,7 +21,6 @@ env = environ.Env()
 POSTGRESQL_URL = env.str("TEST_POSTGRESQL_URL", "postgres://postgres@127.0.0.1:5432/postgres")
 MYSQL_URL = env.str("TEST_MYSQL_URL", "mysql://root@127.0.0.1:3306/test")
 AMQP_URL = env.str("TEST_AMQP_URL", "amqp://guest:guest@127.0.0.1:5672/%2F")
-REDIS_URL = env.str("TEST_REDIS_URL", "redis://127.0.0.1:6379/0")
 
 IN_CI = env.bool("CI", False)
 
@@ -67,23 +61,3 @@ def do_without(reason: str) -> NoReturn:
 def session_name(prefix: str = "outbox_test") -> str:
     """A name that no other test session uses: for databases, vhosts, queues."""
     return f"{prefix}_{os.getpid()}"
-
-
-@contextmanager
-def own_redis() -> Iterator[str]:
-    """The URL of a database of Redis that no other test uses meanwhile. It is emptied afterwards.
-
-    The tests empty only the last four databases, so further processes wait for their turn.
-    """
-    import redis
-
-    require(REDIS_URL, "Redis")
-    number = 12 + int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % 4
-    url = f"{REDIS_URL.rpartition('/')[0]}/{number}"
-    with Path(gettempdir(), f"outbox-test-redis-{os.getuid()}-{number}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        try:
-            yield url
-        finally:
-            with redis.Redis.from_url(url) as client:
-                client.flushdb()

@@ -18,9 +18,6 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.figures import Count
-from tests.support.redis_server import redis_server
-
-__all__ = ["redis_server"]
 
 
 @pytest.fixture(autouse=True)

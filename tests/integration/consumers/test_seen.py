@@ -9,14 +9,9 @@ from django_outbox.consumers import Consumer, Mode, Processed, process_once
 from django_outbox.models import ProcessedMessage
 from tests.conftest import EVERY_DATABASE
 from tests.support.messages import received
-from tests.support.services import REDIS_URL, require, session_name
 
 LOCMEM = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": "seen"}
-REDIS = {
-    "BACKEND": "django.core.cache.backends.redis.RedisCache",
-    "LOCATION": REDIS_URL,
-    "KEY_PREFIX": session_name(),
-}
+REDIS = "django.core.cache.backends.redis.RedisCache"
 MEMCACHED_LIMIT = 250  # characters of a key
 
 
@@ -31,12 +26,10 @@ def seen(handled: list[Message], name: str = "mirror") -> Consumer:
 @pytest.fixture(params=["table", "locmem", "redis"])
 def kept_in(request, settings, database):
     """The record of this test: the table, or one of Django's caches."""
+    cache = LOCMEM
     if request.param == "redis":
-        require(REDIS_URL, "Redis")
-    settings.CACHES = {
-        "default": LOCMEM,
-        "seen": {"locmem": LOCMEM, "redis": REDIS}.get(request.param, LOCMEM),
-    }
+        cache = {"BACKEND": REDIS, "LOCATION": request.getfixturevalue("redis_server").url}
+    settings.CACHES = {"default": LOCMEM, "seen": cache}
     where = "table" if request.param == "table" else "cache"
     settings.OUTBOX = {**settings.OUTBOX, "CONSUMERS": {"SEEN_IN": where, "CACHE": "seen"}}
     yield request.param

@@ -20,12 +20,9 @@ from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.celery import CeleryPublisher
-from tests.support import services
 from tests.support.publishing import by_message, make_message, make_messages, outcomes
 from tests.support.rabbitmq import Broker
-from tests.support.redis_server import RedisServer, redis_server
-
-__all__ = ["redis_server"]
+from tests.support.redis_server import RedisServer
 
 TASKS = {"invoice.*": "ledger.book", "order.#": "orders.take"}
 Publish = Callable[..., CeleryPublisher]
@@ -59,10 +56,8 @@ def app_on(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
 
 
 @pytest.fixture
-def redis_url() -> Iterator[str]:
-    """A database of the Redis server that no worker of another test reads."""
-    with services.own_redis() as url:
-        yield url
+def redis_url(redis_server):
+    return redis_server.url
 
 
 def task_queue(rabbitmq: Broker) -> str:

@@ -7,7 +7,7 @@ import pickle
 import subprocess
 import sys
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from datetime import UTC, datetime, timedelta
 from typing import Any
 from uuid import uuid4
@@ -44,7 +44,6 @@ from django_outbox.models import OutboxMessage, Status
 from django_outbox.observers import Observer, add_observer, remove_observer
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
-from tests.support import services
 from tests.support.celery_apps import no_app_stays
 from tests.support.key_service import key_provider_down
 from tests.support.plants import Plant
@@ -65,10 +64,8 @@ pytestmark = pytest.mark.usefixtures("no_app_stays")
 
 
 @pytest.fixture
-def results() -> Iterator[str]:
-    """Where results are kept."""
-    with services.own_redis() as url:
-        yield url
+def results(redis_server):
+    return redis_server.url
 
 
 @pytest.fixture(params=["rabbitmq", pytest.param("redis", marks=pytest.mark.thorough)])
