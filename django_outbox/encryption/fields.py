@@ -321,7 +321,7 @@ class EncryptedField(models.Field):
         owner = None
         if isinstance(value, Owned):
             if value.may_be_duplicate:
-                uniqueness.refuse_taken(self, value.value, value.instance, connection.alias)
+                uniqueness.refuse_taken(self, value, connection.alias)
             value, owner = value.value, value.instance
         if hasattr(value, "resolve_expression"):
             return expression_to_save(self, value)

@@ -28,6 +28,7 @@ from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.masking import SentMask, StoredValue
 from django_outbox.encryption.normalisers import normalise
 from django_outbox.encryption.subjects import Erased
+from django_outbox.encryption.subjects.fields import Owned
 
 
 @dataclass(frozen=True)
@@ -226,15 +227,15 @@ def index_may_miss_duplicates(field: Any) -> bool:
     return is_in_transition and bool(rules_with(field))
 
 
-def refuse_taken(field: Any, value: Any, instance: Model, using: str) -> None:
+def refuse_taken(field: Any, owned: Owned, using: str) -> None:
     """Raise ``IntegrityError`` if another row already has this value of a unique field.
 
     The database's unique index misses such a duplicate while index keys rotate, or while some rows
-    are not encrypted yet.
+    are not encrypted yet. The value stays wrapped, because a traceback may show local variables.
     """
     __traceback_hide__ = True
     for rule in rules_with(field):
-        if rule.is_violated(instance, {field.name: value}, using):
+        if rule.is_violated(owned.instance, {field.name: owned.value}, using):
             raise IntegrityError(
                 f"UNIQUE of {field.model._meta.label}.{field.blind_index.name}: another row has this"
                 " value, under another index key or not encrypted yet."

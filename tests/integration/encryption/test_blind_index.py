@@ -156,6 +156,14 @@ def test_half_way_through_a_rotation_a_value_is_still_unique(rings: Any):
     assert Customer.objects.filter(tax_id="11111111110").count() == 1
 
 
+def test_a_duplicate_during_a_rotation_is_in_no_local_variable(rings):
+    Customer.objects.create(tax_id="11111111110")
+    rings(index=[entry("i2"), entry("i1", "retired")])
+    with pytest.raises(IntegrityError) as caught:
+        Customer(tax_id="11111111110").save()
+    assert [each.name for each in caught.traceback if "11111111110" in repr(each.locals)] == []
+
+
 @pytest.mark.parametrize("how", ["ignore_conflicts", "update_conflicts"])
 @pytest.mark.usefixtures("sql")
 def test_half_way_through_a_rotation_an_upsert_is_refused_and_writes_no_value_twice(
