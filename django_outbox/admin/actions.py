@@ -372,7 +372,7 @@ def _apply(
 
 
 def _chosen(admin: MessagesAdmin, request: HttpRequest, action: MessageAction) -> Chosen:
-    admin.require(request, action.name)
+    admin.require_permission(request, action.name)
     if request.POST.get("select_across") == "1" and "filters" not in request.POST:
         # Django's "select all" link was used, so take the filters from the list's URL.
         chosen = Chosen(selection=selection_in(request.GET.urlencode()) or Selection())

@@ -161,7 +161,7 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
             response["Cache-Control"] = "no-store, private"
         return response
 
-    def redirect(
+    def redirect_with_message(
         self, request: HttpRequest, text: str, to: str = "", level: int = messages.WARNING
     ) -> HttpResponse:
         """Redirect to the URL ``to``, or else to the list, and show ``text`` there."""
@@ -185,7 +185,7 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
         permission = f"{self.opts.app_label}.{what}_{self.opts.model_name}"
         return not self.is_closed_to_tenant() and request.user.has_perm(permission)
 
-    def require(self, request: HttpRequest, what: str) -> None:
+    def require_permission(self, request: HttpRequest, what: str) -> None:
         """Raise ``PermissionDenied`` unless ``may()`` allows the action."""
         if not self.may(request, what):
             raise PermissionDenied

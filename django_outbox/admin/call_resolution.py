@@ -94,7 +94,7 @@ def resolve_page(
     calls = found[:MOST]
     if not calls:
         words = gettext("None of the selected calls has an unknown outcome.")
-        return admin.redirect(request, words)
+        return admin.redirect_with_message(request, words)
     form = ResolveForm(request.POST if "confirmed" in request.POST else None)
     if len(calls) > 1:
         del form.fields["outcome"]  # each has its own

@@ -62,7 +62,9 @@ def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> Http
     if not is_valid or len(selected) > _SELECTED:
         raise BadRequest(f"Select up to {_SELECTED} consumers, tasks or queues.")
     if not selected:
-        return admin.redirect(request, _("Select at least one row."), links.page("consumers"))
+        return admin.redirect_with_message(
+            request, _("Select at least one row."), links.page("consumers")
+        )
     back = links.consumer(*selected[0]) if len(selected) == 1 else links.page("consumers")
     form_class = PauseTermsForm if name == "pause" else OptionalReasonForm
     form = form_class(request.POST if "confirmed" in request.POST else None)

@@ -91,7 +91,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
     same = [each for each in steps if (each.kind, each.name) == (kind, name) and kind in KINDS]
     if not same:
         text = _("There is no such consumer, task or queue. It may have been removed.")
-        return admin.redirect(request, text, links.page("consumers"))
+        return admin.redirect_with_message(request, text, links.page("consumers"))
     step = same[0]
     reader = (CONSUMER, TASK_CONSUMER) if kind == TASK else (kind, name)
     declared = next((it for it in all_consumers() if (CONSUMER, it.name) == (kind, name)), None)

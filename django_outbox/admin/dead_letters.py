@@ -273,7 +273,7 @@ def _audit_reveal(
     admin: MessagesAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
 ) -> None:
     """Check the permission to reveal a dead letter's personal fields, and write the audit log."""
-    admin.require(request, _REVEAL)
+    admin.require_permission(request, _REVEAL)
     if letter_id is None:
         raise BadRequest("The id of the dead letter is missing.")
     with audited(
@@ -307,7 +307,7 @@ def _apply(
     takes_all = "shown_at" in request.POST and (is_paged or "whole_queue" in request.POST)
     if not form.is_valid() or not (chosen or takes_all):
         text = _("Select at least one dead letter and enter a reason.")
-        return admin.redirect(request, text, request.get_full_path())
+        return admin.redirect_with_message(request, text, request.get_full_path())
     selection = _as_counted(filters, request) if takes_all else _by_ids(chosen)
     is_everything = takes_all or "everything" in request.POST
     if name == "discard" and is_everything and "confirmed" not in request.POST:

@@ -217,7 +217,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
     if name not in ACTIONS:
         raise Http404
     action, links, posted = ACTIONS[name], Links(admin.admin_site, request), request.POST.copy()
-    admin.require(request, name)
+    admin.require_permission(request, name)
     if request.method != "POST":  # A redirect to the login page loses the POST data.
         return HttpResponseRedirect(links.page("consumers"))
     is_empty = "everything" not in posted and ACTION_CHECKBOX_NAME not in posted
@@ -226,7 +226,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
     chosen = Chosen.read(posted, action)
     back = links.consumer(chosen.kind, chosen.name, chosen.state)
     if is_empty:
-        return admin.redirect(request, _("Select at least one message."), back)
+        return admin.redirect_with_message(request, _("Select at least one message."), back)
     rows = chosen.narrowed(visible(admin, request, chosen.source.rows())).filter(action.applies)
     if posted.get("from_page"):
         back = admin.page_address(row_id(posted["from_page"]))

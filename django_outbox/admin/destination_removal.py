@@ -54,7 +54,7 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
     If the project still uses it, only the topic patterns that the code no longer declares are
     removed. If there are none, an error is shown.
     """
-    site.require(request, "delete")
+    site.require_permission(request, "delete")
     destination = site.get_queryset(request).filter(pk=pk).first()
     if destination is None:
         raise Http404
@@ -70,7 +70,7 @@ def removal_page(site: DestinationAdmin, request: HttpRequest, pk: int) -> HttpR
             text = _("Not all deliveries have been deleted yet. Submit the form again.")
             site.message_user(request, text, messages.WARNING)
         else:
-            return site.redirect(request, _("Removed."), level=messages.SUCCESS)
+            return site.redirect_with_message(request, _("Removed."), level=messages.SUCCESS)
     context = {
         "title": _("Remove patterns") if stored.is_in_use else _("Remove"),
         "subtitle": queue_of(destination),

@@ -303,7 +303,7 @@ def detail_page(
         raise PermissionDenied
     message = _read_message(admin.get_queryset(request), unquote(object_id))
     if message is None:
-        return admin.redirect(request, _("There is no such message."))
+        return admin.redirect_with_message(request, _("There is no such message."))
     return _message_page(admin, request, message, extra_context)
 
 
@@ -316,7 +316,7 @@ def reveal(admin: OutboxMessageAdmin, request: HttpRequest, pk: int) -> HttpResp
     """
     if request.method != "POST":
         return HttpResponseRedirect(admin.page_address(pk))
-    admin.require(request, "reveal")
+    admin.require_permission(request, "reveal")
     message = _read_message(admin.get_queryset(request), str(pk))
     if message is None:
         raise Http404

@@ -87,7 +87,7 @@ def list_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
 
 def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     """Show the form for pausing a topic, a consumer or a queue, and create the pause on POST."""
-    site.require(request, "operate")
+    site.require_permission(request, "operate")
     form = PauseForm(request.POST if request.method == "POST" else None, initial=request.GET.dict())
     if form.is_valid():
         given = form.cleaned_data
@@ -107,14 +107,16 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
 
 def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     """Show a pause with a confirmation form, and end the pause on POST."""
-    site.require(request, "operate")
+    site.require_permission(request, "operate")
     stored = next((each for each in active_pauses() if each.pk == pk), None)
     if stored is None:
-        return site.redirect(request, _("This pause has ended or was replaced."))
+        return site.redirect_with_message(request, _("This pause has ended or was replaced."))
     form = OptionalReasonForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
         end_pause(request, stored, form.cleaned_data["reason"])
-        return site.redirect(request, _("'%s' is resumed.") % stored.name, level=messages.SUCCESS)
+        return site.redirect_with_message(
+            request, _("'%s' is resumed.") % stored.name, level=messages.SUCCESS
+        )
     context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
     return site.respond(request, "form.html", context)
 

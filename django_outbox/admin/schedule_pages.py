@@ -41,7 +41,7 @@ def list_page(site: ScheduleAdmin, request: HttpRequest) -> HttpResponse:
 
 def action_page(site: ScheduleAdmin, request: HttpRequest, name: str, action: str) -> HttpResponse:
     """Show a confirmation form, and run, pause or resume the schedule on POST."""
-    site.require(request, "operate")
+    site.require_permission(request, "operate")
     seen = next((each for each in schedules_seen(outbox_alias()) if each.name == name), None)
     if seen is None or action not in _TITLES:
         raise Http404

@@ -76,9 +76,11 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             extra={"event": "search_failed", "error": kind},
         )
         words = _("The database could not be searched (%(error)s). Try again in a moment.")
-        return admin.redirect(request, words % {"error": kind}, nothing, level=messages.ERROR)
+        return admin.redirect_with_message(
+            request, words % {"error": kind}, nothing, level=messages.ERROR
+        )
     if selection is None:
-        return admin.redirect(request, _not_found(is_address=is_address), nothing)
+        return admin.redirect_with_message(request, _not_found(is_address=is_address), nothing)
     return HttpResponseRedirect(admin.list_address(query_string(selection)))
 
 
@@ -103,7 +105,9 @@ def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse
     """Redirect to the page of the message with this message id."""
     pk = _by_message_id(admin.get_queryset(request), str(key))
     if pk is None:
-        return admin.redirect(request, _("There is no such message."), admin.list_address(_NOTHING))
+        return admin.redirect_with_message(
+            request, _("There is no such message."), admin.list_address(_NOTHING)
+        )
     return HttpResponseRedirect(admin.page_address(pk))
 
 

@@ -20,7 +20,7 @@ from django_outbox.operations.stopping import StopOutcome, stop
 
 def page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     """Ask for a reason, then stop the handler of the delivery ``pk`` and report the outcome."""
-    admin.require(request, "stop")
+    admin.require_permission(request, "stop")
     rows = Delivery.objects.using(outbox_alias()).select_related("destination")
     rows = rows.filter(pk=pk, destination__kind=DestinationKind.CONSUMER)
     delivery = rows.first() if has_deliveries(rows.db) else None
@@ -39,7 +39,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, pk: int) -> HttpResponse:
     try:
         outcome = stop(message.message_id, by=by, reason=reason, consumer=consumer)
     except StopRefused as error:
-        return admin.redirect(request, str(error), back, level=messages.ERROR)
+        return admin.redirect_with_message(request, str(error), back, level=messages.ERROR)
     audit_rows(request, [message], f"{_('Stop')} ({name})", reason)
     is_clean = outcome in (StopOutcome.ROLLED_BACK, StopOutcome.NOT_STARTED)
     level = messages.SUCCESS if is_clean else messages.WARNING

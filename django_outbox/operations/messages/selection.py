@@ -71,7 +71,7 @@ class Selection:
     before: int = 0
     """Match only rows with a lower id. This resumes a newest-first search that stopped early."""
     cause: str = ""
-    """Match only dead letters with this stored ``Cause``. It does not apply to the outbox's messages."""
+    """Match only rows and dead letters whose last failure has this stored ``Cause``."""
     moved_until: datetime | None = None
     """Match only dead letters that were moved to the table at or before this time. Other stores ignore it."""
 
