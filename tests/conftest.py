@@ -10,6 +10,7 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+import celery
 import hypothesis
 import pytest
 import redis
@@ -76,6 +77,8 @@ hypothesis.settings.register_profile(
     "patient", deadline=None, suppress_health_check=[hypothesis.HealthCheck.too_slow]
 )
 hypothesis.settings.load_profile("patient")
+# Otherwise the first app that a test creates becomes the default, and later tests use its broker.
+celery.current_app.set_default()
 
 
 @pytest.hookimpl(wrapper=True)
