@@ -21,9 +21,10 @@ from django.db.models.lookups import Contains
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import encrypted_traceback, has_keyring, traceback_in
 from django_outbox.databases import database_for
-from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.conf import DEFAULT, keyring, topic_keys
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.jwe import member_kid
+from django_outbox.encryption.jwe import member_kid, member_place, open_member
+from django_outbox.encryption.keys.fingerprints import known_fingerprints
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.locations import all_rows, databases_with
 from django_outbox.idempotency.calls import outcome_in
@@ -43,7 +44,7 @@ from django_outbox.models import (
     StoredFailure,
     StoredResponse,
 )
-from django_outbox.operations.dead_letters.content import content_of, raw_in
+from django_outbox.operations.dead_letters.content import content_of, raw_in, tokens_in
 
 #: The number of rows that one query reads, and the most values that are decrypted to test one key.
 #: It is small because responses can be large.
@@ -229,6 +230,38 @@ class DeadLetterSource(_AnswerSource):
     def encrypted(self, row: Any) -> dict[str, Any]:
         """Encrypt the dead letter with the current key, and return the new value of ``content``."""
         return {"content": content_of(self.read(row), row.fingerprint)}
+
+    def census(self, using: str) -> Census:
+        """Count the dead letters by key id, and the encrypted payload fields inside them too.
+
+        Those fields keep their key, because a dead letter is requeued byte for byte.
+        """
+        outer = super().census(using)
+        kids = Counter(outer.kids)
+        if outer.total:
+            own = {kid for ring, kid in known_fingerprints(using) if ring == DEFAULT}
+            with suppress(EncryptionError):
+                own.update(keyring().keys)
+            kids.update(kid for kid in self._inner_kids(using) if kid in own)
+        return Census(dict(kids), keyless=outer.keyless)
+
+    def _inner_kids(self, using: str) -> Iterator[str]:
+        __traceback_hide__ = True
+        rows, after = all_rows(self.model, using).filter(self.finished).order_by("pk"), 0
+        while chunk := list[Any](rows.filter(pk__gt=after)[:_CHUNK]):
+            for row in chunk:
+                with suppress(EncryptionError):  # The row itself is reported as unreadable.
+                    yield from map(_needed_kid, tokens_in(raw_in(row)))
+            after = chunk[-1].pk
+
+
+def _needed_kid(token: str) -> str:
+    """Return a payload field's key id, or "" if a key exported by another service decrypts it."""
+    with suppress(EncryptionError):
+        if place := member_place(token):
+            open_member(token, keyring=None, topic_keys=topic_keys(place["topic"]), **place)
+            return ""
+    return _kid_of(token)
 
 
 class TracebackSource(_AnswerSource):

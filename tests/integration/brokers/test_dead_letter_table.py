@@ -1,5 +1,7 @@
 """Dead letters are moved from a real RabbitMQ to the table, and managed there."""
 
+import json
+import zlib
 from datetime import timedelta
 from io import StringIO
 from uuid import uuid4
@@ -13,7 +15,9 @@ from django.db import OperationalError
 from django_outbox.brokers.rabbitmq.subscription import Delivery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
+from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import StillInUse
+from django_outbox.encryption.jwe import exported_jwk, seal_member, wrap
 from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters import mover as dead_letter_mover
 from django_outbox.operations.dead_letters import table as dead_letter_table
@@ -24,6 +28,7 @@ from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.personal_data.answer_reencryption import DeadLetterSource
 from django_outbox.operations.prune import prune
 from django_outbox.runtime.stop import Stop
 from django_outbox.transports.dead_letters import Decision
@@ -200,6 +205,50 @@ def test_any_bytes_are_kept_encrypted_and_follow_a_key_rotation(plant, rings):
     wait_for(plant, plant.queue, 1)
     _, again, sent = plant.broker.channel.basic_get(plant.queue, auto_ack=True)
     assert (sent, again.headers["name"], again.type) == (body, b"\xfe", "t" * 255)
+
+
+def encrypted_body():
+    place = {"topic": "invoice.issued", "message_id": uuid4(), "pointer": "/name"}
+    return json.dumps({"name": wrap(seal_member('"Ada"', keyring=keyring(), **place))}).encode()
+
+
+def store(plant, body):
+    plant.send_to_queue(body, pika.BasicProperties(), plant.dead_letter_queue)
+    plant.wait_for_dead(1)
+    move(plant)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("encode", [bytes, zlib.compress])
+def test_the_key_of_a_field_inside_a_letter_cannot_be_destroyed(plant, rings, encode):
+    store(plant, encode(encrypted_body()))
+    rings(default=[entry("b"), entry("a", "retired")])
+    call_command("outbox_reencrypt", "django_outbox.storeddeadletter", stdout=StringIO())
+    with pytest.raises(StillInUse, match="storeddeadletter"):
+        rotation.destroy("default", "a", lambda seconds: None)
+    rings(default=[entry("b")])
+    assert DeadLetterSource().census("default").kids == {"a": 1, "b": 1}
+    rings(default=[entry("b"), entry("a", "retired")])
+    run("--discard", "--all", "--reason", "obsolete")
+    assert rotation.destroy("default", "a", lambda seconds: None).kid == "a"
+
+
+def test_a_field_with_a_key_of_another_service_is_not_counted(plant, rings):
+    rings(default=[entry("theirs")])
+    body = encrypted_body()
+    rings(default=[entry("a")])
+    store(plant, body)
+    assert DeadLetterSource().census("default").kids == {"a": 1}
+
+
+def test_a_field_that_an_exported_key_decrypts_is_not_counted(plant, rings, settings):
+    store(plant, encrypted_body())
+    exported = json.dumps(exported_jwk(keyring(), "invoice.issued"))
+    settings.OUTBOX_ENCRYPTION = {
+        **settings.OUTBOX_ENCRYPTION,
+        "TOPIC_KEYS": {"invoice.issued": exported},
+    }
+    assert DeadLetterSource().census("default").kids == {"a": 1}
 
 
 def test_without_a_keyring_the_bytes_are_stored_in_plaintext(plant, settings):
