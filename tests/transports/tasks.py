@@ -25,6 +25,7 @@ def book(self: Any, message: Message) -> None:
     bind=True,
     name="ledger.book_in_time",
     max_attempts=2,
+    retry_on=OSError,  # A time limit is retried although this option does not name it.
     soft_time_limit=4,
     time_limit=5,
 )

@@ -60,6 +60,7 @@ from django_outbox.exceptions import (
     PostponeMessage,
     RejectMessage,
     RetryMessage,
+    TimeLimitExceeded,
     is_interrupt,
 )
 from django_outbox.logs import class_name
@@ -282,6 +283,10 @@ _SAFE_OPTIONS = {
 }
 _LOSE_NO_MESSAGE = "django_outbox.brokers.celery.worker:LoseNoMessage"
 _MISSING = object()
+
+
+class _SoftTimeLimit(SoftTimeLimitExceeded, TimeLimitExceeded):
+    """Lets ``retry_on`` and ``fail_on`` match a soft time limit by either class. It is never raised."""
 
 
 class ConsumerMixin:
@@ -537,6 +542,8 @@ class ConsumerMixin:
             raise error from None
         except Exception as error:
             failed = failure_of(error, inbox_alias(self.declared))
+            if failed.exception is SoftTimeLimitExceeded:
+                failed = replace(failed, exception=_SoftTimeLimit, specific_cause=Cause.TIMED_OUT)
             if getattr(self.request, "outbox_gave_up", False):
                 reason = f"{failed.reason}, no retries are left"
                 failed = replace(

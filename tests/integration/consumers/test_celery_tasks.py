@@ -8,7 +8,7 @@ from uuid import uuid4
 
 import pytest
 from celery import Celery
-from celery.exceptions import Retry, WorkerTerminate
+from celery.exceptions import Retry, SoftTimeLimitExceeded, WorkerTerminate
 from django.db import OperationalError, transaction
 
 from django_outbox import Message, current_context, enqueue
@@ -21,6 +21,7 @@ from django_outbox.exceptions import (
     MalformedMessage,
     RejectMessage,
     RetryMessage,
+    TimeLimitExceeded,
 )
 from django_outbox.models import ProcessedMessage
 from django_outbox.testing import Outbox, ScriptedPublisher
@@ -267,3 +268,27 @@ def test_retry_message_chooses_the_delay_and_counts_the_attempt(database, app, o
 def test_an_invalid_retry_schedule_is_refused_when_the_task_is_bound(app):
     with pytest.raises(ImproperlyConfiguredOutbox, match=r"retry_schedule\[0\]"):
         declared(app, retry_schedule=["5m"])[0].name  # noqa: B018 - this binds the task
+
+
+@pytest.mark.parametrize(
+    ("options", "attempts"),
+    [
+        ({"retry_on": OSError}, 3),
+        ({"fail_on": TimeLimitExceeded}, 1),
+        ({"fail_on": SoftTimeLimitExceeded}, 1),
+        ({"fail_on": Exception}, 1),
+        ({"fail_on": Exception, "retry_on": TimeLimitExceeded}, 3),
+        ({"fail_on": Exception, "retry_on": SoftTimeLimitExceeded}, 3),
+    ],
+)
+def test_a_soft_time_limit_is_retried_unless_fail_on_names_it(database, app, options, attempts):
+    handled = []
+
+    @app.task(base=ConsumerTask, name="ledger.book", shared=False, max_attempts=3, **options)
+    def book(message):
+        handled.append(message)
+        raise SoftTimeLimitExceeded
+
+    app.conf.task_eager_propagates = False
+    assert book.apply([event(received())[0]]).failed()
+    assert len(handled) == attempts
