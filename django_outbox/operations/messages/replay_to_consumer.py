@@ -32,7 +32,7 @@ from django_outbox.deliveries.destinations import (
     stored_consumers,
 )
 from django_outbox.deliveries.replay import deliver_again
-from django_outbox.exceptions import ReplayStopped, UnknownConsumer
+from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
 from django_outbox.messages.batches import parts_by_size
 from django_outbox.messages.routing import EVENT_KINDS, Kind, subscribes
@@ -49,9 +49,9 @@ _COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
     """Return a context manager that yields a ``Destination`` for sending to the consumer ``name``.
 
-    The messages go to the broker queue ``queue`` if it is given. Otherwise they become deliveries
-    if the consumer uses the database transport, or Celery task messages if ``name`` is a task, or
-    go to the consumer's queue. A connection to a queue is closed when the ``with`` block ends.
+    The messages become deliveries if the consumer uses the database transport and no ``queue`` is
+    given, or Celery task messages if ``name`` is a task. Otherwise they go to ``queue`` or to the
+    consumer's queue. A connection to a queue is closed when the ``with`` block ends.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If the database is the only transport and nobody has declared the
@@ -60,13 +60,35 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
     """
     if not queue and (patterns := _patterns_in_database(name)):
         return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
-    for alias, config in outbox_settings().publishers.items():
-        tasks = config.options.get("TASKS")
-        if not queue and isinstance(tasks, Mapping) and name in tasks.values():
-            return nullcontext(
-                Destination(publisher_for(alias).publish, partial(_calls, tasks, name))
-            )
+    if alias := _publisher_of_task(name, queue):
+        tasks = outbox_settings().publishers[alias].options["TASKS"]
+        return nullcontext(Destination(publisher_for(alias).publish, partial(_calls, tasks, name)))
     return configured_brokers()[0].destination(name, queue)
+
+
+def _publisher_of_task(name: str, queue: str) -> str | None:
+    """Return the alias of the publisher that calls the Celery task ``name``, or None if there is none.
+
+    Raise ``NoQueueOfConsumer`` if only the task or only the queue belongs to such a publisher,
+    because Celery workers would reject the plain events that a replay to a queue sends.
+    """
+    candidates: set[str] = set()
+    for alias, config in outbox_settings().publishers.items():
+        tasks, its_queue = config.options.get("TASKS"), config.options.get("QUEUE")
+        if not isinstance(tasks, Mapping):
+            continue
+        if name in tasks.values():
+            if queue in ("", its_queue):
+                return alias
+            candidates.add(name)
+        elif its_queue == (queue or name):
+            candidates.update(tasks.values())
+    if candidates and not is_registered(name):
+        raise NoQueueOfConsumer(
+            "A replay to Celery workers needs the name of a task, whose publisher chooses the queue."
+            f" Use --consumer {' or '.join(sorted(candidates))}, without --queue."
+        )
+    return None
 
 
 def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:

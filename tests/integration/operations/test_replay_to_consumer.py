@@ -225,9 +225,8 @@ def test_a_queue_that_does_not_exist_takes_nothing_and_that_is_an_error(
         replay_to_consumer(every_message(), "ledger")
 
 
-def test_a_task_of_celery_is_called_by_the_publisher_that_knows_it(
-    database, plant, outbox_settings
-):
+@pytest.fixture
+def celery_publisher(plant, outbox_settings):
     tasks = {"invoice.issued": "ledger.book", "#": "audit.note"}
     celery = {
         "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
@@ -235,10 +234,18 @@ def test_a_task_of_celery_is_called_by_the_publisher_that_knows_it(
         "QUEUE": plant.queue,
         "TASKS": tasks,
     }
-    outbox_settings(PUBLISHERS={"default": celery})
+    outbox_settings(PUBLISHERS={"default": celery}, TOPOLOGY=plant.settings)
+
+
+@pytest.mark.parametrize("names_queue", [False, True])
+def test_a_task_of_celery_is_called_by_the_publisher_that_knows_it(
+    database, plant, celery_publisher, names_queue
+):
     row = stored(Status.PUBLISHED)
     stored(Status.PUBLISHED, topic="invoice.paid")
-    sent = replay_to_consumer(every_message(), "ledger.book")
+    sent = replay_to_consumer(
+        every_message(), "ledger.book", queue=plant.queue if names_queue else ""
+    )
     assert (sent.sent, sent.not_taken) == (1, 1)
     [delivery] = received(plant, 1)
     assert delivery.properties.headers["task"] == "ledger.book"
@@ -270,3 +277,11 @@ def test_a_consumer_that_nobody_knows_is_refused_with_the_queues_that_are_known(
         call_command("outbox_replay", "--all", "--new-consumer", "leger", stdout=StringIO())
     with pytest.raises(CommandError, match=r"--queue .* --new-consumer"):
         call_command("outbox_replay", "--all", "--queue", "ledger", stdout=StringIO())
+
+
+def test_plain_events_are_not_replayed_to_celery_workers(database, plant, celery_publisher):
+    stored(Status.PUBLISHED)
+    for name, queue in [("ledger", plant.queue), (plant.queue, ""), ("ledger.book", "other")]:
+        with pytest.raises(NoQueueOfConsumer, match=r"--consumer .*ledger\.book"):
+            replay_to_consumer(every_message(), name, queue=queue)
+    assert plant.broker.count(plant.queue) == 0
