@@ -185,12 +185,10 @@ class InvalidReceivedPayload(MalformedMessage):
 class UnknownConsumer(OutboxError):
     """No consumer with this name is declared. Nothing was handled."""
 
-    def __init__(self, name: str, known: list[str]) -> None:
+    def __init__(self, name: str, known: list[str], *, hint: str = "") -> None:
         declared = ", ".join(map(repr, known)) or "none"
-        super().__init__(
-            f"There is no consumer {name!r}. Declared: {declared}. Consumers are found in the"
-            " consumers.py of installed apps."
-        )
+        usual = f"Declared: {declared}. Consumers are found in the consumers.py of installed apps."
+        super().__init__(f"There is no consumer {name!r}. {hint or usual}")
 
 
 class PauseRefused(OutboxError):

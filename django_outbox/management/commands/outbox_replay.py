@@ -9,11 +9,11 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q
 
-from django_outbox.consumers.registry import consumer_named
 from django_outbox.management.arguments import ActionCommand, MessageGroup, outbox_errors_in_words
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
+    forced_consumer,
     kinds_for,
     replay_to_consumer,
 )
@@ -64,7 +64,7 @@ class Command(ActionCommand):
         if options["force"] and not options["new_consumer"]:
             raise CommandError("--force can only be used with --consumer NAME.")
         if options["force"]:
-            consumer_named(options["new_consumer"])
+            forced_consumer(options["new_consumer"], options["queue"])
         super().handle(*args, **options)
 
     def describe(self, selection: Selection, options: dict[str, Any]) -> str:

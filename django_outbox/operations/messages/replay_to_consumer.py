@@ -20,7 +20,7 @@ from django.db.models.functions import Cast
 from django_outbox.brokers.celery.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import forget
-from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import MESSAGE_COLUMNS
 from django_outbox.databases.clock import as_utc
@@ -89,6 +89,25 @@ def _publisher_of_task(name: str, queue: str) -> str | None:
             f" Use --consumer {' or '.join(sorted(candidates))}, without --queue."
         )
     return None
+
+
+def forced_consumer(name: str, queue: str = "") -> Consumer:
+    """Return the consumer, or that of the Celery task ``name``, whose inbox a forced replay changes.
+
+    :raises UnknownConsumer: If this project declares no such consumer or consumer task.
+    """
+    if is_registered(name) or not (alias := _publisher_of_task(name, queue)):
+        return consumer_named(name)
+    from django_outbox.brokers.celery.task import consumer_task_named
+
+    task = consumer_task_named(name, outbox_settings().publishers[alias].options.get("APP", ""))
+    if task is None:
+        hint = (
+            "--force needs the task's inbox, but this project's Celery app has no consumer task of"
+            " that name. Replay without --force."
+        )
+        raise UnknownConsumer(name, [], hint=hint)
+    return task.declared
 
 
 def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
@@ -171,7 +190,7 @@ def replay_to_consumer(
     sent = seen = not_taken = 0
     most = outbox_settings().batch_bytes
     kinds = kinds_for(name, queue)
-    forced = consumer_named(name) if force else None
+    forced = forced_consumer(name, queue) if force else None
     with destination_of(name, queue) as destination:
         for ids in id_chunks(messages, chunk):
             rows = every_message().published().filter(kind__in=kinds, id__in=ids).order_by("id")

@@ -6,6 +6,7 @@ import json
 from io import StringIO
 
 import pytest
+from celery import Celery
 from django.core.management import CommandError, call_command
 from django.db import connection
 from django.test.utils import CaptureQueriesContext
@@ -13,6 +14,7 @@ from django.test.utils import CaptureQueriesContext
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.brokers.rabbitmq.topology import declare, read_topology
 from django_outbox.consumers import consumer
+from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped
 from django_outbox.messages.amqp import from_amqp
@@ -285,3 +287,22 @@ def test_plain_events_are_not_replayed_to_celery_workers(database, plant, celery
         with pytest.raises(NoQueueOfConsumer, match=r"--consumer .*ledger\.book"):
             replay_to_consumer(every_message(), name, queue=queue)
     assert plant.broker.count(plant.queue) == 0
+
+
+def test_force_runs_a_celery_task_again(database, plant, celery_publisher, monkeypatch):
+    app = Celery("project", broker="memory://", set_as_current=False, fixups=[])
+    monkeypatch.setattr("django_outbox.brokers.celery.task.current_app", app)
+
+    @app.task(base=ConsumerTask, name="ledger.book", consumer_name="old_name", shared=False)
+    def book(message):
+        pass
+
+    def replay(*options):
+        call_command("outbox_replay", "--all", "--consumer=ledger.book", *options)
+        [delivery] = received(plant, 1)
+        return book.apply(json.loads(delivery.body)[0]).result
+
+    stored(Status.PUBLISHED)
+    assert [replay(), replay(), replay("--force")] == ["handled", "duplicate", "handled"]
+    with pytest.raises(CommandError, match="without --force"):
+        call_command("outbox_replay", "--all", "--consumer=audit.note", "--force")
