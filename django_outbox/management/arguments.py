@@ -382,6 +382,8 @@ class ActionCommand(OutboxCommand):
         others = self.action.statuses[1:]
         if others and not options["status"]:
             text += f" To search other messages, add --status {others[0].value}."
+        if Status.DEAD in selection.statuses:
+            text += " For messages that failed in a consumer, use outbox_dead_letters."
         self.stdout.write(text)
 
 

@@ -207,3 +207,10 @@ def test_a_day_is_replayed_out_of_three_million_messages(database):
     replayed = int(re.search(r"Replayed ([\d,]+) messages", done)[1].replace(",", ""))
     assert abs(replayed - number) < 1_000
     assert OutboxMessage.objects.pending().count() == replayed
+
+
+@pytest.mark.parametrize("name", COMMANDS)
+@pytest.mark.parametrize("options", [[], ["--dry-run"]])
+def test_dead_letters_are_mentioned_if_no_dead_message_matches(database, name, options):
+    said = run(name, "--topic", "invoice.*", *options)
+    assert ("outbox_dead_letters" in said) == (name != "outbox_replay")
