@@ -114,7 +114,8 @@ def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str,
             return ()
         text = _(
             "There is no consumer '%(name)s'. Declared: %(known)s. A Celery task cannot be paused as a"
-            " consumer: stop its queue with 'celery control cancel_consumer QUEUE'."
+            " consumer: stop its queue with 'celery control cancel_consumer QUEUE'. That pause ends when"
+            " a worker restarts."
         )
         raise _unknown(text, name, [each.name for each in consumers])
     for queue, names in _readers(consumers, reports).items():
@@ -199,6 +200,7 @@ def _refuse_celery(name: str, reports: Sequence[Report]) -> None:
             text = _(
                 "'%(name)s' cannot be paused here, because Celery workers receive its messages. Run 'celery"
                 " control cancel_consumer %(queue)s', and later 'add_consumer', or pause the topic."
+                " A pause by cancel_consumer ends when a worker restarts."
             )
             raise PauseRefused("celery", text % {"name": name, "queue": report.queue})
 
