@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gc
 import json
 import pickle
 import subprocess
@@ -16,6 +17,7 @@ import pytest
 from celery import Celery, chain, chord, group
 from celery.app.amqp import AMQP
 from celery.app.trace import trace_task
+from celery.result import AsyncResult
 from django.apps import apps
 from django.core.management import call_command
 from django.core.management.sql import emit_pre_migrate_signal
@@ -65,7 +67,11 @@ pytestmark = pytest.mark.usefixtures("no_app_stays")
 
 @pytest.fixture
 def results(redis_server):
-    return redis_server.url
+    yield redis_server.url
+    # A result contacts its backend when it is garbage collected, and the server is about to stop.
+    for each in gc.get_objects():
+        if issubclass(type(each), AsyncResult):  # isinstance() would evaluate lazy objects.
+            each.backend = None
 
 
 @pytest.fixture(params=["rabbitmq", pytest.param("redis", marks=pytest.mark.thorough)])
