@@ -1,31 +1,28 @@
 """Make one attempt to process a message, and decide what the broker should do with the message.
 
-``apply_once`` is the attempt itself: the inbox row and the handler's changes in one transaction.
-Single messages, batches (batches.py) and Django tasks (django_tasks/running.py) all go through it.
+An ``Attempt`` owns the attempt. It holds the message, its number and the worker's lease, runs the
+handler, and turns the result into a disposition: acknowledge, retry, postpone or dead-letter. The
+worker (transports/) applies that disposition. Django tasks (django_tasks/running.py) and Celery
+tasks (brokers/celery/attempt.py) have subclasses.
 
-The decision is called the disposition: acknowledge, retry, postpone or dead-letter. The worker
-(transports/) passes its messages to ``deliver``, and applies the returned dispositions. The local
-publisher calls ``attempt``. A Celery task (brokers/celery/task.py) must also handle Celery's retries
-and time limits, so it calls ``process_once``, ``failure_of`` and ``disposition_of`` itself.
+``apply_once`` is the transaction of an attempt: the inbox row and the handler's changes. Batches
+(batches.py) go through it too.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
-from contextvars import ContextVar
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from time import monotonic
-from types import MappingProxyType
-from typing import Any
-from uuid import UUID
+from typing import Any, Protocol
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.commit import effect_transaction
+from django_outbox.consumers.commit import BeforeCommit, effect_transaction
 from django_outbox.consumers.failures import NO_CONSUMER, store_failure
 from django_outbox.consumers.guard import RefusingUndoneErasure, guarded
 from django_outbox.consumers.inbox import (
@@ -80,11 +77,148 @@ from django_outbox.tenants import (
 
 logger = get_logger("django_outbox.consumers")
 
-#: The messages that can wait for a worker with newer code without using attempts, by id, and for
-#: how long each has done so. The database transport sets this for the thread that handles them.
-waiting_for_new_code: ContextVar[Mapping[UUID, timedelta | None]] = ContextVar(
-    "django_outbox_waiting_for_new_code", default=MappingProxyType({})
-)
+
+class Lease(Protocol):
+    """A worker's claim on a message, which another worker can take over."""
+
+    @property
+    def unknown_for(self) -> timedelta:
+        """For how long no worker has known the message's topic, task or schema version."""
+
+    def holding(self) -> AbstractContextManager[object]:
+        """Return a transaction during which nobody can take the lease over.
+
+        :raises LeaseLost: Somebody already has.
+        """
+
+
+class LeaseLost(PostponeMessage):
+    """Another worker has taken the message over, so this attempt must store nothing."""
+
+    def __init__(self) -> None:
+        super().__init__(timedelta(seconds=1), "another worker took over the message")
+
+
+class Attempt:
+    """One attempt of one consumer to process one message. Create it with ``new_attempt()``."""
+
+    def __init__(
+        self,
+        consumer: Consumer,
+        message: Message,
+        lease: Lease | None = None,
+        before_commit: BeforeCommit | None = None,
+    ) -> None:
+        """``lease`` is None unless the message comes from the database transport.
+
+        ``before_commit`` acknowledges the message in the handler's transaction.
+        """
+        self.consumer, self.message = consumer, message
+        self.lease, self.before_commit = lease, before_commit
+
+    @property
+    def number(self) -> int:
+        """The number of this attempt, starting at 1."""
+        return self.message.attempt
+
+    def run(self) -> Result:
+        """Process the message, and return the result.
+
+        An exception is logged, sent in the ``consumer_failed`` signal, and returned as a ``Failed``.
+        Only ``KeyboardInterrupt`` is raised.
+        """
+        try:
+            return self.process()
+        except BaseException as error:
+            if is_interrupt(error):
+                raise
+            return self.fail(error)
+
+    def process(self) -> Processed:
+        """Process the message in its tenant, as ``process_once()`` describes."""
+        message = unscoped(self.message.identified())
+        work = Consuming(self.consumer.name, (message,))
+        with consuming(work), Timing(work), in_tenant_of(message):
+            refuse_unrecordable(message)
+            processed = self.apply(message)
+            work.processed = (processed,)
+        return processed
+
+    def apply(self, message: Message) -> Processed:
+        """Call the handler, unless the inbox has the message."""
+        __traceback_hide__ = True
+        consumer = self.consumer
+        if consumer.keeps_inbox:
+            returned = consumer.handler(message)
+            return returned if isinstance(returned, Processed) else Processed.HANDLED
+        if consumer.mode is Mode.SEEN:
+            return _apply_unless_seen(consumer, message)
+        return apply_once(consumer, [message], Effect(), before_commit=self.before_commit)[0]
+
+    def fail(self, error: BaseException) -> Failed:
+        """Classify and report the exception that has ended the attempt."""
+        failed = failure_of(error, inbox_alias(self.consumer))
+        report_failure(self.consumer, self.message, error, failed)
+        return failed
+
+    def writing(self) -> AbstractContextManager[object]:
+        """Return the block in which to store a result outside the handler's transaction.
+
+        :raises LeaseLost: Another worker has taken the message over.
+        """
+        return nullcontext() if self.lease is None else self.lease.holding()
+
+    def decide(self, result: Result) -> Disposition:
+        """Return what happens to the message after this result, without storing or logging it."""
+        policy = retry_policy(self.consumer, self.message)
+        return decide(result, self.number, policy, self.lease)
+
+    def conclude(self, result: Result) -> Disposition:
+        """Return whether to acknowledge, retry, postpone or dead-letter the message.
+
+        A failure is also stored for the admin, and a retry is logged. The caller must apply the decision.
+        """
+        consumer, message = self.consumer, self.message
+        if isinstance(result, Processed):
+            if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
+                logger.debug(
+                    "%s: %s: %s",
+                    consumer.name,
+                    message.id,
+                    result.name.lower(),
+                    extra=_extra("delivery_done", consumer, message),
+                )
+            return Ack(result)
+        disposition = self.decide(result)
+        store_failure(consumer.name, message, result, disposition)
+        # Dead-lettering is logged by the worker, because another consumer of the same message may
+        # still ask for a retry.
+        if not isinstance(disposition, Ack | GiveUp):
+            logger.info(
+                "%s: message %s will be retried in %.1f s: %s",
+                consumer.name,
+                message.id,
+                disposition.delay.total_seconds(),
+                disposition.reason,
+                extra=_extra("delivery_retried", consumer, message),
+            )
+        return disposition
+
+    def announce_dead(self, reason: str) -> None:
+        """Tell the consumer that the message is about to be dead-lettered. This may be repeated."""
+        if hook := self.consumer.on_dead_letter:
+            hook(self.message.identified(), reason)
+
+
+def new_attempt(
+    consumer: Consumer,
+    message: Message,
+    lease: Lease | None = None,
+    before_commit: BeforeCommit | None = None,
+) -> Attempt:
+    """Return an attempt of the class that the consumer needs."""
+    create: Callable[..., Attempt] = consumer.attempt_class or Attempt
+    return create(consumer, message, lease, before_commit)
 
 
 def deliver(consumer: Consumer, message: Message) -> Disposition:
@@ -93,23 +227,8 @@ def deliver(consumer: Consumer, message: Message) -> Disposition:
     Exceptions from the handler are not raised, except for ``KeyboardInterrupt``. When this function
     returns, the handler's transaction has been committed or rolled back.
     """
-    return dispose(consumer, message, attempt(consumer, message))
-
-
-def attempt(consumer: Consumer, message: Message) -> Result:
-    """Process the message with ``process_once``, and return its ``Processed`` result.
-
-    An exception is logged, sent in the ``consumer_failed`` signal, and returned as a ``Failed``.
-    Only ``KeyboardInterrupt`` is raised.
-    """
-    try:
-        return process_once(consumer, message)
-    except BaseException as error:
-        if is_interrupt(error):
-            raise
-        failed = failure_of(error, inbox_alias(consumer))
-        report_failure(consumer, message, error, failed)
-        return failed
+    attempt = new_attempt(consumer, message)
+    return attempt.conclude(attempt.run())
 
 
 def process_once(
@@ -143,20 +262,7 @@ def process_once(
     :raises MalformedMessage: The message has no usable id, or its topic or aggregate is too long.
     :raises UnknownTenant: The message's tenant does not exist.
     """
-    declared = _resolve(consumer, handler)
-    message = unscoped(message.identified())
-    work = Consuming(declared.name, (message,))
-    with consuming(work), Timing(work), in_tenant_of(message):
-        refuse_unrecordable(message)
-        if declared.keeps_inbox:  # This is how Django tasks are run.
-            returned = declared.handler(message)
-            processed = returned if isinstance(returned, Processed) else Processed.HANDLED
-        elif declared.mode is Mode.SEEN:
-            processed = _apply_unless_seen(declared, message)
-        else:
-            [processed] = apply_once(declared, [message], Effect())
-        work.processed = (processed,)
-    return processed
+    return new_attempt(_resolve(consumer, handler), message).process()
 
 
 def apply_once(
@@ -164,6 +270,8 @@ def apply_once(
     messages: Sequence[Message],
     effect: Effect | None,
     max_wait: float = INBOX_LOCK_TIMEOUT,
+    *,
+    before_commit: BeforeCommit | None = None,
 ) -> list[Processed]:
     """Record the messages in the inbox and handle the new ones, in one transaction.
 
@@ -180,7 +288,8 @@ def apply_once(
     try:
         with RefusingUndoneErasure():
             while True:  # The transaction is repeated after a deadlock.
-                with retries, effect_transaction(database, consumer, messages) as handled:
+                transaction = effect_transaction(database, consumer, messages, before_commit)
+                with retries, transaction as handled:
                     outcomes = record(database, consumer, messages, known, max_wait)
                     new = [messages[n] for n, it in enumerate(outcomes) if it is Processed.HANDLED]
                     if effect is None or not new:
@@ -202,7 +311,7 @@ def apply_once(
         # A batch is split first, to find the message about the erased person.
         if effect is None or len(messages) > 1 or not is_about_erased(error):
             raise
-    return apply_once(consumer, messages, None, max_wait)
+    return apply_once(consumer, messages, None, max_wait, before_commit=before_commit)
 
 
 def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
@@ -267,7 +376,9 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
         if handler is not None and not is_registered(consumer):
             return Consumer(name=consumer, handler=handler)
         consumer = consumer_named(consumer)
-    return consumer if handler is None else replace(consumer, handler=handler, keeps_inbox=False)
+    if handler is None:
+        return consumer
+    return replace(consumer, handler=handler, keeps_inbox=False, attempt_class=None)
 
 
 @contextmanager
@@ -310,39 +421,9 @@ class Timing:
             count_running_time(work.consumer, work.messages[0], monotonic() - self._began)
 
 
-def dispose(consumer: Consumer, message: Message, result: Result) -> Disposition:
-    """Return whether to acknowledge, retry, postpone or dead-letter a message after an attempt.
-
-    The consumer's retry policy is applied to ``result``. A failure is also stored for the admin,
-    and a retry is logged. The caller must apply the decision.
-    """
-    if isinstance(result, Processed):
-        if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
-            logger.debug(
-                "%s: %s: %s",
-                consumer.name,
-                message.id,
-                result.name.lower(),
-                extra=_extra("delivery_done", consumer, message),
-            )
-        return Ack(result)
-    disposition = decide(result, message, retry_policy(consumer, message))
-    store_failure(consumer.name, message, result, disposition)
-    # Dead-lettering is logged by the worker, because another consumer of the same message may
-    # still ask for a retry.
-    if not isinstance(disposition, Ack | GiveUp):
-        logger.info(
-            "%s: message %s will be retried in %.1f s: %s",
-            consumer.name,
-            message.id,
-            disposition.delay.total_seconds(),
-            disposition.reason,
-            extra=_extra("delivery_retried", consumer, message),
-        )
-    return disposition
-
-
-def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
+def dispose_unknown(
+    message: Message, *, is_ordered: bool, lease: Lease | None = None
+) -> Disposition:
     """Return whether to retry or dead-letter a message whose topic no consumer handles.
 
     The message is retried up to ``OUTBOX["CONSUMERS"]["MAX_ATTEMPTS"]``, because a deployment may
@@ -354,7 +435,7 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     failed = Failed(Failure.UNKNOWN_TOPIC, reason)
     disposition: Disposition = GiveUp(reason, Cause.UNHANDLED.value)
     if not is_ordered:
-        disposition = decide(failed, message, outbox_settings().consumers.retry)
+        disposition = decide(failed, message.attempt, outbox_settings().consumers.retry, lease)
     store_failure(NO_CONSUMER, message, failed, disposition)
     if not isinstance(disposition, Ack | GiveUp):
         logger.warning(
@@ -373,13 +454,17 @@ def dispose_unknown(message: Message, *, is_ordered: bool) -> Disposition:
     return disposition
 
 
-def decide(result: Result, message: Message, policy: RetryPolicy) -> Disposition:
-    """Return what happens to the message after this result, without storing or logging it."""
-    waiting = waiting_for_new_code.get()
-    if isinstance(result, Failed) and result.cause in UNKNOWN_CAUSES and message.id in waiting:
-        waited, timeout = waiting[message.id] or timedelta(0), outbox_settings().unroutable_timeout
-        return wait_for_new_code(result, waited, timeout, policy)
-    return disposition_of(result, message.attempt, policy)
+def decide(
+    result: Result, number: int, policy: RetryPolicy, lease: Lease | None = None
+) -> Disposition:
+    """Return what happens to a message after the result of the attempt with this number.
+
+    A leased message can wait for a worker with newer code without using attempts.
+    """
+    if lease and isinstance(result, Failed) and result.cause in UNKNOWN_CAUSES:
+        timeout = outbox_settings().unroutable_timeout
+        return wait_for_new_code(result, lease.unknown_for, timeout, policy)
+    return disposition_of(result, number, policy)
 
 
 def retry_policy(consumer: Consumer, message: Message | None = None) -> RetryPolicy:

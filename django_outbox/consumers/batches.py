@@ -12,18 +12,20 @@ from collections.abc import Callable, Sequence
 from contextlib import ExitStack
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import groupby
+from itertools import groupby, repeat
 from typing import TypeAlias
 
 from django_outbox.consumers.attempt import (
     Effect,
+    Lease,
     Timing,
     apply_once,
     decide,
-    dispose,
+    new_attempt,
     report_failure,
     retry_policy,
 )
+from django_outbox.consumers.commit import BeforeCommit
 from django_outbox.consumers.inbox import (
     failure_of,
     inbox_alias,
@@ -65,20 +67,27 @@ def deliver_batch(
     *,
     in_order: bool = False,
     stop_at_dead: bool = False,
+    leases: Sequence[Lease | None] = (),
+    before_commit: BeforeCommit | None = None,
 ) -> list[Disposition]:
     """Process the messages with a batch consumer, and return their dispositions in the same order.
 
     With ``in_order``, processing stops at the first message that must be redelivered, so the result
     can be shorter than ``messages``. With ``stop_at_dead`` too, processing also stops at the first
-    message that must be dead-lettered.
+    message that must be dead-lettered. ``leases`` and ``before_commit`` are as for an ``Attempt``.
     """
     report = partial(report_failure, consumer)
     results = process_batch(
-        consumer, messages, report, in_order=in_order, stop_at_dead=stop_at_dead
+        consumer,
+        messages,
+        report,
+        in_order=in_order,
+        stop_at_dead=stop_at_dead,
+        before_commit=before_commit,
     )
     return [
-        dispose(consumer, message, result)
-        for message, result in zip(messages, results, strict=not in_order)
+        new_attempt(consumer, message, lease).conclude(result)
+        for message, lease, result in zip(messages, leases or repeat(None), results, strict=False)
     ]
 
 
@@ -89,6 +98,7 @@ def process_batch(
     *,
     in_order: bool = False,
     stop_at_dead: bool = False,
+    before_commit: BeforeCommit | None = None,
 ) -> list[Result]:
     """Process the messages with a batch consumer, and return their results in the same order.
 
@@ -105,7 +115,9 @@ def process_batch(
     """
     results: dict[int, Result] = {}
     for group in _by_tenant(messages, in_order=in_order):
-        batch = _Batch(declared, on_failure, in_order, stop_at_dead, INBOX_LOCK_TIMEOUT)
+        batch = _Batch(
+            declared, on_failure, in_order, stop_at_dead, INBOX_LOCK_TIMEOUT, before_commit
+        )
         batch.process_in_tenant(group)
         results |= batch.results
         if batch.is_over or (in_order and batch.outage):
@@ -137,6 +149,7 @@ class _Batch:
     in_order: bool
     stop_at_dead: bool
     lock_timeout: float
+    before_commit: BeforeCommit | None
     results: dict[int, Result] = field(default_factory=dict)
     is_over: bool = False
     """Whether processing has stopped, because later messages must wait for a failed one."""
@@ -181,7 +194,7 @@ class _Batch:
             self.results[position] = failed = failure_of(error, inbox_alias(self.declared))
             self.on_failure(message, error, failed)
             if self.in_order:
-                disposition = decide(failed, message, retry_policy(self.declared))
+                disposition = decide(failed, message.attempt, retry_policy(self.declared))
                 self.is_over = self.stop_at_dead or not isinstance(disposition, GiveUp)
 
     def _process_all(self, group: _Group) -> None:
@@ -203,7 +216,13 @@ class _Batch:
         work, effect = Consuming(self.declared.name, list(messages)), Effect(is_read=True)
         try:
             with consuming(work), Timing(work):
-                outcomes = apply_once(self.declared, messages, effect, self.lock_timeout)
+                outcomes = apply_once(
+                    self.declared,
+                    messages,
+                    effect,
+                    self.lock_timeout,
+                    before_commit=self.before_commit,
+                )
                 work.processed = list(outcomes)
             self.results |= zip(positions, outcomes, strict=True)
         except BaseException as error:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from contextvars import ContextVar
 from functools import partial, update_wrapper
 from time import monotonic
 from typing import TypeAlias
@@ -26,32 +25,15 @@ logger = get_logger("django_outbox.consumers")
 
 #: A function that is called just before a handler's transaction commits, with the messages and the
 #: database alias. If it raises, the transaction is rolled back.
-Hook: TypeAlias = Callable[[Sequence[Message], str], object]
-_hook: ContextVar[tuple[str, Hook] | None] = ContextVar("django_outbox_commit_hook", default=None)
-
-
-class BeforeCommit:
-    """A context manager that calls ``hook`` just before each transaction of this consumer commits.
-
-    ``hook`` receives the transaction's messages and its database alias. If it raises, the
-    transaction is rolled back.
-    """
-
-    __slots__ = ("_token", "_value")
-
-    def __init__(self, consumer: str, hook: Hook) -> None:
-        self._value = consumer, hook
-
-    def __enter__(self) -> None:
-        self._token = _hook.set(self._value)
-
-    def __exit__(self, *_: object) -> None:
-        _hook.reset(self._token)
+BeforeCommit: TypeAlias = Callable[[Sequence[Message], str], object]
 
 
 @contextmanager
 def effect_transaction(
-    database: Database, declared: Consumer, messages: Sequence[Message]
+    database: Database,
+    declared: Consumer,
+    messages: Sequence[Message],
+    before_commit: BeforeCommit | None,
 ) -> Iterator[list[Message]]:
     """Open the transaction in which a consumer's handler runs.
 
@@ -78,9 +60,6 @@ def effect_transaction(
         wrapped = partial(guarded, declared, messages, callback, is_committed=True)
         return update_wrapper(wrapped, callback)  # Django logs the name of a callback that fails.
 
-    hook = _hook.get()
-    # A handler may process other messages itself, and the hook is not meant for those.
-    token = _hook.set(None) if hook else None
     try:
         with database.sharing_write_lock(), database.atomic():
             if is_outermost:
@@ -89,8 +68,8 @@ def effect_transaction(
             yield handled
             if is_outermost and compat.commit_callbacks(database.connection) > 1:
                 compat.wrap_commit_callbacks(database.connection, 1, guard)
-            if hook and hook[0] == consumer:
-                hook[1](messages, database.alias)
+            if before_commit:
+                before_commit(messages, database.alias)
     except BaseException as error:
         if handled and not is_committed and isinstance(error, Exception) and lost_connection(error):
             count_lost_connection(consumer, database.alias, handled, error, monotonic() - began)
@@ -115,6 +94,3 @@ def effect_transaction(
                 "raised_at": raised_at(error),
             },
         )
-    finally:
-        if token:
-            _hook.reset(token)

@@ -485,6 +485,13 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(
                 Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT, exception=type(error)
             )
+        case _ if type(error).__name__ == "SoftTimeLimitExceeded":  # Celery may not be installed.
+            return Failed(
+                Failure.RAISED,
+                class_name(error),
+                specific_cause=Cause.TIMED_OUT,
+                exception=type(error),
+            )
         case _ if isinstance(error, TransactionMisused) or idled_out(error):
             _close_broken()
             reason = str(error) if isinstance(error, TransactionMisused) else IDLED_OUT

@@ -98,8 +98,6 @@ class Consumer:
     keeps_inbox: bool = False
     """Whether the handler detects duplicates and writes the inbox row itself.
 
-    The built-in consumer that runs Django tasks does so.
-
     The handler can then return a ``Processed``, for example to report a duplicate.
     """
     prepare: Callable[[Message], object] | None = field(default=None, repr=False)
@@ -115,6 +113,8 @@ class Consumer:
     The built-in consumer that runs Django tasks uses it to give each task its own options. The
     function must not raise or use the database.
     """
+    attempt_class: Callable[..., Any] | None = field(default=None, repr=False)
+    """The subclass of ``Attempt`` that runs a Django task or a Celery task, or None for a function."""
     _options: AttemptOptions = field(init=False, repr=False)
     event_classes: tuple[type[Any], ...] = ()
     """The event classes that the consumer subscribes to, or nothing if it subscribes to topics.

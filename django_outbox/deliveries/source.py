@@ -8,7 +8,6 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
@@ -21,12 +20,13 @@ from django.db import connections
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempt import retry_policy, waiting_for_new_code
+from django_outbox.consumers.attempt import LeaseLost, retry_policy
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
 from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.logs import class_name
@@ -42,7 +42,7 @@ from django_outbox.transports import Incoming, Source, SourceMisconfigured, Sour
 from django_outbox.transports.handling import TAKEN_OVER
 from django_outbox.transports.turns import Turns
 
-__all__ = ["DatabaseSource", "running_delivery", "write_with_settle"]
+__all__ = ["DatabaseSource", "HeldDelivery"]
 
 logger = get_logger("django_outbox.consumers")
 
@@ -68,53 +68,36 @@ class _State(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class _Held:
-    """A delivery that this worker has claimed, and how far the worker has got with it."""
+class HeldDelivery:
+    """A delivery that this worker has claimed, and how far the worker has got with it.
+
+    It is the ``Lease`` of the delivery's attempt.
+    """
 
     delivery: ClaimedDelivery
-    alias: str
-    """The database alias through which it was claimed."""
+    store: DeliveryStore
     state: _State = _State.CLAIMED
     result: Statement | None = None
+    """A statement that stores the handler's result just before its transaction commits.
+
+    It runs only if that transaction is on the alias of ``store``. On PostgreSQL, it normally becomes
+    part of the statement that marks the delivery as done.
+    """
     decoded: Message | None = None
     """The worker's copy of the message, whose payload is parsed only once."""
 
+    @property
+    def unknown_for(self) -> timedelta:
+        """For how long no worker has known the message's topic, task or schema version."""
+        return self.delivery.unroutable_for or timedelta(0)
 
-_running: ContextVar[_Held | None] = ContextVar("django_outbox_delivery", default=None)
-
-
-def running_delivery(message: Message) -> ClaimedDelivery | None:
-    """Return the delivery for which this thread is handling the message.
-
-    Return None if the message did not come from the database transport, or is one of several in a
-    batch.
-    """
-    running = _running.get()
-    own = running and running.delivery.message
-    return running.delivery if running and own and own.id == message.id else None
-
-
-def can_write_with_settle(alias: str) -> bool:
-    """Return whether ``write_with_settle()`` works in a transaction on this database alias.
-
-    It works only on the alias through which the running delivery was claimed.
-    """
-    running = _running.get()
-    return running is not None and running.alias == alias
-
-
-def write_with_settle(statement: Statement) -> None:
-    """Schedule a SQL statement to run just before the current handler's transaction commits.
-
-    Check ``can_write_with_settle()`` first. A second call replaces the statement. Raise
-    ``RuntimeError`` unless this thread is handling a single delivery of the database transport.
-
-    On PostgreSQL, it normally becomes part of the statement that marks the delivery as done.
-    """
-    running = _running.get()
-    if running is None:
-        raise RuntimeError("No delivery is running in this thread.")
-    running.result = statement
+    @contextmanager
+    def holding(self) -> Iterator[None]:
+        """Lock the delivery during the block, or raise ``LeaseLost`` if it was taken over."""
+        with self.store.database.transaction():
+            if not self.store.held([self.delivery], lock=True):
+                raise LeaseLost
+            yield
 
 
 class DatabaseSource(Source):
@@ -164,7 +147,7 @@ class DatabaseSource(Source):
         No query runs while it is held.
         """
         self._claim: Claim | None = None
-        self._held: dict[_Held, None] = {}
+        self._held: dict[HeldDelivery, None] = {}
         """The claimed deliveries that this worker has neither finished nor given up, in order."""
         self._extended = 0.0
         self._called = 0.0
@@ -222,13 +205,11 @@ class DatabaseSource(Source):
             overdue = self._store.overdue(interrupted) if interrupted else ()
         self._database.prepare_inbox(is_on=True)
         held = [
-            _Held(each, self._database.alias, _State.STARTED if each.is_started else _State.CLAIMED)
+            HeldDelivery(each, self._store, _State.STARTED if each.is_started else _State.CLAIMED)
             for each in claim.deliveries
         ]
         with self._lock:
             self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
-        waited = {each.message.id: each.unroutable_for for each in claim.deliveries if each.message}
-        waiting_for_new_code.set(waited)
         self._has_worked = True
         self._start_keeper()
         for each in held:
@@ -240,6 +221,7 @@ class DatabaseSource(Source):
             Incoming(
                 message=each.delivery.message,
                 handle=each,
+                lease=each,
                 queue=claim.consumer.name,
                 consumer=claim.consumer.name,
                 failures=each.delivery.failures,
@@ -251,7 +233,7 @@ class DatabaseSource(Source):
             for each in held
         ]
 
-    def _end_stopped(self, held: _Held) -> None:
+    def _end_stopped(self, held: HeldDelivery) -> None:
         """Discard a claimed delivery whose earlier attempt an operator has asked to stop."""
         delivery, is_stored = held.delivery, False
         with suppress(DatabaseError):  # It is then released, and the next claim tries again.
@@ -293,7 +275,7 @@ class DatabaseSource(Source):
         already marked. If a delivery cannot be started, for example because it was cancelled,
         ``is_lost()`` returns True for it afterwards.
         """
-        held: list[_Held] = [each.handle for each in items]
+        held: list[HeldDelivery] = [each.handle for each in items]
         self._thread = threading.get_ident()
         if self._turns:
             self._turns.end()
@@ -331,14 +313,12 @@ class DatabaseSource(Source):
         for each in held:
             if each.state is not _State.LOST:
                 each.state, each.delivery.may_have_run = _State.RUNNING, True
-        _running.set(held[0] if len(held) == 1 else None)
 
     def record_duration(self, seconds: float, messages: int) -> None:
         """Record how long the handler took.
 
         The claimer uses this to choose the next consumer and the size of the next claim.
         """
-        _running.set(None)
         self._end_suspect_turn()
         if self._claim:
             self._claimer.paces[self._claim.consumer.name].record(seconds, messages)
@@ -354,7 +334,7 @@ class DatabaseSource(Source):
         """
         if using != self._database.alias:
             return True
-        held: list[_Held] = [each.handle for each in items]
+        held: list[HeldDelivery] = [each.handle for each in items]
         connection = self._database.connection
         result, held[0].result = held[0].result, None
         # A nested transaction is that of a test, which never commits.
@@ -382,7 +362,7 @@ class DatabaseSource(Source):
                 self._lose(held)
         return is_held
 
-    def _take_following(self) -> _Held | None:
+    def _take_following(self) -> HeldDelivery | None:
         """Reserve and return the claimed delivery that comes after the one being handled.
 
         The caller marks it as started in the current handler's transaction, which saves one commit.
@@ -405,7 +385,7 @@ class DatabaseSource(Source):
             following.state = _State.STARTING
             return following
 
-    def _note_commit(self, done: Sequence[_Held], started: _Held | None) -> None:
+    def _note_commit(self, done: Sequence[HeldDelivery], started: HeldDelivery | None) -> None:
         for each in done:
             each.state = _State.DONE
         if started and started.state is _State.STARTING:
@@ -413,7 +393,7 @@ class DatabaseSource(Source):
 
     def ack(self, item: Incoming) -> None:
         """Mark the delivery as done, unless its handler's transaction has done so."""
-        held: _Held = item.handle
+        held: HeldDelivery = item.handle
         is_held = True
         if held.state is not _State.DONE:
             with self._errors_as_outages():
@@ -464,8 +444,6 @@ class DatabaseSource(Source):
 
         The source can be used again afterwards.
         """
-        _running.set(None)
-        waiting_for_new_code.set({})
         self._end_turns()
         self._database.prepare_inbox(is_on=False)
         self._keeper.stop()
@@ -483,7 +461,7 @@ class DatabaseSource(Source):
             self._has_suspect_turn = False
             self._claimer.suspect_turn.release()
 
-    def _settled(self, held: _Held, *, is_stored: bool, blocks: bool) -> None:
+    def _settled(self, held: HeldDelivery, *, is_stored: bool, blocks: bool) -> None:
         with self._lock:
             self._held.pop(held, None)
             if not is_stored:  # It may have been locked.
@@ -491,7 +469,7 @@ class DatabaseSource(Source):
             if blocks or not is_stored:
                 self._lose(self._successors([held]))
 
-    def _successors(self, held: Sequence[_Held]) -> list[_Held]:
+    def _successors(self, held: Sequence[HeldDelivery]) -> list[HeldDelivery]:
         first: dict[int | None, int] = {}
         for each in reversed(held):
             first[each.delivery.ordering_key] = each.delivery.id
@@ -502,7 +480,7 @@ class DatabaseSource(Source):
             if each.delivery.id > first.get(each.delivery.ordering_key, each.delivery.id)
         ]
 
-    def _lose(self, held: Sequence[_Held]) -> None:
+    def _lose(self, held: Sequence[HeldDelivery]) -> None:
         """Give up these deliveries and the later claimed deliveries of the same aggregates.
 
         They are not handled, and ``_release_lost()`` ends their leases later. The caller must hold

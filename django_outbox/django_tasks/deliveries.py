@@ -20,7 +20,6 @@ from django_outbox.databases.clock import sql_of_now
 from django_outbox.databases.features import has_jsonb, uses_sql
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.deliveries.source import write_with_settle
 from django_outbox.deliveries.table import Statement
 from django_outbox.django_tasks.compat import RUNNING
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
@@ -77,14 +76,15 @@ def first_run(delivery: Delivery | None, message_id: UUID, worker: str = "") -> 
     )
 
 
-def store_success(database: Database, worker: str, return_value: tuple[str, list[Any]]) -> None:
-    """Store a successful ``TaskRun`` for the running task's first attempt, just before its
-    transaction commits.
+def success_statement(
+    database: Database, worker: str, return_value: tuple[str, list[Any]]
+) -> Statement:
+    """Return the statement that stores a successful ``TaskRun`` for a task's first attempt.
 
     ``return_value`` is a result of ``json_value()``.
     """
     sql, params = return_value
-    write_with_settle(Statement(*_statement(database, sql), [_as_worker_ids(worker), *params]))
+    return Statement(*_statement(database, sql), [_as_worker_ids(worker), *params])
 
 
 @lru_cache(maxsize=1)

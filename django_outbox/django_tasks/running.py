@@ -23,7 +23,14 @@ from django.utils import timezone
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempt import Effect, apply_once, apply_without_transaction, caused_by
+from django_outbox.consumers.attempt import (
+    Attempt,
+    Effect,
+    LeaseLost,
+    apply_once,
+    apply_without_transaction,
+    caused_by,
+)
 from django_outbox.consumers.inbox import InboxCache, failure_of, inbox_for, inbox_name, inbox_row
 from django_outbox.consumers.lost_connections import record_success
 from django_outbox.consumers.policy import Failed, Failure, Processed, may_be_retried
@@ -38,8 +45,7 @@ from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.source import can_write_with_settle, running_delivery
-from django_outbox.deliveries.vendors import store_for
+from django_outbox.deliveries.source import HeldDelivery
 from django_outbox.django_tasks.compat import (
     FAILED,
     READY,
@@ -53,7 +59,7 @@ from django_outbox.django_tasks.deliveries import (
     UNKNOWN_WORKER,
     delivery_of,
     first_run,
-    store_success,
+    success_statement,
 )
 from django_outbox.django_tasks.expiring import expire_if_late
 from django_outbox.django_tasks.options import options_of_message
@@ -106,8 +112,7 @@ def register_consumer() -> None:
                 handler=run_task,
                 mode=Mode.SEEN,
                 open=False,
-                on_dead_letter=give_up,
-                keeps_inbox=True,
+                attempt_class=TaskAttempt,
                 prepare=_decode_ahead,
                 options_of=options_of_message,
             )
@@ -123,53 +128,130 @@ def run_task(message: Message) -> Processed:
     re-raised.
     """
     __traceback_hide__ = True
-    delivery, call = running_delivery(message), None
-    if expire_if_late(message, delivery):
-        return Processed.EXPIRED
-    if delivery is not None:
-        # A call is used only once, because the task may change its arguments.
-        call, delivery.prepared = delivery.prepared, None
-    if call is None:
-        if delivery is not None and (missing := _missing_from_code(message)):
-            delivery.may_have_run = False
-            raise UnknownTask(missing)
-        _require_key_provider(message)
-    with caused_by(CONSUMER, message):
-        run, inbox, error = None, None, None
-        if not (_may_record_attempt(delivery, message) and (call or is_atomic(message))):
-            name, inbox = inbox_name(_EFFECTS), inbox_for(runs_alias(), Mode.SEEN)
-            if inbox.contains(name, message):
-                return Processed.DUPLICATE
-            call, run = None, _begin(message)
-            if run is None:
+    return TaskAttempt(_EFFECTS, message).apply(message)
+
+
+class TaskAttempt(Attempt):
+    """An attempt to run a Django task. It changes the ``TaskRun`` only while it holds its lease."""
+
+    lease: HeldDelivery | None
+
+    def apply(self, message: Message) -> Processed:
+        """Run the task, as ``run_task()`` describes."""
+        __traceback_hide__ = True
+        delivery, call = self.lease.delivery if self.lease else None, None
+        if expire_if_late(message, delivery):
+            return Processed.EXPIRED
+        if delivery is not None:
+            # A call is used only once, because the task may change its arguments.
+            call, delivery.prepared = delivery.prepared, None
+        if call is None:
+            if delivery is not None and (missing := _missing_from_code(message)):
+                delivery.may_have_run = False
+                raise UnknownTask(missing)
+            _require_key_provider(message)
+        with caused_by(CONSUMER, message):
+            run, inbox, error = None, None, None
+            if not (_may_record_attempt(self.lease, message) and (call or is_atomic(message))):
+                name, inbox = inbox_name(_EFFECTS), inbox_for(runs_alias(), Mode.SEEN)
+                if inbox.contains(name, message):
+                    return Processed.DUPLICATE
+                with self.writing():
+                    call, run = None, _begin(message, delivery)
+                if run is None:
+                    inbox.add(name, inbox_row(message))
+                    return Processed.DUPLICATE
+            try:
+                call = call or _Call(message, run)
+                call.start(self)
+                if run and not is_atomic(message):
+                    processed = self._run_without_transaction(message, run, call)
+                else:
+                    ack = self.before_commit
+                    [processed] = apply_once(_EFFECTS, [message], call, before_commit=ack)
+                if processed is Processed.ERASED:
+                    raise SubjectErased("the task tried to store data for an erased person.")
+                if processed is Processed.HANDLED:
+                    call.announce_success()
+            except BaseException as raised:
+                if is_interrupt(raised):
+                    raise
+                error, processed = raised, Processed.ERASED
+                finished = self._store_error(message, run, error)
+            if error is not None:
+                # Send the signal outside the except block. Otherwise, Django's signal receiver would
+                # log the exception's text, which may contain personal data.
+                if finished:
+                    _send_task_finished(message, finished)
+                if not is_about_erased(error):
+                    raise error
+            if inbox and (isinstance(inbox, InboxCache) or not is_atomic(message)):
                 inbox.add(name, inbox_row(message))
-                return Processed.DUPLICATE
+            return processed
+
+    def announce_dead(self, reason: str) -> None:
+        """Mark the task's ``TaskRun`` as failed, because its message is being dead-lettered.
+
+        Do nothing if the task was never attempted or has already finished. ``reason`` is stored as an
+        error if the last attempt crashed without storing one.
+        """
+        __traceback_hide__ = True
+        message = self.message.identified()
+        with suppress(UnknownTenant, LeaseLost), in_tenant_of(message):
+            with self.writing():
+                run = _stored_run(message, UNKNOWN_WORKER)
+                if run is None or run.status in (SUCCESSFUL, FAILED):
+                    return
+                if run.status == RUNNING:  # The last attempt crashed without storing an error.
+                    run.errors = [*run.errors, error_entry(reason)]
+                now: Any = DatabaseNow()
+                run.status, run.finished_at = FAILED, now
+                run.save(update_fields=["status", "finished_at", "errors"])
+            _send_task_finished(message, run)
+
+    def note_abandoned(self, message: Message, error: Exception) -> None:
+        """Add the error to the result of a task that has ignored its interruption."""
+        with in_tenant_of(message):
+            self._note_error(message, None, error, is_final=False)
+
+    def _run_without_transaction(self, message: Message, run: TaskRun, call: _Call) -> Processed:
+        __traceback_hide__ = True
+        with bound_to_tenant():
+            returned = apply_without_transaction(_EFFECTS, message, call)
+
+        def store() -> None:
+            __traceback_hide__ = True
+            with self.writing():
+                call.store(returned)
+
         try:
-            call = call or _Call(message, run)
-            call.announce_start()
-            if run and not is_atomic(message):
-                processed = _run_without_transaction(message, run, call)
-            else:
-                [processed] = apply_once(_EFFECTS, [message], call)
-            if processed is Processed.ERASED:
-                raise SubjectErased("the task tried to store data for an erased person.")
-            if processed is Processed.HANDLED:
-                call.announce_success()
-        except BaseException as raised:
-            if is_interrupt(raised):
-                raise
-            error, processed = raised, Processed.ERASED
-            finished = _store_error(message, run, error)
-        if error is not None:
-            # Send the signal outside the except block. Otherwise, Django's signal receiver would
-            # log the exception's text, which may contain personal data.
-            if finished:
-                _send_task_finished(message, finished)
-            if not is_about_erased(error):
-                raise error
-        if inbox and (isinstance(inbox, InboxCache) or not is_atomic(message)):
-            inbox.add(name, inbox_row(message))
-        return processed
+            record_success(runs_alias(), store)
+        except (DatabaseError, LeaseLost):
+            raise
+        except Exception as error:  # A retry or a requeue would repeat work that is committed.
+            self._note_error(message, run, error, is_final=True)
+        return Processed.HANDLED
+
+    def _store_error(
+        self, message: Message, run: TaskRun | None, error: BaseException
+    ) -> TaskRun | None:
+        """Store the error of an attempt. Return the task's ``TaskRun`` if there will be no retry."""
+        failed = failure_of(error, runs_alias())
+        is_final = is_about_erased(error) or (not self.lease and _is_given_up(message, failed))
+        with suppress(DatabaseError):  # Do not hide the attempt's own error.
+            run = self._note_error(message, run, error, is_final=is_final)
+        return run if is_final else None
+
+    def _note_error(
+        self, message: Message, run: TaskRun | None, error: BaseException, *, is_final: bool
+    ) -> TaskRun | None:
+        """Add the error to the task's result and return it, unless the lease was lost."""
+        failed = failure_of(error, runs_alias())
+        with suppress(LeaseLost), self.writing():
+            if run := run or _stored_run(message, _worker_id()):
+                _add_error(run, error, failed, is_final=is_final, has_lease=bool(self.lease))
+            return run
+        return None
 
 
 #: The consumer whose inbox row and options apply to a task's call. Its handler is not used.
@@ -196,9 +278,11 @@ class _Call(Effect):
         """
         self._framework = framework_of(self._result.task)
         self._backend = type(self._result.task.get_backend())
-        self.on_abandon = partial(_note_abandoned, message)
 
-    def announce_start(self) -> None:
+    def start(self, attempt: TaskAttempt) -> None:
+        """Begin the attempt, and send ``task_started``."""
+        self._lease = attempt.lease
+        self.on_abandon = partial(attempt.note_abandoned, self._message)
         if self._run is None:
             now, worker = timezone.now(), _worker_id()
             for result in (self._result, self._finished):
@@ -214,7 +298,7 @@ class _Call(Effect):
 
     def store(self, returned: object) -> None:
         __traceback_hide__ = True
-        self._returned = _succeed(self._message, self._run, returned)
+        self._returned = _succeed(self._message, self._run, self._lease, returned)
 
     def announce_success(self) -> None:
         if self._run:
@@ -225,35 +309,6 @@ class _Call(Effect):
             result, status=SUCCESSFUL, finished_at=now, _return_value=self._returned
         )
         notify(self._framework.signals.task_finished, self._backend, task_result=result)
-
-
-def _run_without_transaction(message: Message, run: TaskRun, call: _Call) -> Processed:
-    __traceback_hide__ = True
-    with bound_to_tenant():
-        returned = apply_without_transaction(_EFFECTS, message, call)
-    try:
-        record_success(runs_alias(), partial(call.store, returned))
-    except DatabaseError:
-        raise
-    except Exception as error:  # A retry or a requeue would repeat work that is committed.
-        _note_error(message, run, error, failure_of(error, runs_alias()), is_final=True)
-    return Processed.HANDLED
-
-
-def _store_error(message: Message, run: TaskRun | None, error: BaseException) -> TaskRun | None:
-    """Store the error of an attempt. Return the task's ``TaskRun`` if there will be no retry."""
-    failed = failure_of(error, runs_alias())
-    is_final = is_about_erased(error) or _is_given_up(message, failed)
-    with suppress(DatabaseError):  # Do not hide the attempt's own error.
-        if run := run or _stored_run(message, _worker_id()):
-            _note_error(message, run, error, failed, is_final=is_final)
-    return run if is_final else None
-
-
-def _is_taken_over(message: Message) -> bool:
-    """Return whether this thread runs the task's delivery, but has lost its lease."""
-    delivery = running_delivery(message)
-    return delivery is not None and not store_for(outbox_alias()).held([delivery])
 
 
 def _missing_from_code(message: Message) -> str:
@@ -281,16 +336,16 @@ def _missing_from_code(message: Message) -> str:
     return ""
 
 
-def _may_record_attempt(delivery: ClaimedDelivery | None, message: Message) -> bool:
+def _may_record_attempt(lease: HeldDelivery | None, message: Message) -> bool:
     """Return whether an atomic task can run without first committing a ``TaskRun`` with the status
     ``RUNNING``.
 
     That is possible for the first attempt on the database transport. The delivery shows that the
     task is running, so the ``TaskRun`` is written only once, with the result.
     """
-    if delivery is None or delivery.was_attempted:
+    if lease is None or lease.delivery.was_attempted:
         return False
-    if (alias := runs_alias()) != outbox_alias() or not can_write_with_settle(alias):
+    if (alias := runs_alias()) != outbox_alias() or alias != lease.store.database.alias:
         return False
     # An old message may be the replay of a task that has succeeded and whose inbox row has been pruned.
     kept, created = outbox_settings().retention.processed, message.created_at
@@ -359,33 +414,14 @@ def _require_key_provider(message: Message) -> None:
                 raise
 
 
-def give_up(message: Message, reason: str) -> None:
-    """Mark a Django task's ``TaskRun`` as failed, because its message is being dead-lettered.
-
-    Do nothing if the task was never attempted or has already finished. ``reason`` is stored as an
-    error if the last attempt crashed without storing one.
-    """
-    __traceback_hide__ = True
-    with suppress(UnknownTenant), in_tenant_of(message):
-        run = _stored_run(message, UNKNOWN_WORKER)
-        if run is None or run.status in (SUCCESSFUL, FAILED):
-            return
-        if run.status == RUNNING:  # The last attempt crashed without storing an error.
-            run.errors = [*run.errors, error_entry(reason)]
-        now: Any = DatabaseNow()
-        run.status, run.finished_at = FAILED, now
-        run.save(update_fields=["status", "finished_at", "errors"])
-        _send_task_finished(message, run)
-
-
-def _begin(message: Message) -> TaskRun | None:
+def _begin(message: Message, delivery: ClaimedDelivery | None) -> TaskRun | None:
     """Record that an attempt starts, by committing the task's ``TaskRun`` with the status
     ``RUNNING``.
 
     Return that row, or None if the task has already succeeded.
     """
     runs = TaskRun.objects.using(runs_alias())
-    worker, delivery = _worker_id(), running_delivery(message)
+    worker = _worker_id()
     if delivery is not None and delivery.was_interrupted:
         run = _stored_run(message, UNKNOWN_WORKER)
     else:
@@ -400,8 +436,6 @@ def _begin(message: Message) -> TaskRun | None:
         except IntegrityError:
             raise MessageInProgress from None
         return run
-    if run.status == FAILED and _is_taken_over(message):
-        raise MessageInProgress  # Another worker has taken the task over, and has given up.
     is_new_attempt = (
         runs.filter(pk=run.pk)
         .exclude(status=SUCCESSFUL)
@@ -416,14 +450,9 @@ def _begin(message: Message) -> TaskRun | None:
     return run if is_new_attempt else None
 
 
-def _note_abandoned(message: Message, error: Exception) -> None:
-    """Add the error to the result of a task that has ignored its interruption."""
-    with in_tenant_of(message):
-        if run := _stored_run(message, _worker_id()):
-            _note_error(message, run, error, failure_of(error, runs_alias()), is_final=False)
-
-
-def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
+def _succeed(
+    message: Message, run: TaskRun | None, lease: HeldDelivery | None, returned: Any
+) -> Any:
     """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
     database, text = database_for(runs_alias()), _RETURNED_NOTHING
@@ -439,9 +468,9 @@ def _succeed(message: Message, run: TaskRun | None, returned: Any) -> Any:
     with _refusing_return_value():
         refuse_unstorable(database, message.topic, text)
         exact = json_value(database.connection, text, message.topic)
-    if run is None:
-        store_success(database, _worker_id(), exact)
-    else:
+    if run is None and lease is not None:
+        lease.result = success_statement(database, _worker_id(), exact)
+    elif run is not None:
         now: Any = DatabaseNow()
         run.status, run.finished_at, run.return_value = SUCCESSFUL, now, value
         run.save(update_fields=["status", "finished_at", "return_value"])
@@ -461,8 +490,8 @@ def _refusing_return_value() -> Iterator[None]:
         raise UnstorableReturnValue(reason) from error
 
 
-def _note_error(
-    message: Message, run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool
+def _add_error(
+    run: TaskRun, error: BaseException, failed: Failed, *, is_final: bool, has_lease: bool
 ) -> None:
     """Add the error to the task's result, and set its status to ``FAILED`` or ``READY``.
 
@@ -482,7 +511,7 @@ def _note_error(
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(runs_alias()).filter(pk=run.pk)
-    if run.status != FAILED or not running_delivery(message) or _is_taken_over(message):
+    if run.status != FAILED or not has_lease:
         runs = runs.exclude(status=FAILED)
     runs.exclude(status=SUCCESSFUL).update(
         status=FAILED if is_final else READY,
@@ -495,9 +524,9 @@ def _note_error(
 def _is_given_up(message: Message, failed: Failed) -> bool:
     """Return whether a relay ran the task and will not retry it.
 
-    For tasks that come from a broker or a delivery, the worker calls ``give_up`` instead.
+    For tasks that come from a broker or a delivery, the worker calls ``announce_dead()`` instead.
     """
-    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE) or running_delivery(message):
+    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
         return False
     with suppress(DatabaseError):
         messages = OutboxMessage.objects.using(outbox_alias())

@@ -13,7 +13,7 @@ from typing import Any, assert_never
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempt import attempt
+from django_outbox.consumers.attempt import new_attempt
 from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result, may_be_retried
@@ -126,7 +126,7 @@ class LocalPublisher(ConsumersPublisher):
         previous = self._slow_outages.get(key)
         if previous is not None and began < previous[1]:
             return previous[0]
-        result = attempt(consumer, message)
+        result = new_attempt(consumer, message).run()
         seconds = monotonic() - began
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)

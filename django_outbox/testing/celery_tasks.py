@@ -76,8 +76,6 @@ class PublisherWithTasks(LocalPublisher):
     ) -> None:
         super().__init__(alias, options)
         self._given, self._publishers = tasks, celery_publishers()
-        self._tasks: dict[int, Any] = {}
-        """The tasks that were looked up, by the identity of their ``Consumer``."""
         if tasks is None and not self._publishers:
             raise ImproperlyConfiguredOutbox(
                 "drain(celery_tasks=True): OUTBOX['PUBLISHERS'] has no CeleryPublisher. Add one to"
@@ -87,7 +85,6 @@ class PublisherWithTasks(LocalPublisher):
     def consumers_of(self, message: Message) -> Sequence[Consumer]:
         """Return the message's consumers, followed by those that represent its tasks."""
         tasks = self._tasks_of(message.topic)
-        self._tasks |= {id(task.declared): task for task in tasks}
         return [*super().consumers_of(message), *(task.declared for task in tasks)]
 
     def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
@@ -100,17 +97,9 @@ class PublisherWithTasks(LocalPublisher):
         return max(policies, key=lambda policy: policy.max_attempts, default=usual)
 
     def _attempt(self, consumer: Consumer, message: Message) -> Result:
-        task = self._tasks.get(id(consumer))
-        if task is None:
-            return super()._attempt(consumer, message)
         if consumer.patterns and not consumer.takes(message.topic):
             return Failed(Failure.REJECTED, "the task does not handle the message's topic")
-        # The request counts as a direct call, so self.retry() raises instead of sending a message.
-        task.push_request(id=str(message.id), retries=message.attempt - 1, called_directly=True)
-        try:
-            return super()._attempt(consumer, message)
-        finally:
-            task.pop_request()
+        return super()._attempt(consumer, message)
 
     def _tasks_of(self, topic: str) -> list[Any]:
         if self._given is not None:

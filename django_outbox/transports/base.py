@@ -14,6 +14,7 @@ from datetime import datetime, timedelta
 from types import MappingProxyType
 from typing import Any, Protocol, runtime_checkable
 
+from django_outbox.consumers.attempt import Lease
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
@@ -132,6 +133,8 @@ class Incoming:
 
     The worker sets this together with ``cause``.
     """
+    lease: Lease | None = field(default=None, repr=False)
+    """The claim that the attempt must still hold to store a result. Only the database transport has one."""
 
 
 class Source(ABC):

@@ -20,9 +20,10 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Activity, Subscriber, attempted
 from django_outbox.consumers.attempt import (
-    deliver,
-    dispose,
+    Attempt,
+    LeaseLost,
     dispose_unknown,
+    new_attempt,
     report_failure,
     retry_policy,
 )
@@ -67,8 +68,7 @@ logger = get_logger("django_outbox.consumers")
 #: The decision to acknowledge a message for which no handler ran.
 SKIP: Final = Ack(Processed.DUPLICATE)
 _NO_HOOK: Final = nullcontext()
-#: How long a message is postponed if ``ack_in_transaction()`` made its handler's transaction roll
-#: back.
+#: How long a message is postponed if its source was unavailable in ``ack_in_transaction()``.
 _AFTER_VETO: Final = timedelta(seconds=1)
 TAKEN_OVER: Final = "because another worker took the message over after CONSUMER_TIMEOUT"
 _TAKEN_OVER: Final = Failed(
@@ -128,6 +128,10 @@ class Received:
     def identity(self) -> tuple[str, UUID]:
         """Return a value by which the worker can recognise this message if it is redelivered."""
         return f"{self.item.queue} {self.item.consumer} {tenant_of(self.message)}", self.message.id
+
+    def attempt_of(self, consumer: Consumer, before_commit: BeforeCommit | None = None) -> Attempt:
+        """Return the consumer's attempt to process this message."""
+        return new_attempt(consumer, self.message, self.item.lease, before_commit)
 
     def at_attempt(self, attempt: int) -> Received:
         """Return a copy of this object whose message has the given attempt number."""
@@ -332,7 +336,7 @@ class Handlers:
             return [(each, None) for each in own]
         [received] = own
         report_failure(consumer, received.message, call.error, failed)
-        disposition = dispose(consumer, received.message, failed)
+        disposition = received.attempt_of(consumer).conclude(failed)
         self.count(received.item, consumer.name, disposition, received.message)
         count_running_time(consumer.name, received.message, monotonic() - call.began)
         # A retry in memory would end with the process, and its attempt would not count.
@@ -416,14 +420,19 @@ class Handlers:
             messages = [each.message for each in part]
             self.activity.begin(queue, consumer.name, _age(first.message), messages)
             self._delivering = consumer, part
-            with self._acking_in_transaction(consumer, part):
-                if consumer.batch:
-                    stops = any(each.item.retries_durably for each in part)
-                    dispositions += deliver_batch(
-                        consumer, messages, in_order=in_order, stop_at_dead=stops
-                    )
-                else:
-                    dispositions.append(deliver(consumer, part[0].message))
+            ack = self._ack_in_transaction(part)
+            if consumer.batch:
+                dispositions += deliver_batch(
+                    consumer,
+                    messages,
+                    in_order=in_order,
+                    stop_at_dead=any(each.item.retries_durably for each in part),
+                    leases=[each.item.lease for each in part],
+                    before_commit=ack,
+                )
+            else:
+                attempt = first.attempt_of(consumer, ack)
+                dispositions.append(attempt.conclude(attempt.run()))
             self._delivering = None
             self.activity.end()
             for each, disposition in zip(part, dispositions[known:], strict=False):
@@ -434,12 +443,10 @@ class Handlers:
                 break
         return dispositions
 
-    def _acking_in_transaction(
-        self, consumer: Consumer, batch: Sequence[Received]
-    ) -> AbstractContextManager[None]:
+    def _ack_in_transaction(self, batch: Sequence[Received]) -> BeforeCommit | None:
         source = self._transactional
         if source is None:
-            return _NO_HOOK
+            return None
 
         def ack(messages: Sequence[Message], using: str) -> None:
             own = [each for each in batch if len(each.consumers) == 1]
@@ -451,9 +458,9 @@ class Handlers:
             except SourceUnavailable as error:
                 raise PostponeMessage(_AFTER_VETO, "the source is unavailable") from error
             if not is_acked:
-                raise PostponeMessage(_AFTER_VETO, "another worker took over the message")
+                raise LeaseLost
 
-        return BeforeCommit(consumer.name, ack)
+        return ack
 
     def announce(self, received: Received, disposition: GiveUp) -> bool:
         """Call each consumer's ``on_dead_letter`` hook, and return whether the message may now be
@@ -464,10 +471,9 @@ class Handlers:
         that wait.
         """
         for consumer in received.consumers:
-            if hook := consumer.on_dead_letter:
-                call = partial(hook, received.message.identified(), disposition.reason)
-                if not self._call_through_outages(call, inbox_alias(consumer)):
-                    return False
+            call = partial(received.attempt_of(consumer).announce_dead, disposition.reason)
+            if not self._call_through_outages(call, inbox_alias(consumer)):
+                return False
         return True
 
     def _call_through_outages(self, call: Callable[[], object], alias: str) -> bool:
@@ -514,7 +520,7 @@ class Handlers:
             if is_skipped:
                 notify(message_unwanted, queue=item.queue, message=message)
                 return SKIP
-        return dispose_unknown(message, is_ordered=received.retries_in_place)
+        return dispose_unknown(message, is_ordered=received.retries_in_place, lease=item.lease)
 
     def _warn_of_unhandled(self, queue: str, topic: str, *, is_skipped: bool) -> None:
         warning = f"{queue} {topic}"
@@ -564,7 +570,7 @@ def _without_running(
     received: Received, attempt: int, result: Result
 ) -> tuple[Received, Disposition]:
     received = received.at_attempt(attempt)
-    dispositions = [dispose(each, received.message, result) for each in received.consumers]
+    dispositions = [received.attempt_of(each).conclude(result) for each in received.consumers]
     return received, combined(dispositions)
 
 

@@ -11,7 +11,6 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.brokers.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.consumers import Consumer
-from django_outbox.consumers.registry import Handler
 from django_outbox.models import OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
@@ -35,17 +34,25 @@ def consume(plant: Plant, *consumers: Consumer, calls: int = 1) -> None:
     stop = Stop()
     left = count(calls - 1, -1)
 
-    def counting(handler: Handler) -> Handler:
-        def handle(messages: Any) -> None:
+    def counting(handler: Any) -> Any:
+        def handle(*args: Any) -> Any:
             try:
-                handler(messages)
+                return handler(*args)
             finally:
                 if next(left) <= 0:
                     stop.set()
 
         return handle
 
-    counted = tuple(replace(each, handler=counting(each.handler)) for each in consumers)
+    def with_count(each: Consumer) -> Consumer:
+        base: Any = each.attempt_class
+        if base is None:
+            return replace(each, handler=counting(each.handler))
+        return replace(
+            each, attempt_class=type("Counted", (base,), {"apply": counting(base.apply)})
+        )
+
+    counted = tuple(map(with_count, consumers))
     try:
         options = ConsumerOptions((plant.queue,), counted, plant.topology, plant.connection)
         create_worker(options).run(stop)

@@ -7,12 +7,13 @@ This module can be imported before Django has its settings.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
 from amqp.basic_message import Message as AMQPMessage
 from amqp.serialization import dumps
+from celery import Task, _state
 from celery.utils import log
 from celery.worker import state
 
@@ -45,6 +46,27 @@ class _NotifyingRegistry(dict[str, Any]):
     def __setitem__(self, name: str, task: Any) -> None:
         self.on_registered(task)
         super().__setitem__(name, task)
+
+
+# Tasks.
+
+
+@contextmanager
+def as_current(task: Any, request: Any) -> Iterator[None]:
+    """Make ``task`` the current task during the block, and ``request`` its request."""
+    untyped: Any = _state
+    untyped.push_current_task(task)
+    task.request_stack.push(request)
+    try:
+        yield
+    finally:
+        task.pop_request()
+        untyped.pop_current_task()
+
+
+def is_overridden(task_class: Any, name: str) -> bool:
+    """Return whether a task class has its own version of one of Celery's methods."""
+    return getattr(task_class, name) is not getattr(Task, name)
 
 
 # Messages.

@@ -12,8 +12,8 @@ import time
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import cache, cached_property
-from typing import Any, ClassVar, Final, NoReturn
+from functools import cache, cached_property, partial
+from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast
 
 from amqp.exceptions import AMQPError, MessageNacked
 from celery import Celery, Task, current_app
@@ -33,6 +33,7 @@ from kombu.exceptions import OperationalError
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import send_heartbeats
 from django_outbox.brokers.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
+from django_outbox.brokers.celery.hooks import pass_original_errors
 from django_outbox.brokers.celery.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.state import resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
@@ -60,7 +61,6 @@ from django_outbox.exceptions import (
     PostponeMessage,
     RejectMessage,
     RetryMessage,
-    TimeLimitExceeded,
     is_interrupt,
 )
 from django_outbox.logs import class_name
@@ -78,6 +78,9 @@ from django_outbox.transports.headers import (
     has_poison_mark,
     still_to_wait,
 )
+
+if TYPE_CHECKING:
+    from django_outbox.brokers.celery.attempt import CeleryAttempt
 
 logger = get_logger("django_outbox.consumers.celery")
 
@@ -285,8 +288,8 @@ _LOSE_NO_MESSAGE = "django_outbox.brokers.celery.worker:LoseNoMessage"
 _MISSING = object()
 
 
-class _SoftTimeLimit(SoftTimeLimitExceeded, TimeLimitExceeded):
-    """Lets ``retry_on`` and ``fail_on`` match a soft time limit by either class. It is never raised."""
+class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
+    """Dead-letters the message, unless the handler catches it as Celery's exception."""
 
 
 class ConsumerMixin:
@@ -356,11 +359,14 @@ class ConsumerMixin:
         :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
             eagerly, the handler's own exception is raised instead.
         """
-        from django_outbox.consumers.attempt import process_once
         from django_outbox.consumers.failures import store_failure
 
         if isinstance(argument, Message):
-            return process_once(self.declared, argument).name.lower()
+            running = getattr(self.request, "outbox_attempt", None)
+            if running is None or running.is_in_handler:
+                return self._new_attempt(argument).process().name.lower()
+            parent: Any = super()  # An EventAttempt is on its way to run().
+            return cast("str", parent.__call__(argument, *args, **kwargs))
         if is_delivery(self.request):
             _count_repeats()
             if left := still_to_wait(self.request.headers or {}):
@@ -370,6 +376,7 @@ class ConsumerMixin:
             result, error, message = self._attempt(argument, args, kwargs)
             disposition = disposition_of(result, self._attempts, self.retry_policy)
             self.request.outbox_disposition = disposition  # For the worker's heartbeat.
+            self._keep_for_hooks(error)
             if isinstance(result, Failed) and message is not None:
                 store_failure(self.declared.name, message, result, disposition)
             match disposition:
@@ -418,6 +425,7 @@ class ConsumerMixin:
                 )
         cls._retries()  # An invalid option is reported at startup.
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
+        pass_original_errors(cls)
         send_heartbeats()
         parent: Any = super()
         parent.on_bound(app)
@@ -425,6 +433,8 @@ class ConsumerMixin:
     @cached_property
     def declared(self) -> Consumer:
         """The ``Consumer`` that represents this task, with ``run`` as its handler."""
+        from django_outbox.brokers.celery.attempt import EventAttempt
+
         return Consumer(
             name=self.consumer_name or self.name,
             patterns=tuple(self.topics),
@@ -434,6 +444,7 @@ class ConsumerMixin:
             max_attempts=self.max_attempts,
             retry=self._retries().retry,
             database=self.database,
+            attempt_class=partial(EventAttempt, self),
         )
 
     @classmethod
@@ -491,8 +502,12 @@ class ConsumerMixin:
         elif wait is None:
             wait = self.default_retry_delay if eta is None else _seconds_until(eta)
         given = {"headers": copied_headers(self.request), **kwargs, "countdown": wait}
+        attempt = getattr(self.request, "outbox_attempt", None)
         try:
-            with sending(self, given) as options:
+            with (
+                self._eager_unless(attempt is None or attempt.sends_retries),
+                sending(self, given) as options,
+            ):
                 return parent.retry(*args, **{**options, "throw": True})
         except Reject as error:
             raise self._requeue(_reason(error)) from None
@@ -503,12 +518,23 @@ class ConsumerMixin:
             raise
         except MaxRetriesExceededError:
             # The text of this error contains the task's arguments, which include the payload.
-            raise RejectMessage("no retries are left") from None
+            raise _NoRetriesLeft("no retries are left") from None
         except Exception:
             # Celery re-raised the handler's error, because no retries are left or this is not a
             # worker.
-            self.request.outbox_gave_up = True
+            if attempt is not None:
+                attempt.is_out_of_retries = True
             raise
+
+    @contextlib.contextmanager
+    def _eager_unless(self, sends: bool) -> Iterator[None]:
+        """Make Celery's ``retry()`` only decide, and send no message, unless ``sends`` is true."""
+        request, is_eager = self.request, self.request.is_eager
+        request.is_eager = is_eager or not sends
+        try:
+            yield
+        finally:
+            request.is_eager = is_eager
 
     def _attempt(
         self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]
@@ -519,39 +545,41 @@ class ConsumerMixin:
         arguments are not a valid event. Celery's ``Retry``, ``Reject`` and ``Ignore`` are raised
         instead of returned.
         """
-        from django_outbox.consumers.attempt import report_failure
         from django_outbox.consumers.inbox import failure_of, inbox_alias
 
-        message: Message | None = None
         try:
             message = self._message(argument, args, kwargs)
-            if self.topics and not self.declared.takes(message.topic):
-                reason = "the task does not handle the message's topic"
-                return Failed(Failure.REJECTED, reason), None, message
+        except Exception as error:
+            return failure_of(error, inbox_alias(self.declared)), error, None
+        if self.topics and not self.declared.takes(message.topic):
+            reason = "the task does not handle the message's topic"
+            return Failed(Failure.REJECTED, reason), None, message
+        attempt = self._new_attempt(message)
+        try:
             if may_be_poison(self.request):
-                return self._process_recorded(message), None, message
-            return self._process(message), None, message
+                return self._process_recorded(attempt), None, message
+            return self._process(attempt), None, message
         # Celery logs these exceptions with their causes, whose texts may contain personal data.
         except Retry as error:
-            if message is not None:
-                self._store_retry(message, error)
+            self._store_retry(message, error)
+            self._keep_for_hooks(error.exc)
             raise _without_values(error) from None
         except Reject as error:
             raise Reject(_reason(error), requeue=error.args[1]) from None
         except Ignore as error:
             raise error from None
         except Exception as error:
-            failed = failure_of(error, inbox_alias(self.declared))
-            if failed.exception is SoftTimeLimitExceeded:
-                failed = replace(failed, exception=_SoftTimeLimit, specific_cause=Cause.TIMED_OUT)
-            if getattr(self.request, "outbox_gave_up", False):
-                reason = f"{failed.reason}, no retries are left"
-                failed = replace(
-                    failed, failure=Failure.REJECTED, reason=reason, specific_cause=failed.cause
-                )
-            if message is not None:
-                report_failure(self.declared, message, error, failed)
-            return failed, error, message
+            return attempt.fail(error), error, message
+
+    def _new_attempt(self, message: Message) -> CeleryAttempt:
+        from django_outbox.brokers.celery.attempt import CeleryAttempt
+
+        parent: Any = super()
+        return CeleryAttempt(self, parent.__call__, self.declared, message)
+
+    def _keep_for_hooks(self, error: object) -> None:
+        if is_delivery(self.request):
+            self.request.outbox_error = error if isinstance(error, BaseException) else None
 
     def _store_retry(self, message: Message, retry: Any) -> None:
         """Record an attempt that ended in ``self.retry()``, which has already sent the message again."""
@@ -563,15 +591,14 @@ class ConsumerMixin:
         again = RetryLater(timedelta(seconds=seconds), failed.reason)
         store_failure(self.declared.name, message, failed, again)
 
-    def _process(self, message: Message) -> Result:
-        from django_outbox.consumers.attempt import process_once
+    def _process(self, attempt: CeleryAttempt) -> Result:
         from django_outbox.consumers.inbox import failure_of, inbox_alias
 
         began = time.monotonic()
         try:
-            return process_once(self.declared, message)
+            return attempt.process()
         except BaseException as error:
-            if isinstance(error, Exception) or is_interrupt(error) or _is_from_pool(error):
+            if isinstance(error, Exception) or is_interrupt(error) or is_from_pool(error):
                 raise
             return failure_of(error, inbox_alias(self.declared))
         finally:
@@ -605,7 +632,7 @@ class ConsumerMixin:
                 },
             )
 
-    def _process_recorded(self, message: Message) -> Result:
+    def _process_recorded(self, attempt: CeleryAttempt) -> Result:
         """Process a redelivered message, and record the attempt so that a crash can be detected.
 
         If an earlier attempt started but did not finish, the handler is not run. The result is then
@@ -616,19 +643,19 @@ class ConsumerMixin:
 
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
-        is_kept = not compat.is_pool_process()
+        is_kept, message = not compat.is_pool_process(), attempt.message
         record = AttemptRecord(message, (self.declared,), f"at work: {self.declared.name}", is_kept)
         # After waiting out an outage, this delivery's own record may still exist. Do not treat it
         # as a crash.
         if not getattr(self.request, "outbox_recorded", False) and (
             unfinished := record.unfinished(self.retry_policy.max_attempts)
         ):
-            attempt, result = unfinished
-            self.request.retries = attempt - 1
+            number, result = unfinished
+            self.request.retries = number - 1
             return result
         self.request.outbox_recorded = True
-        with record.recorded(message.attempt):
-            return self._process(message)
+        with record.recorded(attempt.number):
+            return self._process(attempt)
 
     def _message(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Message:
         from django_outbox.transports.wire import refuse_too_large
@@ -787,7 +814,7 @@ def _prefetch(fetched: int, timeout: float) -> Prefetch:
     return Prefetch(fetched, 1, timeout)
 
 
-def _is_from_pool(error: BaseException) -> bool:
+def is_from_pool(error: BaseException) -> bool:
     """Return whether Celery or its pool may have raised this in order to end the task or the process."""
     packages = {str(each.__module__).partition(".")[0] for each in type(error).__mro__}
     if packages & {"celery", "billiard", "gevent", "eventlet", "greenlet"}:

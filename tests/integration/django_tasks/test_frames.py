@@ -19,10 +19,10 @@ def test_nine_frames_lead_from_an_attempt_to_a_task(project, outbox_settings):
     consume()
     result.refresh()
     names = result.return_value
-    assert names[names.index("attempt") :] == [
-        "attempt",
-        "process_once",
-        "run_task",
+    assert names[names.index("_deliver") + 1 :] == [
+        "run",  # Attempt.run()
+        "process",
+        "apply",
         "apply_once",
         "guarded",
         "run",

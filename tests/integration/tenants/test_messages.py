@@ -14,7 +14,7 @@ from django_outbox import Cancellation, Unique, cancel, enqueue
 from django_outbox.brokers.celery.format import to_celery
 from django_outbox.brokers.kafka.records import from_kafka, headers_of, to_kafka
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.attempt import attempt, deliver
+from django_outbox.consumers.attempt import deliver, new_attempt
 from django_outbox.consumers.batches import process_batch
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.crashes import AttemptRecord
@@ -87,7 +87,7 @@ def test_an_unknown_tenant_fails_and_runs_nowhere(name):
     with tenant("acme"):
         with pytest.raises(UnknownTenant):
             process_once("ledger", of(name))
-        result = attempt(consumer_named("ledger"), of(name))
+        result = new_attempt(consumer_named("ledger"), of(name)).run()
     assert result.failure is Failure.RAISED
     assert "UnknownTenant" in result.reason
     assert calls == []

@@ -1,0 +1,268 @@
+"""The attempts of consumer tasks, which translate between Celery's habits and our results.
+
+The project's own ``__call__`` surrounds the whole attempt, including its commit, so it can take a lock
+or close connections as it does for other tasks. The transaction begins when it calls ``run``.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
+from datetime import timedelta
+from functools import cache, cached_property, partial, wraps
+from typing import Any, Final
+
+from celery import states
+from celery.app.task import Context
+from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, WorkerLostError
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.hooks import exception_info
+from django_outbox.consumers.attempt import Attempt, report_failure
+from django_outbox.consumers.inbox import failure_of, inbox_alias
+from django_outbox.consumers.options import MAX_ATTEMPTS
+from django_outbox.consumers.policy import (
+    Ack,
+    Disposition,
+    Failed,
+    Failure,
+    GiveUp,
+    Processed,
+    Result,
+    RetryLater,
+)
+from django_outbox.exceptions import PostponeMessage, RejectMessage, TimeLimitExceeded
+from django_outbox.logs import Traceback, class_name
+from django_outbox.logs.safety import get_logger
+from django_outbox.messages import Message
+from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
+
+logger = get_logger("django_outbox.consumers.celery")
+
+#: How long a delivery waits after ``Reject(requeue=True)``.
+_REQUEUE_DELAY: Final = timedelta(seconds=1)
+
+
+class _SoftTimeLimit(SoftTimeLimitExceeded, TimeLimitExceeded):
+    """Lets ``retry_on`` and ``fail_on`` match a soft time limit by either class. It is never raised."""
+
+
+class CeleryAttempt(Attempt):
+    """An attempt within a call of the task that Celery or a test has made.
+
+    ``call`` is the ``__call__`` method through which the attempt reaches the task's ``run``.
+    """
+
+    sends_retries = True
+    """Whether ``self.retry()`` sends a new message to the broker."""
+
+    def __init__(self, task: Any, call: Callable[[Message], object], *args: Any) -> None:
+        super().__init__(*args)
+        self._task, self._call = task, call
+        self.is_in_handler = False
+        self.is_out_of_retries = False
+        """Whether ``self.retry()`` has raised the handler's error, because no retries are left."""
+        self._outcome: Processed | BaseException = Processed.HANDLED
+
+    def apply(self, message: Message) -> Processed:
+        """Call the task. If its class never calls ``run``, the message counts as handled."""
+        __traceback_hide__ = True
+        self._identified = message
+        _intercept_run(self._task)
+        with self._in_request():
+            self._call(message)
+        # The class may have caught the error, but the handler's changes were rolled back.
+        if isinstance(self._outcome, BaseException):
+            raise self._outcome
+        return self._outcome
+
+    def handle(self, _message: object = None, /, *args: Any, **kwargs: Any) -> str:
+        """Run the handler in its transaction, in place of ``run``, with any arguments that the class added."""
+        __traceback_hide__ = True
+        consumer = self.consumer
+        if args or kwargs:
+            self.consumer = replace(
+                consumer, handler=lambda message: consumer.handler(message, *args, **kwargs)
+            )
+        self.is_in_handler = True
+        try:
+            self._outcome = processed = super().apply(self._identified)
+        except BaseException as error:
+            self._outcome = error
+            raise
+        finally:
+            self.consumer, self.is_in_handler = consumer, False
+        return processed.name.lower()
+
+    def fail(self, error: BaseException) -> Failed:
+        """Classify and report the exception that has ended the attempt."""
+        failed = failure_of(error, inbox_alias(self.consumer))
+        if failed.exception is SoftTimeLimitExceeded:
+            failed = replace(failed, exception=_SoftTimeLimit)
+        if self.is_out_of_retries:
+            reason = f"{failed.reason}, no retries are left"
+            failed = replace(
+                failed, failure=Failure.REJECTED, reason=reason, specific_cause=failed.cause
+            )
+        report_failure(self.consumer, self.message, error, failed)
+        return failed
+
+    @contextmanager
+    def _in_request(self) -> Iterator[None]:
+        """Make this attempt known to ``self.request`` during the block."""
+        task = self._task
+        if is_direct := task.request.called_directly:  # All threads share that request.
+            task.push_request()
+        request = task.request
+        request.outbox_attempt = self
+        try:
+            yield
+        finally:
+            request.outbox_attempt = None
+            if is_direct:
+                task.pop_request()
+
+
+def _intercept_run(task: Any) -> None:
+    """Make ``task.run`` begin the transaction of the attempt that the request names, if there is one.
+
+    A base class cannot do that, because many ``__call__`` methods call ``run`` and not ``super()``.
+    """
+    original = task.run
+    if getattr(original, "is_intercepted", None) is True:
+        return
+
+    @wraps(original)
+    def run(*args: Any, **kwargs: Any) -> Any:
+        __traceback_hide__ = True
+        attempt = getattr(task.request, "outbox_attempt", None)
+        if attempt is None or attempt.is_in_handler:
+            return original(*args, **kwargs)
+        return attempt.handle(*args, **kwargs)
+
+    vars(run)["is_intercepted"] = True
+    task.run = run
+
+
+class EventAttempt(CeleryAttempt):
+    """An attempt for an event that no Celery message carries, such as a delivery.
+
+    It does for the one event what Celery does for a call: it provides ``self.request``, and calls the
+    task's ``__call__`` and its hooks.
+    """
+
+    sends_retries = False
+
+    def __init__(self, task: Any, *args: Any) -> None:
+        super().__init__(task, partial(_own_call(type(task)), task), *args)
+        self._error: BaseException | None = None
+        self._is_retried = self._is_ignored = False
+
+    def apply(self, message: Message) -> Processed:
+        """Call the task. As in Celery, ``Ignore`` ends the message without a failure."""
+        __traceback_hide__ = True
+        try:
+            with compat.as_current(self._task, self._request):
+                request = self._request
+                self._task.before_start(request.id, request.args, request.kwargs)
+                return super().apply(message)
+        except Ignore:
+            self._is_ignored = True
+            return Processed.HANDLED
+
+    def fail(self, error: BaseException) -> Failed:
+        """Classify and report the exception, including Celery's ``Retry`` and ``Reject``."""
+        self._error = error
+        if isinstance(error, Reject):
+            reason, requeue = error.args
+            text = class_name(reason) if isinstance(reason, BaseException) else str(reason)
+            error = PostponeMessage(_REQUEUE_DELAY, text) if requeue else RejectMessage(text)
+        if not isinstance(error, Retry):
+            return super().fail(error)
+        retry: Any = error
+        self._is_retried = True
+        self._error = retry.exc if isinstance(retry.exc, BaseException) else retry
+        seconds = retry.when if isinstance(retry.when, int | float) else 0
+        return replace(super().fail(self._error), delay=timedelta(seconds=seconds))
+
+    def decide(self, result: Result) -> Disposition:
+        """Return the disposition. If ``self.retry()`` has allowed a retry, no other option overrules it."""
+        if self._is_retried and isinstance(result, Failed) and self.number < MAX_ATTEMPTS:
+            delay = result.delay or timedelta(0)
+            return RetryLater(delay, result.reason, result.cause.value, result.details)
+        return super().decide(result)
+
+    def conclude(self, result: Result) -> Disposition:
+        """Return the disposition, after calling the task's hooks for it."""
+        disposition = super().conclude(result)
+        if not self._is_ignored and _has_hooks(self._task):
+            with (
+                suppress(UnknownTenant),
+                in_tenant_of(self.message),
+                compat.as_current(self._task, self._request),
+            ):
+                self._call_hooks(disposition)
+        return disposition
+
+    def _call_hooks(self, disposition: Disposition) -> None:
+        call = self._request.id, self._request.args, self._request.kwargs
+        if isinstance(disposition, Ack):
+            outcome = disposition.processed.name.lower()
+            self._call_hook("on_success", outcome, *call)
+            self._call_hook("after_return", states.SUCCESS, outcome, *call, None)
+            return
+        error = self._error or WorkerLostError(disposition.reason)
+        info = exception_info(error)
+        if isinstance(disposition, GiveUp):
+            self._call_hook("on_failure", error, *call, info)
+            self._call_hook("after_return", states.FAILURE, error, *call, info)
+        else:
+            self._call_hook("on_retry", error, *call, info)
+
+    def _call_hook(self, name: str, *args: object) -> None:
+        try:
+            getattr(self._task, name)(*args)
+        except Exception as error:
+            logger.error(
+                "%s: the hook %s raised %s for message %s. It is not called again.\n%s",
+                self.consumer.name,
+                name,
+                class_name(error),
+                self.message.id,
+                Traceback(error),
+                extra={"event": "task_hook_failed", "consumer": self.consumer.name},
+            )
+
+    @cached_property
+    def _request(self) -> Any:
+        app, message = self._task.app, unscoped(self.message)
+        wake_up = getattr(app.current_worker_task, "request", None)
+        return Context(
+            id=str(message.id),
+            task=self._task.name,
+            args=(message,),
+            kwargs={},
+            retries=self.number - 1,
+            headers=dict(message.headers),
+            hostname=getattr(wake_up, "hostname", None),
+            delivery_info=getattr(wake_up, "delivery_info", None),
+            called_directly=False,
+            is_eager=wake_up is None,
+        )
+
+
+def _own_call(task_class: Any) -> Any:
+    """Return the class's ``__call__``, without a wrapper that a tool such as Sentry has put around it.
+
+    Such a tool would report the handler's exception with its text, which may contain personal data.
+    """
+    wrapped = getattr(task_class.__call__, "__wrapped__", None)
+    is_inherited = wrapped and any(vars(it).get("__call__") is wrapped for it in task_class.__mro__)
+    return wrapped if is_inherited else task_class.__call__
+
+
+@cache
+def _has_hooks(task: Any) -> bool:
+    names = ("on_success", "on_retry", "on_failure", "after_return")
+    return any(compat.is_overridden(type(task), name) for name in names)
