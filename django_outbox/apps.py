@@ -13,11 +13,18 @@ from django.db.models.signals import post_migrate
 from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
 
-from django_outbox.conf import DISCOVERED, derive_routes, excluded_modules, task_backends
+from django_outbox.conf import (
+    DISCOVERED,
+    celery_app_path,
+    derive_routes,
+    excluded_modules,
+    task_backends,
+)
 from django_outbox.logs import safety as log_safety
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import Route
 from django_outbox.migrating.receiver import install as install_migration_rules
+from django_outbox.signals import message_enqueued
 from django_outbox.startup.lazy import on_use
 from django_outbox.startup.parts import MAIL_SETTINGS, outbox_mailers
 
@@ -52,9 +59,11 @@ class OutboxConfig(AppConfig):
             from django_outbox.relay.on_commit import publish_on_commit
 
             publish_on_commit()
+        _wake_on_commit()
         _autodiscover()
         _register_task_consumer()
         setting_changed.connect(_follow_tasks_setting)
+        setting_changed.connect(_wake_on_commit)
 
 
 def _mail_routes() -> dict[Route, PublisherConfig]:
@@ -63,6 +72,13 @@ def _mail_routes() -> dict[Route, PublisherConfig]:
     from django_outbox.mail.mailers import mail_routes
 
     return mail_routes()
+
+
+def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:
+    """Make commits wake Celery's workers if the settings name a Celery app. Other projects pay nothing."""
+    if setting == "OUTBOX":
+        receiver = on_use("wakeups.on_commit.wake_on_commit")
+        (message_enqueued.connect if celery_app_path() else message_enqueued.disconnect)(receiver)
 
 
 def _register_task_consumer() -> bool:

@@ -40,6 +40,7 @@ from django_outbox.messages.routing import (
 )
 
 LOCAL_PUBLISHER = "django_outbox.publishers.local.LocalPublisher"
+DATABASE_PUBLISHER = "django_outbox.publishers.database.DatabasePublisher"
 
 T = TypeVar("T")
 Problem: TypeAlias = tuple[str, str]
@@ -191,6 +192,14 @@ def excluded_modules() -> tuple[str, ...]:
     raw = getattr(django_settings, "OUTBOX", {})
     reader = SettingsReader(raw if isinstance(raw, Mapping) else {}, "OUTBOX")
     return reader.read("AUTODISCOVER_EXCLUDE", _discovered_modules, ())
+
+
+def celery_app_path() -> str:
+    """Return ``OUTBOX["CELERY"]["APP"]`` or an empty string, even if other settings are invalid."""
+    raw = getattr(django_settings, "OUTBOX", {})
+    celery = raw.get("CELERY") if isinstance(raw, Mapping) else None
+    path = celery.get("APP") if isinstance(celery, Mapping) else None
+    return path if isinstance(path, str) else ""
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
@@ -508,6 +517,9 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
     plain = reader.given(**_PLAIN)
     added = _added | {route: each for derive in _derived for route, each in derive().items()}
     retry = _retry(reader, defaults.retry)
+    celery = _celery(reader.section("CELERY", '{"APP": "shop.celery:app"}'))
+    if celery.app:
+        defaults = replace(defaults, publishers={"default": PublisherConfig(DATABASE_PUBLISHER)})
     parsed = OutboxSettings(
         **plain,
         source=reader.read("SOURCE", _source, "") or _default_source(),
@@ -520,7 +532,7 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
         retention=_retention(reader.section("RETENTION", '{"published": timedelta(days=7)}')),
         archive=reader.read("ARCHIVE", _archive, None),
         consumers=_consumers(reader.section("CONSUMERS", '{"MAX_ATTEMPTS": 10}')),
-        celery=_celery(reader.section("CELERY", '{"EXCLUDE": ["reports.*"]}')),
+        celery=celery,
         mail=_mail(reader, retry),
     )
     reader.find_unknown()
@@ -660,9 +672,19 @@ def _consumers(reader: SettingsReader) -> ConsumerSettings:
     return ConsumerSettings(retry=retry, **given)
 
 
+def _app_path(value: Any) -> str:
+    if not isinstance(value, str) or not value:
+        raise WrongValue(
+            "must be the import path of a Celery app.", 'For example "shop.celery:app".'
+        )
+    return value
+
+
 def _celery(reader: SettingsReader) -> CelerySettings:
     outside = _one_of(("send", "enqueue", "error"))
-    given = reader.given(OUTSIDE_TRANSACTION=outside, EXCLUDE=pattern_list, SEAL=flag)
+    given = reader.given(
+        OUTSIDE_TRANSACTION=outside, EXCLUDE=pattern_list, SEAL=flag, APP=_app_path
+    )
     reader.find_unknown()
     return CelerySettings(**given)
 

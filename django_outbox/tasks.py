@@ -1,8 +1,8 @@
-"""Celery tasks that publish due messages and prune old rows, for use with Celery beat.
+"""The Celery tasks that publish due messages, run consumers and prune old rows.
 
-It is safe to start a task while the previous one is still running. Leases keep two relays from
-claiming the same message, and a second prune task exits immediately. See docs/howto/relay-from-beat.md
-for a schedule.
+``add_periodic_tasks()`` makes beat call ``relay`` and ``prune``. It is safe to start a task while the
+previous one is still running. Leases keep two relays from claiming the same message, and a second
+prune task exits immediately.
 
 Other task queues, such as procrastinate, Huey and Dramatiq, import the ``tasks`` module of every
 installed app. This module therefore has to load without Celery, in which case it defines plain
@@ -12,6 +12,7 @@ functions. A project's ``celery.py`` may import it before Django is set up.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import nullcontext
 from dataclasses import asdict
 from time import time
 from typing import TYPE_CHECKING, Any
@@ -26,12 +27,12 @@ def _plain_function(**options: Any) -> Callable[[Any], Any]:
 
 
 try:
-    from celery import shared_task
+    from celery import Task, shared_task
 except ModuleNotFoundError as error:
     if error.name != "celery":
         raise
     if not TYPE_CHECKING:
-        shared_task = _plain_function
+        Task, shared_task = object, _plain_function
 else:
     import django_outbox.brokers.celery.queues  # noqa: F401 - keeps expired calls out of the dead letters
 
@@ -40,22 +41,48 @@ else:
 def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     """Publish the messages that are due, including queued mail.
 
-    If you can, run ``manage.py outbox_relay`` as a separate process instead, because it publishes
-    messages sooner.
+    With ``OUTBOX["CELERY"]["APP"]``, publish for a moment, and wake the workers for all other due work.
 
     :param max_seconds: The longest time to keep claiming messages. After that, the task only waits
         for the messages that it is already publishing. It ends earlier if it has nothing left that
         it can send.
     :returns: The relay's counts for this run, as a dictionary.
     """
+    from django_outbox.conf import celery_app_path
     from django_outbox.history.recorder import recording
     from django_outbox.operations.monitoring.measuring import measure
     from django_outbox.relay.threads import RelayWithMail
 
     global _measured_in
     earlier, _measured_in = _measured_in, int(time() // 60)
-    with recording(measure=measure, at_once=earlier != _measured_in):
+    measuring = recording(measure=measure, at_once=earlier != _measured_in)
+    if celery_app_path():
+        from django_outbox.wakeups.running import tick
+
+        with measuring if earlier != _measured_in else nullcontext():
+            return asdict(tick(max_seconds))
+    with measuring:
         return asdict(RelayWithMail(is_task=True).drain(max_seconds))
+
+
+#: The project's task class and its defaults for tasks are meant for its own tasks.
+_WAKE_UP_OPTIONS: dict[str, Any] = {
+    "bind": True,
+    "base": Task,
+    "Strategy": "django_outbox.brokers.celery.rate_limits:wake_up_strategy",
+    "rate_limit": 0,
+    "acks_late": False,
+    "ignore_result": True,
+    "store_errors_even_if_ignored": False,
+}
+
+
+@shared_task(name="django_outbox.tasks.wake_up", **_WAKE_UP_OPTIONS)
+def wake_up(self: Any, **wake_up: Any) -> None:
+    """Work for a moment on the job that the wake-up names, such as the deliveries of one consumer."""
+    from django_outbox.wakeups.running import receive
+
+    receive(self, wake_up)
 
 
 @shared_task(name="django_outbox.tasks.prune", ignore_result=True)
@@ -65,6 +92,11 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     :param max_seconds: How long to keep deleting. The next run deletes any remaining rows.
     :returns: A report of what was deleted, as a dictionary.
     """
+    from django_outbox.conf import celery_app_path
     from django_outbox.operations.prune import prune as prune_now
 
+    if celery_app_path():
+        from django_outbox.wakeups.running import prune_outboxes
+
+        return prune_outboxes(max_seconds)
     return asdict(prune_now(max_seconds=max_seconds))

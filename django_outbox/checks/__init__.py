@@ -14,7 +14,7 @@ from typing import Any, Final
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.conf import settings_problems
+from django_outbox.conf import celery_app_path, settings_problems
 from django_outbox.startup import parts
 from django_outbox.startup.lazy import on_use
 
@@ -43,6 +43,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.dead_letters.check_table",
     "checks.dead_letters.check_own_transports",
     "brokers.celery.checks.check_calls",
+    "brokers.celery.setup_checks.check_set_up",
     "brokers.celery.checks.check_queues",
     "brokers.celery.checks.check_published_queues",
     "checks.django_tasks.check_task_routes",
@@ -79,6 +80,7 @@ _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.celery.checks": parts.uses_celery,
+    "brokers.celery.setup_checks": celery_app_path,
     "checks.mail": parts.outbox_mailers,
     "checks.schedules": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,

@@ -28,6 +28,8 @@ _IDLE_GAP: Final = 0.25
 _ERROR_LENGTH: Final = 200
 #: The transport of a webhook sender. Its report names neither a queue nor a consumer.
 SENDER: Final = "outgoing-webhooks"
+#: The transport of the report with which a Celery worker says that it reads the relay task's queue.
+RELAY_READER: Final = "relay-task"
 #: A message counts as waiting for this many seconds after its next attempt was due. If it has not
 #: come back by then, another worker has probably handled it.
 REDELIVERY_GRACE: Final = 30.0
@@ -114,6 +116,8 @@ class Report:
     """The seconds for which the worker has been handling messages without becoming idle."""
     wait: float | None = None
     """The seconds that recent messages waited before their first attempt, or None if unknown."""
+    celery_queue: str = ""
+    """The queue from which a Celery worker gets the wake-ups. It is busy if all its processes are."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

@@ -15,10 +15,13 @@ from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
 from functools import partial
+from importlib.util import find_spec
 from typing import Any, TypeAlias, TypeVar, overload
 
+from django.apps import apps
 from django.db import connections
 
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.options import AttemptOptions, Exceptions
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.event_types.adapters import instance_reader
@@ -27,6 +30,7 @@ from django_outbox.event_types.registry import event_types_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, UnknownConsumer
 from django_outbox.messages import Message, TypedMessage
 from django_outbox.messages.routing import pattern_regex, subscribes
+from django_outbox.startup.lazy import on_use
 
 #: A function that takes a Message, or a list of them for a batch consumer. Its return value is
 #: ignored.
@@ -115,6 +119,8 @@ class Consumer:
     """
     attempt_class: Callable[..., Any] | None = field(default=None, repr=False)
     """The subclass of ``Attempt`` that runs a Django task or a Celery task, or None for a function."""
+    is_celery_task: bool = False
+    """Whether this stands for a Celery task, which ``outbox_consume`` runs only if it is named."""
     _options: AttemptOptions = field(init=False, repr=False)
     event_classes: tuple[type[Any], ...] = ()
     """The event classes that the consumer subscribes to, or nothing if it subscribes to topics.
@@ -161,6 +167,16 @@ class Consumer:
 
 
 _registered: dict[str, list[Consumer]] = {}
+
+
+def _declared() -> dict[str, list[Consumer]]:
+    """Return the consumers by name, including the Celery tasks that get deliveries."""
+    if not (apps.ready and celery_app_path() and find_spec("celery")):
+        return _registered
+    found = dict(_registered)
+    for each in on_use("brokers.celery.discovery.task_consumers")():
+        found[each.name] = [*found.get(each.name, ()), each]
+    return found
 
 
 @overload
@@ -346,15 +362,15 @@ def consumer_named(name: str) -> Consumer:
     Raise ``UnknownConsumer`` if there is none, and ``ImproperlyConfiguredOutbox`` if there are
     several.
     """
-    found = _registered.get(name)
+    found = _declared().get(name)
     if not found:
-        raise UnknownConsumer(name, sorted(_registered))
+        raise UnknownConsumer(name, sorted(_declared()))
     return _the_only(found)
 
 
 def is_registered(name: str) -> bool:
     """Return whether a consumer with this name has been declared."""
-    return name in _registered
+    return name in _registered or name in _declared()
 
 
 def all_consumers() -> list[Consumer]:
@@ -362,7 +378,7 @@ def all_consumers() -> list[Consumer]:
 
     Raise ``ImproperlyConfiguredOutbox`` if two consumers have the same name.
     """
-    return [_the_only(_registered[name]) for name in sorted(_registered)]
+    return [_the_only(found) for _, found in sorted(_declared().items())]
 
 
 def registry_problems() -> list[tuple[str, str]]:
@@ -372,7 +388,7 @@ def registry_problems() -> list[tuple[str, str]]:
         " so each would skip the messages that the other has processed."
     )
     missing = f"Known aliases: {', '.join(connections)}."
-    declared = [_registered[name] for name in sorted(_registered)]
+    declared = [found for _, found in sorted(_declared().items())]
     return [(_taken_twice(found), shared) for found in declared if len(found) > 1] + [
         (
             f"The consumer {each.name!r} writes to the database {each.database!r}, which is not in DATABASES.",

@@ -8,13 +8,13 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Any
 
 from django.db import connections, router
 from django.db.models import QuerySet
 from django.utils.module_loading import import_string
 
-from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.conf import DATABASE_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
@@ -22,8 +22,6 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import covers, may_subscribe, overlap
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
-
-DATABASE_PUBLISHER: Final = "django_outbox.publishers.database.DatabasePublisher"
 
 
 def database_publishers() -> list[str]:

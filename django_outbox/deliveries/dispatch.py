@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -89,6 +89,8 @@ class Claim:
     began: float
     """The monotonic time just before the claim."""
     lane: Lane
+    is_full: bool = False
+    """Whether the claim has taken as many deliveries as it wanted, so that more may be due."""
 
 
 class Claimer:
@@ -119,6 +121,11 @@ class Claimer:
         self._name = f"{socket.gethostname()}:{os.getpid()}"
         self.is_draining = False
         """Whether the workers will stop as soon as no delivery is due, instead of waiting for more.
+        """
+        self.on_surplus: Callable[[], object] = lambda: None
+        """Called after a full claim or a release, when other processes may find due deliveries.
+
+        The thread that extends leases calls it too.
         """
         self.starts_batches = True
         """Whether the claim of a batch may also mark its deliveries as started.
@@ -387,6 +394,7 @@ class Claimer:
         self._served[lane.destination_id, lane.queue] = began
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += SLICE / 100
+        is_full = len(claimed) >= rows
         heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
         # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
         if heads and len(claimed) < rows and lane.name != TASK_CONSUMER:
@@ -397,4 +405,4 @@ class Claimer:
         # Deliveries that were running during a crash may cause another one, so they are handled
         # last. The one with the most failures is the last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
-        return Claim(consumer, claimed, began, lane)
+        return Claim(consumer, claimed, began, lane, is_full)

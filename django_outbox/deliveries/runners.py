@@ -34,13 +34,16 @@ class Runner(Protocol):
 #: there is nothing to run.
 RunnerFactory: TypeAlias = Callable[[str], Runner | None]
 _factories: dict[str, RunnerFactory] = {}
+#: For each runner, a function that says whether the settings give it anything to do, and one that
+#: says whether work is due in the database with the given alias.
+_conditions: dict[str, tuple[Callable[[], object], Callable[[str], bool]]] = {}
 
 
 def register_runner(name: str, factory: RunnerFactory) -> None:
     """Add a loop that runs next to the relay, such as the one that sends webhooks.
 
     It is run by ``outbox_consume --relay``, and after a commit if ``OUTBOX["PUBLISH_ON_COMMIT"]``
-    is on.
+    is on. With ``OUTBOX["CELERY"]["APP"]``, Celery's workers call its ``run_due()`` every 30 seconds.
 
     :param name: Identifies the runner. A second call with the same name replaces the first.
     :param factory: Takes the alias of the outbox's database. It returns a ``Runner``, or None if
@@ -48,6 +51,26 @@ def register_runner(name: str, factory: RunnerFactory) -> None:
         tenant active.
     """
     _factories[name] = factory
+
+
+def describe_runner(
+    name: str, is_needed: Callable[[], object], is_due: Callable[[str], bool]
+) -> None:
+    """Say when Celery's workers must be woken for a runner. The functions are as in ``_conditions``."""
+    _conditions[name] = is_needed, is_due
+
+
+def needed_runners() -> dict[str, Callable[[str], bool]]:
+    """Return the names of the runners that may have work, each with a function that says if any is due."""
+    conditions = {
+        name: _conditions.get(name, (lambda: True, lambda _: False)) for name in _factories
+    }
+    return {name: is_due for name, (is_needed, is_due) in conditions.items() if is_needed()}
+
+
+def runner_named(name: str, alias: str) -> Runner | None:
+    """Return a new ``Runner`` of this name for the database, or None if there is none."""
+    return _factories[name](alias) if name in _factories else None
 
 
 def registered_runners(alias: str) -> list[Runner]:

@@ -95,7 +95,8 @@ class HeldDelivery:
     def holding(self) -> Iterator[None]:
         """Lock the delivery during the block, or raise ``LeaseLost`` if it was taken over."""
         with self.store.database.transaction():
-            if not self.store.held([self.delivery], lock=True):
+            is_finished = self.state is _State.DONE  # By this attempt, so nobody else can have it.
+            if not is_finished and not self.store.held([self.delivery], lock=True):
                 raise LeaseLost
             yield
 
@@ -212,6 +213,9 @@ class DatabaseSource(Source):
             self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
         self._has_worked = True
         self._start_keeper()
+        if claim.is_full:
+            with suppress(DatabaseError):  # The handler's own statements report the outage.
+                self._claimer.on_surplus()
         for each in held:
             if each.delivery.is_stopped:
                 self._end_stopped(each)
@@ -492,14 +496,15 @@ class DatabaseSource(Source):
                 each.state = _State.LOST
                 self._gate.give_up([each.delivery])
 
-    def _release_lost(self) -> None:
+    def _release_lost(self) -> bool:
         """End the leases of the deliveries that this worker has given up, so that others can claim
-        them.
+        them. Return whether there were any.
 
         If a delivery is locked or a database error occurs, the next call tries again.
         """
-        if self._gate.release():
+        if has_released := self._gate.release():
             self._claimer.ring()
+        return has_released
 
     def _start_keeper(self) -> None:
         # Another thread could not see the rows of an open transaction, such as that of a test.
@@ -536,7 +541,8 @@ class DatabaseSource(Source):
                 self._extended = max(self._extended, now)
         if is_due and call and is_overdue:
             self._watch_overdue(call)
-        self._release_lost()
+        if self._release_lost():
+            self._claimer.on_surplus()
         if call and now > max(call.began, self._watched) + _STOP_INTERVAL:
             self._watched = now
             self._watch_for_stop(call)

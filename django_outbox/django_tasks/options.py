@@ -33,6 +33,8 @@ _START_NAMES: Final = ("lock", "expires")
 _NAMES: Final = ("max_attempts", "retry", "timeout", "retry_on", "fail_on", *_START_NAMES)
 _START_ATTRIBUTE: Final = "django_outbox_start_options"
 _NONE: Final = AttemptOptions()
+#: The time limits of the tasks that have been imported.
+_timeouts: set[timedelta] = set()
 _EXAMPLE: Final = 'For example: {"shop.tasks.charge": {"max_attempts": 3, "timeout": 30}}.'
 
 
@@ -75,6 +77,9 @@ def task_options(
         start = _read_start({"lock": lock, "expires": expires})
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@task_options: {error}") from None
+
+    if options.timeout:
+        _timeouts.add(options.timeout)
 
     def decorate(function: T) -> T:
         marks = marks_of(function)
@@ -189,6 +194,12 @@ def options_of_message(message: Message) -> AttemptOptions:
         return _overridden(AttemptOptions.read(payload.get("max_attempts")), path, backend)
     except Exception:  # The message is malformed, which its attempt reports.
         return _NONE
+
+
+def longest_timeout() -> float:
+    """Return the longest time limit that the settings or an imported module give a task, or 0."""
+    timeouts = {*_timeouts, *(options.timeout for options, _ in _configured().values())}
+    return max((each.total_seconds() for each in timeouts if each), default=0.0)
 
 
 def _overridden(declared: AttemptOptions, path: str, backend: str) -> AttemptOptions:

@@ -224,6 +224,16 @@ def recording(
         _current.set(None)
 
 
+@contextmanager
+def recording_in(recorder: Recorder) -> Iterator[None]:
+    """Record the attempts of this block in a recorder that the caller keeps and writes."""
+    token = _current.set(recorder)
+    try:
+        yield
+    finally:
+        _current.reset(token)
+
+
 def count_attempts(series: Series, *, handled: int, failed: int) -> None:
     """Count attempts in one series, if this code runs inside ``recording()``."""
     if (handled or failed) and (recorder := _current.get()):

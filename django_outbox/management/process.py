@@ -11,7 +11,7 @@ from typing import Any, Final
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from django_outbox.conf import task_backends
+from django_outbox.conf import celery_app_path, task_backends
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -101,6 +101,11 @@ def add_prune_argument(parser: ArgumentParser) -> None:
 def pruners(options: Mapping[str, Any]) -> list[Runner]:
     """Return a list with the runner that prunes if ``--prune`` was given, or else an empty list."""
     return [Pruner(options["database"])] if options["prune"] else []
+
+
+def celery_wakers(alias: str) -> list[Runner]:
+    """Return a list with the runner that wakes Celery's workers, or an empty list if none is needed."""
+    return on_use("wakeups.waking.consumer_wakers")(alias) if celery_app_path() else []
 
 
 def recording_history(alias: str | None) -> AbstractContextManager[None]:

@@ -89,7 +89,7 @@ class ConsumerSettings:
 
 @dataclass(frozen=True, slots=True)
 class CelerySettings:
-    """The ``OUTBOX["CELERY"]`` setting: which task calls use the outbox, and how they are stored."""
+    """The ``OUTBOX["CELERY"]`` setting: whose workers are woken, and which task calls use the outbox."""
 
     outside_transaction: Literal["send", "enqueue", "error"] = "send"
     """What to do when a Celery task is called outside a transaction.
@@ -101,6 +101,8 @@ class CelerySettings:
     """Name patterns of the tasks that Celery sends directly, without the outbox."""
     seal: bool = False
     """Whether task arguments are encrypted while they are stored in the outbox table."""
+    app: str = ""
+    """The import path of the Celery app whose workers run the relay and the consumers, if any."""
 
 
 @dataclass(frozen=True, slots=True)

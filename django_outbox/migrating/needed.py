@@ -96,6 +96,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.storedfailure",
         "django_outbox.storedresponse",
         "django_outbox.taskrun",
+        "django_outbox.wakeupcount",
         "django_outbox_encryption.exportedkey",
         "django_outbox_encryption.keyfingerprint",
         "django_outbox_encryption.keymove",

@@ -54,6 +54,7 @@ from django_outbox.models.processes import (
     HistoryInterval,
     RelayProcess,
     RelayProcessQuerySet,
+    WakeUpCount,
 )
 from django_outbox.models.schedules import Schedule, ScheduleTiming
 
@@ -103,4 +104,5 @@ __all__ = [
     "StoredResponseQuerySet",
     "TaskRun",
     "TaskRunQuerySet",
+    "WakeUpCount",
 ]

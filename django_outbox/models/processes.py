@@ -12,7 +12,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.columns import UnicodeTextField
+from django_outbox.databases.columns import ExactCharField, UnicodeTextField
 from django_outbox.models.features import DATABASE_FEATURES
 
 #: A relay counts as gone after this long without a heartbeat. This is six heartbeat intervals.
@@ -143,6 +143,24 @@ class ConsumerProcess(models.Model):
 
     def __str__(self) -> str:
         return self.name
+
+
+class WakeUpCount(models.Model):
+    """How many wake-ups of one job were sent to Celery, and have arrived. See wakeups/counting.py."""
+
+    job = ExactCharField(max_length=255, primary_key=True)
+    sent = models.BigIntegerField(default=0)
+    arrived = models.BigIntegerField(default=0)
+    sent_at = models.DateTimeField(db_default=DatabaseNow())
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("wake-up count")
+        verbose_name_plural = _("wake-up counts")
+        default_permissions = ()
+
+    def __str__(self) -> str:
+        return self.job
 
 
 class HistoryInterval(models.Model):

@@ -162,6 +162,25 @@ class TaskHeartbeat(Heartbeat):
         self._reported = counts
 
 
+class WakeUpHeartbeat(TaskHeartbeat):
+    """Adds the counts of the runs that commits have woken to the row of the relay task.
+
+    It leaves the row's time alone, so that busy producers do not hide that beat has stopped.
+    """
+
+    def beat(self, totals: Totals, outages: Mapping[str, Outage], *, stopped: bool = False) -> None:
+        """Write the counters if a heartbeat is due, but not at the end of each run."""
+        super().beat(totals, outages)
+
+    def _write(self, row: dict[str, Any]) -> None:
+        sums = {name: F(name) + (row[name] - known) for name, known in self._reported.items()}
+        RelayProcess.objects.using(self._database.alias).filter(name=self._name).update(**sums)
+        self._reported = {name: row[name] for name in self._reported}
+
+    def beat_in_background(self) -> None:
+        """Do nothing, because only beat's runs keep the row alive."""
+
+
 @dataclass(frozen=True, slots=True)
 class Condition:
     """Whether a relay can reach its database and its brokers, and whether it is stopping.

@@ -105,6 +105,7 @@ class Relay:
         label: str = "",
         runs_schedules: bool = True,
         is_task: bool = False,
+        task_heartbeat: type[TaskHeartbeat] | None = None,
     ) -> None:
         """Create a relay and its publishers.
 
@@ -118,6 +119,7 @@ class Relay:
         :param label: Added to the relay's name, which tells the relays of one process apart.
         :param runs_schedules: Whether ``run()`` and ``drain()`` enqueue recurring tasks and events.
         :param is_task: Whether this is one run of the relay task, which Celery beat repeats.
+        :param task_heartbeat: The class that reports the relay if it runs in a Celery task.
         :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
             than the lease allows.
         """
@@ -144,8 +146,8 @@ class Relay:
         )
         self._expects_deliveries = uses_deliveries(self.settings)
         self._heartbeat = (
-            TaskHeartbeat(self.database, label, topics)
-            if is_task
+            (task_heartbeat or TaskHeartbeat)(self.database, label, topics)
+            if is_task or task_heartbeat
             else Heartbeat(self.database, self._name, topics, probes)
         )
         self._watcher = watcher
@@ -206,6 +208,10 @@ class Relay:
         :returns: The number of messages for each outcome.
         :raises DatabaseError: If a database query fails.
         """
+        return self.publish_due(max_seconds, stop)
+
+    def publish_due(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
+        """Do what ``drain()`` does, in a process that already summarises repeated log records."""
         before = replace(self.totals)
         if self._scheduler is not None:
             self._scheduler.run_due(stop)

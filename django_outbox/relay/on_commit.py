@@ -37,7 +37,7 @@ def _on_enqueued(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         alias = first._state.db or ""
         # robust=True, because the transaction has committed even if publishing its events fails.
         ids = (first.pk, messages[-1].pk)
-        on_commit(partial(_publish, alias, ids), using=alias, robust=True)
+        on_commit(partial(publish_committed, alias, ids), using=alias, robust=True)
 
 
 class _Thread(threading.local):
@@ -47,7 +47,7 @@ class _Thread(threading.local):
 _thread = _Thread()
 
 
-def _publish(alias: str, ids: tuple[int, int]) -> None:
+def publish_committed(alias: str, ids: tuple[int, int]) -> None:
     """Publish all due messages and run their consumers in this thread, after a commit.
 
     ``ids`` contains the first and last row id of the new messages. Nothing is published if each of

@@ -27,6 +27,31 @@ def without_mail(settings: OutboxSettings) -> OutboxSettings:
     return replace(settings, routes=settings.routes.of_kind(*others))
 
 
+def mail_relays(
+    database: Database,
+    settings: OutboxSettings,
+    topics: TopicSelection = EVERY_TOPIC,
+    *,
+    is_task: bool = False,
+) -> list[Relay]:
+    """Return a relay for each mailer among ``topics``."""
+    routes = settings.routes.of_kind(Kind.MAIL)
+    # With one mail in a batch, a crash sends at most one mail twice.
+    for_mail = replace(settings, batch_size=1, retry=settings.mail.retry)
+    return [
+        Relay(
+            database,
+            replace(for_mail, routes=Routes((route,))),
+            topics=routes.topics_of([route.publisher]),
+            label=route.publisher,
+            runs_schedules=False,
+            is_task=is_task,
+        )
+        for route in routes.routes
+        if route.publisher in topics  # A mailer's publisher is named like its topic.
+    ]
+
+
 class RelayWithMail(Relay):
     """A relay that publishes events, and sends e-mail through one additional relay for each mail backend.
 
@@ -44,21 +69,8 @@ class RelayWithMail(Relay):
     ) -> None:
         settings = settings or outbox_settings()
         super().__init__(database, without_mail(settings), topics=topics, **options)
-        routes = settings.routes.of_kind(Kind.MAIL)
-        # With one mail in a batch, a crash sends at most one mail twice.
-        for_mail = replace(settings, batch_size=1, retry=settings.mail.retry)
-        self._mail_relays = [
-            Relay(
-                self.database,
-                replace(for_mail, routes=Routes((route,))),
-                topics=routes.topics_of([route.publisher]),
-                label=route.publisher,
-                runs_schedules=False,
-                is_task=options.get("is_task", False),
-            )
-            for route in routes.routes
-            if route.publisher in topics  # A mailer's publisher is named like its topic.
-        ]
+        is_task = options.get("is_task", False)
+        self._mail_relays = mail_relays(self.database, settings, topics, is_task=is_task)
 
     @property
     def is_any_broker_down(self) -> bool:

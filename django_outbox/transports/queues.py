@@ -110,7 +110,9 @@ def named_consumers(names: Sequence[str]) -> tuple[Consumer, ...]:
     Raise ``UnknownConsumer`` for an unknown name, and ``ImproperlyConfiguredOutbox`` if the project
     has no consumer.
     """
-    consumers = [consumer_named(name) for name in dict.fromkeys(names)] or all_consumers()
+    consumers = [consumer_named(name) for name in dict.fromkeys(names)] or [
+        each for each in all_consumers() if not each.is_celery_task
+    ]
     if not consumers:
         raise ImproperlyConfiguredOutbox(
             "No consumer is declared. Use @consumer in the consumers.py module of an installed app."

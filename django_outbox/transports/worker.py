@@ -13,6 +13,7 @@ from typing import Final, TypeVar, assert_never
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import Activity
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.inbox import database_answers, inbox_alias
 from django_outbox.consumers.policy import Ack, Disposition, GiveUp, Postpone, Processed, RetryLater
@@ -112,6 +113,11 @@ class Worker:
     def count(self) -> int:
         """Return how many messages ``run()`` has handled so far, including failures and duplicates."""
         return self._count
+
+    @property
+    def activity(self) -> Activity:
+        """The counts of this worker's attempts, which a heartbeat reports."""
+        return self._handlers.activity
 
     @property
     def is_in_handler(self) -> bool:

@@ -19,8 +19,9 @@ from kombu.utils.imports import symbol_by_name
 from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.task_classes import OutboxTask, adapt, uses_outbox
-from django_outbox.conf import add_route
+from django_outbox.conf import add_route, celery_app_path, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
@@ -91,10 +92,21 @@ def send_heartbeats() -> None:
 
 
 def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
-    if apps.ready and apps.is_installed("django_outbox"):
+    if apps.ready and apps.is_installed("django_outbox") and _has_messages_in_broker(sender.app):
         sender.app.steps["worker"].add("django_outbox.brokers.celery.heartbeat:SendsHeartbeats")
         sender.app.steps["consumer"].add("django_outbox.brokers.celery.heartbeat:ReportsConnection")
         sender.app.steps["worker"].add("django_outbox.brokers.celery.dead_letters:MovesDeadLetters")
+
+
+def _has_messages_in_broker(app: Any) -> bool:
+    """Return whether the app's queues may hold events or task calls, and not only wake-ups."""
+    if (
+        not celery_app_path()
+        or uses_outbox(app)
+        or outbox_settings().consumers.dead_letters_in == "table"
+    ):
+        return True
+    return any("TASKS" in each.options for each in outbox_settings().publishers.values())
 
 
 def _caller(app: Celery) -> tuple[str, int]:
@@ -131,8 +143,9 @@ def _through_outbox(amqp_cls: Any) -> Any:
 
 
 def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
-    if not apps.models_ready:
+    if not apps.models_ready or args[1:2] == (WAKE_UP_TASK,):
         # Django is not set up, as in `celery call`, so there is no outbox and no transaction.
+        # A wake-up is not worth storing.
         return send(*args, **options)
     from django_outbox.brokers.celery.calls import send_task_message
 

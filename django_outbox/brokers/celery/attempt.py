@@ -87,7 +87,9 @@ class CeleryAttempt(Attempt):
             )
         self.is_in_handler = True
         try:
-            self._outcome = processed = super().apply(self._identified)
+            # Celery's own __call__ has replaced the request's arguments, which a retry needs.
+            with compat.as_current(self._task, self._in_progress):
+                self._outcome = processed = super().apply(self._identified)
         except BaseException as error:
             self._outcome = error
             raise
@@ -114,7 +116,7 @@ class CeleryAttempt(Attempt):
         task = self._task
         if is_direct := task.request.called_directly:  # All threads share that request.
             task.push_request()
-        request = task.request
+        request = self._in_progress = task.request
         request.outbox_attempt = self
         try:
             yield

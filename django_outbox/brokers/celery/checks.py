@@ -31,7 +31,7 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
     """
     app = _outbox_app()
     if app is None:
-        if getattr(django_settings, "OUTBOX", {}).get("CELERY"):
+        if set(getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()) - {"APP"}:
             yield no_celery_app()
         else:
             yield from map(app_not_loaded, unloaded_celery_apps())

@@ -13,7 +13,8 @@ from typing import Any
 
 from amqp.basic_message import Message as AMQPMessage
 from amqp.serialization import dumps
-from celery import Task, _state
+from celery import Task, _state, signals
+from celery.fixups.django import DjangoFixup
 from celery.utils import log
 from celery.worker import state
 
@@ -46,6 +47,16 @@ class _NotifyingRegistry(dict[str, Any]):
     def __setitem__(self, name: str, task: Any) -> None:
         self.on_registered(task)
         super().__setitem__(name, task)
+
+
+def import_task_modules(app: Any) -> None:
+    """Import the app's task modules as a worker does, but without setting Django up and checking it again."""
+    signal: Any = signals.import_modules
+    for receiver in signal._live_receivers(app):
+        if not isinstance(getattr(receiver, "__self__", None), DjangoFixup):
+            receiver(signal=signal, sender=app)
+    for module in app.loader.default_modules:
+        app.loader.import_task_module(module)
 
 
 # Tasks.
@@ -111,6 +122,14 @@ def redis_client(channel: Any) -> tuple[Any, str]:
     return Redis(connection_pool=channel.pool), channel.global_keyprefix or ""
 
 
+def queue_length(connection: Any, queue: str) -> int:
+    """Return the number of messages that wait in a queue of the broker."""
+    if connection.transport.driver_type != "amqp":
+        return int(connection.default_channel._size(queue))
+    with connection.channel() as channel:  # An error closes the channel.
+        return int(channel.queue_declare(queue, passive=True).message_count)
+
+
 def replace_retry_cause(retry: Any, text: str) -> None:
     """Make a ``Retry`` show and store ``text`` instead of the exception that caused it."""
     retry.exc, retry.excs, retry.args = None, text, ()
@@ -151,6 +170,18 @@ def guard_consumer(
 def reconnect_on_channel_errors(consumer: Any) -> None:
     """Make a Celery worker reconnect to the broker after a channel error instead of exiting."""
     consumer.connection_errors += consumer.channel_errors
+
+
+def has_rate_limit(consumer: Any, name: str) -> bool:
+    """Return whether the worker limits the rate of the task."""
+    return not consumer.disable_rate_limits and consumer.task_buckets.get(name) is not None
+
+
+def drop_rate_limited(consumer: Any, name: str, called: str) -> None:
+    """Forget the calls of the task ``called`` that wait in the token bucket of the task ``name``."""
+    waiting = consumer.task_buckets[name].contents
+    for entry in [each for each in waiting if each[0].type == called]:
+        waiting.remove(entry)
 
 
 def knows_task(consumer: Any, name: str) -> bool:

@@ -20,9 +20,11 @@ from celery import bootsteps, signals, states
 from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.activity import Activity, Attempted, Report, attempted
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.policy import Ack, Failed, Postpone, RetryLater, has_run
@@ -32,7 +34,7 @@ from django_outbox.logs import class_name
 from django_outbox.signals import consumer_failed
 from django_outbox.transports.headers import still_to_wait
 
-_DATAGRAM_BYTES: Final = 8192
+DATAGRAM_BYTES: Final = 8192
 #: The maximum length of a failure's reason. It is short enough to fit into a datagram even if every
 #: character is escaped.
 _REASON_LENGTH: Final = 200
@@ -62,6 +64,8 @@ class _WorkerActivity(Activity):
         """Return the heartbeat data for each queue and task: counts and current running times."""
         now = monotonic()
         running, waiting = compat.running_and_waiting()
+        if celery_app_path():
+            running = [each for each in running if each.type not in (RELAY_TASK, WAKE_UP_TASK)]
         self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
         self._busy_from = (self._busy_from or now) if waiting else None
         longest: dict[tuple[str, str], dict[str, Any]] = {}
@@ -106,7 +110,7 @@ def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted |
     return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
 
 
-def _datagram_pair() -> tuple[socket.socket, socket.socket]:
+def datagram_pair() -> tuple[socket.socket, socket.socket]:
     """Return two connected datagram sockets. Windows has them only for UDP."""
     if hasattr(socket, "AF_UNIX"):
         return socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
@@ -134,7 +138,7 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         receivers.
         """
         self._activity = worker.outbox_activity = _WorkerActivity()
-        self._reading, self._writing = _datagram_pair()
+        self._reading, self._writing = datagram_pair()
         self._reading.settimeout(None)  # The project may have set a default timeout.
         self._running.enter_context(self._writing).setblocking(False)
         consumer_failed.connect(self._note_failure)
@@ -168,6 +172,8 @@ class SendsHeartbeats(bootsteps.StartStopStep):
         # A task that only waits for the next part of a long delay has made no attempt.
         if request.is_eager or state == states.IGNORED or still_to_wait(request.headers or {}):
             return
+        if task.name in (RELAY_TASK, WAKE_UP_TASK) and celery_app_path():
+            return  # Their jobs are reported instead.
         decided = getattr(request, "outbox_disposition", None)
         delay: object = retval.when if isinstance(retval, Retry) else None
         if state == states.SUCCESS:
@@ -192,7 +198,7 @@ class SendsHeartbeats(bootsteps.StartStopStep):
 
     def _count_results(self) -> None:
         with self._reading:
-            while result := json.loads(self._reading.recv(_DATAGRAM_BYTES)):
+            while result := json.loads(self._reading.recv(DATAGRAM_BYTES)):
                 routing_key, name, cause, error, message, delay, seconds = result
                 if seconds is not None:
                     self._recorder.add_running_time(name, "", seconds)

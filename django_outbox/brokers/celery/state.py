@@ -5,9 +5,11 @@ This module can be imported before Django has its settings.
 
 from __future__ import annotations
 
+import atexit
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
+from functools import cache
 from typing import Any
 
 from celery import signals
@@ -16,6 +18,7 @@ from django.db import connections, router
 from django.db.models.signals import post_migrate, pre_migrate
 
 from django_outbox.databases.features import uses_sql
+from django_outbox.logs.repeats import counting_repeats
 
 # Retries and replacements.
 
@@ -58,6 +61,27 @@ def _on_program_start(**kwargs: Any) -> None:
 # worker_init is not used, because a worker that is embedded in a project's tests also sends it.
 signals.celeryd_init.connect(_on_program_start)
 signals.beat_init.connect(_on_program_start)
+
+
+@cache
+def until_shutdown() -> ExitStack:
+    """Return a stack that is closed when this process shuts down.
+
+    Use it only once a task runs, because pool processes are forked from a parent that runs no tasks.
+    """
+    stack = ExitStack()
+    signals.worker_process_shutdown.connect(lambda **kwargs: stack.close(), weak=False)
+    # The solo and threads pools do not send that signal. If the garbage collector closed the stack,
+    # Python 3.13 would wait forever for a thread that it ends.
+    atexit.register(stack.close)
+    return stack
+
+
+@cache
+def count_repeats() -> None:
+    """Start summarizing repeated log records in this process, until it shuts down."""
+    until_shutdown().enter_context(counting_repeats())
+
 
 # Migrations.
 

@@ -6,7 +6,6 @@ imported where it is used.
 
 from __future__ import annotations
 
-import atexit
 import contextlib
 import time
 from collections.abc import Iterator
@@ -25,7 +24,6 @@ from celery.exceptions import (
     Retry,
     SoftTimeLimitExceeded,
 )
-from celery.signals import worker_process_shutdown
 from celery.utils.time import maybe_make_aware
 from kombu import Connection, Exchange, Queue, pools
 from kombu.exceptions import OperationalError
@@ -35,7 +33,7 @@ from django_outbox.brokers.celery.app import send_heartbeats
 from django_outbox.brokers.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
 from django_outbox.brokers.celery.hooks import pass_original_errors
 from django_outbox.brokers.celery.queues import is_on_rabbitmq
-from django_outbox.brokers.celery.state import resending
+from django_outbox.brokers.celery.state import count_repeats, resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -65,7 +63,6 @@ from django_outbox.exceptions import (
 )
 from django_outbox.logs import class_name
 from django_outbox.logs.error_details import error_message, error_summary
-from django_outbox.logs.repeats import counting_repeats
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
@@ -330,8 +327,8 @@ class ConsumerMixin:
     #: The name under which the inbox records processed messages. It defaults to the task's name.
     #: Keep it unchanged when you move or rename the task.
     consumer_name: str = ""
-    #: The topic patterns that the task handles. Messages with other topics are dead-lettered. If it
-    #: is empty, the task handles all topics.
+    #: The topic patterns that the task handles. With ``OUTBOX["CELERY"]["APP"]``, the task gets every
+    #: such event. If it is empty, the task handles whatever a ``CeleryPublisher`` sends it.
     topics: tuple[str, ...] | list[str] = ()
     mode: Mode | str = Mode.TRANSACTIONAL
     drop_stale: bool = False
@@ -368,7 +365,7 @@ class ConsumerMixin:
             parent: Any = super()  # An EventAttempt is on its way to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
         if is_delivery(self.request):
-            _count_repeats()
+            count_repeats()
             if left := still_to_wait(self.request.headers or {}):
                 self._send_again(left, is_counted=False)
         deadline = time.monotonic() + self._outage_timeout
@@ -447,6 +444,17 @@ class ConsumerMixin:
             attempt_class=partial(EventAttempt, self),
         )
 
+    @cached_property
+    def for_deliveries(self) -> Consumer:
+        """The ``Consumer`` that gets this task's deliveries, with the task's retries and time limit."""
+        if isinstance(cast("object", self.topics), str):
+            raise ImproperlyConfiguredOutbox(f"topics must be a list: topics=[{self.topics!r}].")
+        timeout = timedelta(seconds=self.time_limit) if self.time_limit else None
+        options = replace(self._retries(), max_attempts=self._max_attempts, timeout=timeout)
+        return replace(
+            self.declared, timeout=timeout, options_of=lambda _: options, is_celery_task=True
+        )
+
     @classmethod
     def _retries(cls) -> AttemptOptions:
         schedule = cls.retry_schedule
@@ -460,12 +468,15 @@ class ConsumerMixin:
     @property
     def retry_policy(self) -> RetryPolicy:
         """The task's maximum number of attempts and the delays between them."""
-        limit = self.max_attempts
-        option = getattr(type(self), "max_retries", None)
-        if limit is None and isinstance(option, int):
-            limit = option + 1
-        options = replace(self._retries(), max_attempts=limit)
+        options = replace(self._retries(), max_attempts=self._max_attempts)
         return options.applied_to(outbox_settings().consumers.retry)
+
+    @property
+    def _max_attempts(self) -> int | None:
+        option = getattr(type(self), "max_retries", None)
+        if self.max_attempts is None and isinstance(option, int):
+            return option + 1
+        return self.max_attempts
 
     @property
     def max_retries(self) -> int:
@@ -787,21 +798,6 @@ def consumer_task_named(name: str, app_path: str) -> ConsumerMixin | None:
         app.loader.import_default_modules()  # A worker does this when it starts.
     task = app.tasks.get(name)
     return task if isinstance(task, ConsumerMixin) else None
-
-
-@cache
-def _count_repeats() -> None:
-    """Start summarizing repeated log records in this process, until the process shuts down.
-
-    This is called when the first task runs, because pool processes are forked from a parent process
-    that runs no tasks.
-    """
-    counting = contextlib.ExitStack()
-    counting.enter_context(counting_repeats())
-    worker_process_shutdown.connect(lambda **kwargs: counting.close(), weak=False)
-    # The solo and threads pools do not send that signal. If the garbage collector ended the block,
-    # Python 3.13 would wait forever for the block's thread.
-    atexit.register(counting.close)
 
 
 @cache

@@ -15,11 +15,10 @@ from typing import Any, Final
 from django.core.management.base import CommandError
 
 from django_outbox import __version__
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
 from django_outbox.databases import database_for, is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
-    DATABASE_PUBLISHER,
     database_publishers,
     delivering_publishers,
 )
@@ -43,6 +42,7 @@ from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
     add_prune_argument,
+    celery_wakers,
     console_log,
     metrics_port,
     positive,
@@ -226,6 +226,8 @@ class Command(ProcessCommand):
                 from django_outbox.operations.dead_letters.mover import movers
 
                 others += movers()
+            if relay:
+                others += celery_wakers(alias)
             others += pruners(options)
             if options["once"]:
                 self._drain(workers, others, relay, stop)
@@ -407,11 +409,12 @@ def _selected(names: Sequence[str], options: Mapping[str, Any]) -> list[Consumer
     if options["tasks"] is not None:
         chosen[TASK_CONSUMER] = task_consumer(options["tasks"])
     elif not names:
-        chosen = {each.name: each for each in all_consumers()}
+        chosen = {each.name: each for each in all_consumers() if not each.is_celery_task}
     if options["no_tasks"]:
         chosen.pop(TASK_CONSUMER, None)
     if not chosen and not options["relay"]:
         raise CommandError(
             "There is no consumer to run. Use @consumer in the consumers.py module of an installed app."
+            " Celery's workers run the consumer tasks, unless you name them with --consumers."
         )
     return list(chosen.values())

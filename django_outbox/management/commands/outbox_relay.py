@@ -17,7 +17,7 @@ from django_outbox.conf import OutboxSettings, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.deliveries.runners import drain_together, run_together
+from django_outbox.deliveries.runners import Runner, drain_together, run_together
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_pika
@@ -30,6 +30,7 @@ from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
     add_prune_argument,
+    celery_wakers,
     console_log,
     metrics_port,
     positive,
@@ -145,23 +146,27 @@ class Command(ProcessCommand):
                 if workers:
                     workers.owns_process = True
                     workers.store_consumers()
+                wakers = celery_wakers(alias)
                 if options["once"]:
                     drain_together(pruners(options), stop)
-                    self._drain(relay, stop, workers)
+                    self._drain(relay, stop, workers, wakers)
                 else:
                     first = [workers] if workers else []
-                    run_together([*first, RelayRunner(relay), *pruners(options)], stop)
+                    run_together([*first, RelayRunner(relay), *wakers, *pruners(options)], stop)
         except (ImproperlyConfiguredOutbox, HandlerStuck) as error:
             raise CommandError(str(error)) from error
         finally:
             close_publishers()
 
-    def _drain(self, relay: Relay, stop: Stop, workers: DeliveryWorkers | None) -> None:
+    def _drain(
+        self, relay: Relay, stop: Stop, workers: DeliveryWorkers | None, wakers: Sequence[Runner]
+    ) -> None:
         relay.database.notice_lost_server()
         if workers:
             drain_together([RelayRunner(relay), workers], stop)
         else:
             relay.drain(stop=stop)
+        drain_together(wakers, stop)
         totals = relay.totals
         self.stdout.write(f"{totals}." if totals.claimed else "Nothing was claimed.")
         if stop.is_set:

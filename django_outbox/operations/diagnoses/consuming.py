@@ -15,7 +15,7 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words, with_zone
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses import deliveries
+from django_outbox.operations.diagnoses import celery, deliveries
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
@@ -136,6 +136,8 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "This code does not declare the consumer. Start a worker with the code that does, or"
                 " remove the consumer with manage.py outbox_consumers --remove."
             )
+        elif row.transport == "database" and celery.wakes_workers():
+            advice = celery.advice_without_worker(stats, row.name)
         summary %= {"name": row.name, "number": waiting}
         state, details = _waiting_state(row, stats), fate(last) if last else ""
         yield _problem("no_consumer", level, row, summary, advice, state, details)
@@ -299,6 +301,8 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "Check whether a handler hangs or fails. Otherwise, make it faster or start more consumers."
         )
         button = _processes()
+        if row.kind == CONSUMER:
+            advice = celery.advice_if_behind(stats, row.name) or advice
         if row.name == TASK_CONSUMER:
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:

@@ -16,6 +16,7 @@ from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.logs.times import in_words, with_zone
 from django_outbox.messages.routing import MAIL
 from django_outbox.operations.advice import advice_for
+from django_outbox.operations.diagnoses import celery
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.messages.selection import Selection
@@ -60,6 +61,9 @@ def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         advice = _(
             "Start manage.py outbox_relay, or run the relay task from Celery beat. No messages are lost."
         )
+    if celery.wakes_workers():
+        advice = celery.advice_without_relay(stats)
+        level = Level.WARNING if celery.expects_ticks(stats) else level
     if Absence(stats.oldest_due or timedelta(0), last, stats.taken_at).is_outage(limits):
         level = Level.ERROR
     yield Diagnosis("no_relay", level, "", summary, advice, _relays(), details)

@@ -13,9 +13,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 from enum import Enum, auto
 
-from django_outbox.conf import LOCAL_PUBLISHER, OutboxSettings, outbox_settings
+from django_outbox.conf import DATABASE_PUBLISHER, LOCAL_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
-from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.messages.routing import DOCUMENT_PREFIXES, EVENT_KINDS, covers, matches, overlap
 from django_outbox.publishers.broker import Bindings, Broker

@@ -18,6 +18,7 @@ from django.http import HttpRequest
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import (
+    DATABASE_PUBLISHER,
     Problem,
     SettingsReader,
     WrongValue,
@@ -25,7 +26,6 @@ from django_outbox.conf import (
     text,
     valid,
 )
-from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import INCOMING_WEBHOOKS, Kind, Route

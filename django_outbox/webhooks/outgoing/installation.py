@@ -11,7 +11,7 @@ from django.utils.translation import gettext_lazy as _
 from django_outbox.conf import settings_problems
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc
 from django_outbox.deliveries.lifecycle import may_be_pruned
-from django_outbox.deliveries.runners import Runner, register_runner
+from django_outbox.deliveries.runners import Runner, describe_runner, register_runner
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import Delivery, OutboxMessage, Status
 from django_outbox.operations.audit import name_actions
@@ -52,6 +52,7 @@ def install(config: AppConfig) -> None:
     watch_owners()
     on_retirement["webhooks"] = lambda name, alias: retire_endpoints_of_tenant(name, using=alias)
     register_runner("webhooks", _sender)
+    describe_runner("webhooks", webhook_publishers, _is_any_due)
     register_expired("webhook_attempts", _expired_attempts)
     register_expired("missed_webhooks", _expired_deliveries)
     register_expired("deleted_webhook_owners", _expired_deletions)
@@ -67,6 +68,12 @@ def _sender(alias: str) -> Runner | None:
     from django_outbox.webhooks.outgoing.sender import Sender  # It needs aiohttp.
 
     return Sender(alias)
+
+
+def _is_any_due(alias: str) -> bool:
+    from django_outbox.webhooks.outgoing.schedule import Schedule
+
+    return Schedule(alias).due().exists()
 
 
 def _expired_attempts(alias: str) -> QuerySet[Attempt] | None:

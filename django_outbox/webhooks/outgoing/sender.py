@@ -122,7 +122,8 @@ class Sender:
         """
         self._until_empty, self._is_idle, self._look_at = until_empty, False, 0.0
         self._cursors.is_exact = until_empty
-        self._database.notice_lost_server()
+        if not until_empty:  # Otherwise the connection may be that of a request or a Celery task.
+            self._database.notice_lost_server()
         with (
             self._progress.expected(),
             serving(self._database.alias),

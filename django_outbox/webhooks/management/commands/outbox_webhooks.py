@@ -9,6 +9,7 @@ from typing import Any
 
 from django.db import connections
 
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
 from django_outbox.management.process import (
     ProcessCommand,
@@ -61,6 +62,7 @@ class Command(ProcessCommand):
             stack.enter_context(recording_history(options["database"]))
             if options["verbosity"] and not options["once"]:
                 self.stderr.write("Sending webhooks.", style_func=str)
+            database_for(options["database"] or outbox_alias()).notice_lost_server()
             sender.run(stack.enter_context(stop_on_signals()), until_empty=options["once"])
         if options["verbosity"]:
             self.stdout.write(f"Requests made: {sender.sent:,}.")

@@ -1,0 +1,80 @@
+"""Find the consumer tasks of the project's Celery app.
+
+Only a worker imports a project's task modules by itself. Other processes import them here, when they
+first need the list of consumers. Enqueuing does not need it.
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, field
+from typing import Any
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.task import ConsumerMixin
+from django_outbox.consumers.registry import Consumer
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.logs import class_name, raised_at
+from django_outbox.logs.safety import get_logger
+
+logger = get_logger("django_outbox.contrib.celery")
+
+
+@dataclass(slots=True)
+class ProjectTasks:
+    """The consumer tasks of one app."""
+
+    by_consumer: dict[str, Any] = field(default_factory=dict)
+    """The tasks that get deliveries, by the name of their consumer."""
+    consumers: list[Consumer] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+    """Why tasks are missing. The system checks report it."""
+    is_imported: bool = False
+    known: int = -1
+    """The number of the app's tasks when they were last inspected."""
+
+
+_found: dict[Any, ProjectTasks] = {}
+_importing = threading.local()
+
+
+def project_tasks() -> ProjectTasks:
+    """Return the app's tasks that name ``topics``. The first call imports the task modules."""
+    app = project_app()
+    earlier = _found.get(app, ProjectTasks())
+    is_current = earlier.is_imported and earlier.known == len(app.tasks)
+    if is_current or getattr(_importing, "is_on", False):  # A task module may look up a consumer.
+        return earlier
+    found = ProjectTasks()
+    _importing.is_on = True
+    try:
+        compat.import_task_modules(app)
+        found.is_imported = True
+    except Exception as error:  # It may work later, for example after migrate.
+        problem = f"Importing the task modules raised {class_name(error)} at {raised_at(error)}."
+        found.problems.append(problem)
+    finally:
+        _importing.is_on = False
+    tasks = list(app.tasks.values())
+    for task in tasks:
+        if isinstance(task, ConsumerMixin) and task.topics:
+            try:
+                found.consumers.append(consumer := task.for_deliveries)
+                found.by_consumer[consumer.name] = task
+            except (ImproperlyConfiguredOutbox, ValueError) as error:
+                found.problems.append(f"The task {task.name!r} is invalid: {error}")
+    for problem in sorted(set(found.problems) - set(earlier.problems)):
+        logger.error(
+            "Some Celery tasks get no events. %s", problem, extra={"event": "tasks_not_loaded"}
+        )
+    found.known, _found[app] = len(tasks), found
+    return found
+
+
+def task_consumers() -> list[Consumer]:
+    """Return the consumers that stand for the app's tasks, or none if the app cannot be imported."""
+    try:
+        return project_tasks().consumers
+    except ImproperlyConfiguredOutbox:  # The system checks report it.
+        return []

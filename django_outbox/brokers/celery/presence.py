@@ -1,0 +1,171 @@
+"""The Celery bootsteps that list a worker on the dashboard with the jobs whose queues it reads.
+
+The worker's main process writes the heartbeat, so a call does not look like a worker that starts and stops.
+Pool processes send it their counts through a datagram socket, which never blocks.
+"""
+
+from __future__ import annotations
+
+import json
+import socket
+import threading
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import replace
+from time import monotonic, time
+from typing import Any, Final
+
+from celery import bootsteps
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.heartbeat import DATAGRAM_BYTES, datagram_pair
+from django_outbox.brokers.celery.jobs import Job, Work, jobs_of, queue_of, task_of
+from django_outbox.brokers.celery.names import WAKE_UP_TASK
+from django_outbox.brokers.celery.sender import wake_in_background
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
+from django_outbox.consumers.heartbeat import heartbeat
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.runners import needed_runners
+from django_outbox.logs.safety import get_logger
+
+logger = get_logger("django_outbox.contrib.celery")
+
+_ERROR_LENGTH: Final = 200
+#: The socket to the worker's main process. It is None in a process that was not forked from one.
+_to_worker: socket.socket | None = None
+
+
+def report_attempts(before: Report, after: Report) -> None:
+    """Send the attempts of one consumer between these two reports to the worker's heartbeat."""
+    handled, failed = after.handled - before.handled, after.failed - before.failed
+    if handled or failed:
+        streak, error = min(after.streak, failed), after.error[:_ERROR_LENGTH]
+        _send([after.consumer, failed - streak, handled, streak, after.cause, error])
+
+
+def _send(counts: list[Any] | None) -> None:
+    if _to_worker is not None:
+        with suppress(OSError):  # If the buffer is full, these attempts are not counted.
+            _to_worker.send(json.dumps(counts).encode())
+
+
+def _jobs() -> Iterator[Job]:
+    yield Job(Work.RELAY)
+    yield from (Job(Work.RUNNER, name=name) for name in needed_runners())
+    for consumer in all_consumers():
+        yield from jobs_of(consumer.name)
+
+
+class _JobActivity(Activity):
+    """What a Celery worker reports about the jobs whose queues it currently reads."""
+
+    def __init__(self, worker: Any) -> None:
+        super().__init__("database")
+        self._worker = worker
+        self._queues = {job: queue_of(worker.app, job) for job in _jobs()}
+        self._busy_from: float | None = None
+
+    def served(self) -> dict[Job, str]:
+        """Return the jobs whose wake-ups reach this worker, each with its queue."""
+        read = self._worker.app.amqp.queues.consume_from
+        return {job: queue for job, queue in self._queues.items() if queue in read}
+
+    def reports(self) -> list[Report]:
+        """Return a report for each consumer, one for the relay task, and one for webhooks."""
+        now, served = monotonic(), self.served()
+        running, _ = compat.running_and_waiting()
+        is_busy = len(running) >= (self._worker.pool.num_processes or 1)
+        self._busy_from = (self._busy_from or now - 0.001) if is_busy else None
+        busy_for = round(now - (self._busy_from or now), 3)
+        consumers = {job.name: it for job, it in served.items() if job.work is Work.CONSUMER}
+        for name in consumers:
+            self.subscribe("", name)
+        reports = []
+        for each in super().reports():
+            if each.consumer in consumers:
+                starts = [it.time_start or time() for it in running if _runs(it, each.consumer)]
+                seconds = round(max(time() - min(starts, default=time()), 0.0), 3)
+                own = replace(each, running=len(starts), running_for=seconds, wait=None)
+                queue = consumers[each.consumer]
+                reports.append(replace(own, busy_for=busy_for, celery_queue=queue))
+        for job, queue in served.items():
+            if job.work is Work.RELAY or (job.work, job.name) == (Work.RUNNER, "webhooks"):
+                kind = RELAY_READER if job.work is Work.RELAY else SENDER
+                reports.append(Report(transport=kind, busy_for=busy_for, celery_queue=queue))
+        return reports
+
+
+def _runs(request: Any, consumer: str) -> bool:
+    return bool(request.type == WAKE_UP_TASK and request.kwargs.get("name") == consumer)
+
+
+class ReportsJobs(bootsteps.StartStopStep):
+    """A Celery bootstep that sends the worker's heartbeats, with the attempts of its consumers."""
+
+    requires = ("celery.worker.components:Pool",)
+
+    def create(self, worker: Any) -> None:
+        """Open the socket before the pool starts, so that its processes inherit it."""
+        global _to_worker
+        self._running = ExitStack()
+        self._activity = worker.outbox_jobs = _JobActivity(worker)
+        self._reading, _to_worker = datagram_pair()
+        self._reading.settimeout(None)  # The project may have set a default timeout.
+        self._running.enter_context(_to_worker).setblocking(False)
+
+    def start(self, worker: Any) -> None:
+        _warn_of_weak_limits(worker.pool_cls, self._activity.served())
+        self._running.enter_context(heartbeat(self._activity))
+        counting = threading.Thread(target=self._count, name="outbox attempts", daemon=True)
+        counting.start()
+        self._running.callback(counting.join, 1)
+        self._running.callback(_send, None)
+
+    def stop(self, worker: Any) -> None:
+        self._running.close()
+
+    def terminate(self, worker: Any) -> None:
+        self._running.close()
+
+    def _count(self) -> None:
+        with self._reading:
+            while counts := json.loads(self._reading.recv(DATAGRAM_BYTES)):
+                consumer, earlier, handled, streak, cause, error = counts
+                for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
+                    self._activity.count("", consumer, outcome, error)
+
+
+class ResumesJobs(bootsteps.StartStopStep):
+    """A Celery bootstep that looks for waiting work whenever the worker has connected to its broker."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def start(self, consumer: Any) -> None:
+        consumer.controller.outbox_jobs.set_connected(True)
+        wake_in_background(Job(Work.START, outbox_alias()))
+
+    def stop(self, consumer: Any) -> None:
+        consumer.controller.outbox_jobs.set_connected(False)
+
+
+def _warn_of_weak_limits(pool_class: Any, jobs: dict[Job, str]) -> None:
+    """Log the consumers with a time limit that this kind of pool cannot enforce."""
+    pool = pool_class.__module__.rpartition(".")[2]
+    consumers = {each.name: each for each in all_consumers()}
+    weak = set()
+    for job in jobs if pool != "prefork" else ():
+        if job.work is Work.CONSUMER:
+            has_hard = bool(consumers[job.name].timeout or outbox_settings().consumers.timeout)
+            has_soft = bool(getattr(task_of(job), "soft_time_limit", None))
+            if (has_soft and not has_hard) or (has_hard and pool == "thread"):
+                weak.add(job.name)
+    if weak:
+        logger.warning(
+            "In the %s pool, nothing ends these consumers at their time limit if they hang while waiting"
+            " for a socket: %s. Give their requests a timeout, or use the prefork pool.",
+            pool,
+            ", ".join(sorted(weak)),
+            extra={"event": "time_limit_unsupported", "pool": pool},
+        )

@@ -1,0 +1,83 @@
+"""System checks for a project whose Celery workers are woken, which ``OUTBOX["CELERY"]["APP"]`` turns on."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+from typing import Any
+
+from django.core import checks
+from django.core.checks import CheckMessage
+
+from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
+from django_outbox.consumers.registry import registry_problems
+from django_outbox.deliveries.destinations import routed_consumers
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+
+
+def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check that the app exists, that beat runs the relay, and that events can reach the consumer tasks."""
+    if not find_spec("celery"):
+        yield no_app(
+            "OUTBOX['CELERY']['APP'] is set, but Celery is not installed.", "pip install celery"
+        )
+        return
+    from django_outbox.brokers.celery.discovery import project_tasks
+    from django_outbox.brokers.celery.periodic import has_periodic_tasks
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.task import ConsumerMixin
+
+    try:
+        app, found = project_app(), project_tasks()
+    except ImproperlyConfiguredOutbox as error:
+        yield no_app(str(error), "The path is what you pass to celery -A, followed by :app.")
+        return
+    if not has_periodic_tasks(app):
+        yield no_periodic_tasks()
+    yield from map(tasks_not_loaded, found.problems)
+    tasks = dict(sorted(app.tasks.items()))
+    for name, task in tasks.items():
+        if getattr(task, "topics", None) and not isinstance(task, ConsumerMixin):
+            yield no_events(
+                name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
+            )
+    if any("TASKS" in each.options for each in outbox_settings().publishers.values()):
+        return  # A CeleryPublisher may send events to the other tasks.
+    routed = set() if registry_problems() else {each.name for each in routed_consumers()}
+    for name, task in tasks.items():
+        if isinstance(task, ConsumerMixin) and not task.topics:
+            yield no_events(name, "names no topics", 'Add them, as in topics=["invoice.*"].')
+    for name, task in () if registry_problems() else found.by_consumer.items():
+        if name not in routed:
+            hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
+            yield no_events(task.name, "has topics that are not routed to the database", hint)
+
+
+def no_app(problem: str, hint: str) -> checks.Error:
+    return checks.Error(problem, hint=hint, id="django_outbox.E210")
+
+
+def no_periodic_tasks() -> checks.Warning:
+    return checks.Warning(
+        "OUTBOX['CELERY']['APP'] is set, but the app does not call add_periodic_tasks(), so Celery's"
+        " workers may not run the consumers, and never retry them.",
+        hint="Add to the end of celery.py: from django_outbox.contrib.celery import"
+        " add_periodic_tasks; add_periodic_tasks(app)",
+        id="django_outbox.W211",
+    )
+
+
+def tasks_not_loaded(problem: str) -> checks.Warning:
+    return checks.Warning(
+        f"Some Celery tasks get no events. {problem}",
+        hint="Fix the task or its module, and run manage.py migrate.",
+        id="django_outbox.W212",
+    )
+
+
+def no_events(task: str, problem: str, hint: str) -> checks.Warning:
+    return checks.Warning(
+        f"The Celery task {task!r} gets no events, because it {problem}.",
+        hint=hint,
+        id="django_outbox.W213",
+    )

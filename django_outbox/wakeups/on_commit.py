@@ -1,0 +1,47 @@
+"""Wake the relay when a transaction that has enqueued messages commits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from django_outbox.brokers.celery.jobs import Job, Work
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.sender import wake_in_background
+from django_outbox.encryption.transactions import on_commit
+from django_outbox.logs import Traceback, class_name
+from django_outbox.logs.safety import get_logger
+from django_outbox.messages.routing import Kind
+from django_outbox.models import OutboxMessage, Status
+from django_outbox.tenants import current_tenant, sharing_tenant
+
+logger = get_logger("django_outbox.contrib.celery")
+
+
+def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
+    """Arrange for a wake-up after the commit. This is a receiver of ``message_enqueued``."""
+    # Skip messages that Debezium publishes, which are never pending.
+    first = next((each for each in messages if each.status == Status.PENDING), None)
+    if first is not None:
+        alias = first._state.db or ""
+        owner = None if sharing_tenant(OutboxMessage) else current_tenant()
+        job = Job(Work.MAIL if first.kind == Kind.MAIL else Work.RELAY, alias, owner)
+        on_commit(partial(_wake, job, (first.pk, messages[-1].pk)), using=alias)
+
+
+def _wake(job: Job, ids: tuple[int, int]) -> None:
+    try:
+        if project_app().conf.task_always_eager:
+            from django_outbox.relay.on_commit import publish_committed
+
+            publish_committed(job.database, ids)
+        else:
+            wake_in_background(job)
+    except Exception as error:  # The transaction has committed, so its caller must not fail.
+        logger.error(
+            "Waking the consumers after a commit raised %s. The messages stay in the outbox.\n%s",
+            class_name(error),
+            Traceback(error),
+            extra={"event": "wake_up_failed", "error": class_name(error)},
+        )

@@ -1,0 +1,356 @@
+"""Run a job for a short slice of time, in one call of a Celery task.
+
+After its slice, a call sends another wake-up if more is due. Other tasks then get their turn, and Celery's
+cost for a call is shared by many messages. The loops are kept between calls, because they have
+measured how fast their handlers are.
+"""
+
+from __future__ import annotations
+
+import random
+import threading
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import closing, contextmanager, nullcontext
+from dataclasses import asdict
+from functools import cache, partial
+from math import inf
+from time import monotonic, time
+from typing import Any, Final
+
+from django.db import Error as DatabaseError
+from django.db import connections, router
+
+from django_outbox.brokers.celery.jobs import Job, Work, task_of
+from django_outbox.brokers.celery.presence import report_attempts
+from django_outbox.brokers.celery.sender import flush_wake_ups
+from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat, until_shutdown
+from django_outbox.brokers.celery.task import is_from_pool
+from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.databases import database_for, outbox_alias, serving
+from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.runners import runner_named
+from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.encryption.scanning.locations import is_configured
+from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.history.recorder import Recorder, recording_in
+from django_outbox.logs import class_name
+from django_outbox.logs.safety import get_logger
+from django_outbox.models import OutboxMessage
+from django_outbox.operations.prune import prune
+from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
+from django_outbox.relay.loop import Relay
+from django_outbox.relay.settle import Totals
+from django_outbox.relay.threads import mail_relays, without_mail
+from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.ticker import Ticker
+from django_outbox.signals import consumer_failed
+from django_outbox.tenants import claiming
+from django_outbox.transports import SourceUnavailable, Worker
+from django_outbox.wakeups import counting
+from django_outbox.wakeups.waking import Waker, wake_when_due
+
+logger = get_logger("django_outbox.contrib.celery")
+
+#: The seconds after which a call starts no further handler.
+SLICE: Final = 0.5
+#: The slice of a call that has long waited in its queue, and of the webhook sender, which keeps
+#: connections open.
+_LONG_SLICE: Final = 5.0
+#: The seconds between two writes of the history, which happen only if there is a new minute to add.
+_HISTORY_INTERVAL: Final = 10.0
+
+#: The monotonic time at which this process last finished a tick.
+_ticked_at = -inf
+
+
+def slice_for(waited: float, time_limit: float | None) -> float:
+    """Return the slice of a call that has waited for this many seconds, and has this time limit.
+
+    Behind a long queue, calls are rare, so each must do more. A handler that starts at the end of a
+    slice still has nine tenths of the time limit.
+    """
+    return min(max(SLICE, waited / 10), _LONG_SLICE, (time_limit or inf) / 10)
+
+
+def receive(task: Any, wake_up: Mapping[str, Any]) -> None:
+    """Run the job of a wake-up that ``task`` has received. Ignore it if this code cannot."""
+    if not celery_app_path() or wake_up["work"] not in list(Work):
+        return
+    where = {name: wake_up[name] for name in ("database", "tenant", "name", "queue")}
+    limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
+    seconds = slice_for(time() - wake_up["sent_at"], min(filter(None, limits), default=None))
+    run_job(Job(Work(wake_up["work"]), **where), wake_up["number"], seconds)
+
+
+def run_job(job: Job, number: int, seconds: float) -> None:
+    """Work on the job for about ``seconds``. ``number`` is that of its wake-up, or 0."""
+    if job.work is Work.START:
+        for each in outboxes():
+            with _opened(each) as outbox:
+                if outbox:
+                    outbox.run_relay(SLICE)
+                    outbox.waker.wake_all(is_forced=True)
+        return
+    with _opened(job) as outbox:
+        if outbox is None:
+            return
+        if number:
+            with claiming():
+                counting.note_arrival(job, number)
+        with recording_in(outbox.recorder):
+            outbox.run(job, seconds)
+
+
+def tick(max_seconds: float) -> Totals:
+    """Enqueue due schedules, publish, and wake every job that has due work, on each outbox."""
+    global _ticked_at
+    totals, ends = Totals(), monotonic() + max_seconds
+    if is_worker_or_beat() and monotonic() < _ticked_at + 1:
+        return totals  # The ticks have piled up while the workers were down.
+    for job in outboxes():
+        with _opened(job) as outbox:
+            if outbox:
+                with recording_in(outbox.recorder):
+                    totals.add(outbox.run_relay(min(SLICE, max_seconds), is_tick=True))
+                outbox.waker.wake_all()
+        if monotonic() > ends:
+            break
+    _ticked_at = monotonic()
+    return totals
+
+
+def prune_outboxes(max_seconds: float) -> dict[str, Any]:
+    """Prune the outboxes for about ``max_seconds`` in total, and return the report of the first."""
+    reports, ends = [], monotonic() + max_seconds
+    for job in outboxes():
+        with _opened(job) as outbox:
+            if outbox:
+                reports.append(asdict(prune(max_seconds=max(ends - monotonic(), SLICE))))
+        if monotonic() > ends:
+            break
+    return reports[0] if reports else {}
+
+
+def outboxes() -> Iterator[Job]:
+    """Yield the relay job of the project's outbox, and then of each tenant that has its own.
+
+    The tenants come in a random order, so that all get their turn if the time is not enough for all.
+    """
+    hook = configured()
+    with hook.activate(None) if hook else nullcontext():
+        alias = outbox_alias()
+        has_outbox = is_configured(alias) and router.allow_migrate_model(alias, OutboxMessage)
+    if has_outbox:
+        yield Job(Work.RELAY, alias)
+    names = [] if hook is None else [str(each) for each in hook.names()]
+    for name in random.sample(names, len(names)):
+        if hook and (job := _own_outbox(hook, name)):
+            yield job
+
+
+@cache  # Activating a tenant may take queries, and a tenant's outbox does not move.
+def _own_outbox(hook: Any, tenant: str) -> Job | None:
+    with hook.activate(tenant):
+        return None if hook.is_shared(OutboxMessage) else Job(Work.RELAY, outbox_alias(), tenant)
+
+
+@contextmanager
+def on_outbox(job: Job) -> Iterator[None]:
+    """Serve the job's outbox during the block, with its tenant active."""
+    hook = configured()
+    with hook.activate(job.tenant) if hook else nullcontext(), serving(job.database):
+        yield
+
+
+@contextmanager
+def _opened(job: Job) -> Iterator[_Outbox | None]:
+    """Yield the loops of the job's outbox, or None if it cannot be served now.
+
+    An outage is logged and not raised, so that it does not hold up the other outboxes.
+    """
+    is_entered = False
+    try:
+        if job.database in connections:
+            with on_outbox(job):
+                outbox = _outbox_of(job)
+                outbox.waker.store_consumers()
+                is_entered = True
+                yield outbox
+    except UnknownTenant:
+        pass  # It was deleted after the wake-up was sent.
+    except (DatabaseError, SourceUnavailable) as error:
+        is_database = isinstance(error, DatabaseError)
+        if is_database and not (is_transient(error) or is_unmigrated(error)):
+            raise
+        connections[job.database].close()
+        advice = "Run migrate." if is_unmigrated(error) else "The work continues when it is back."
+        logger.warning(
+            "The outbox in the database %r is unavailable (%s). %s",
+            job.database,
+            class_name(error.__cause__ or error),
+            advice,
+            extra={"event": "database_away", "database": job.database},
+        )
+    if not is_entered:
+        yield None
+
+
+_outboxes: dict[Job, _Outbox] = {}
+
+
+def _outbox_of(job: Job) -> _Outbox:
+    relay = job.on_same_outbox(Work.RELAY)
+    found = _outboxes.get(relay)
+    if found is None or found.settings is not outbox_settings():
+        found = _outboxes[relay] = _Outbox(relay)
+        _prepare_process()
+    return found
+
+
+@cache
+def _prepare_process() -> None:
+    """Start the thread that writes the history. This waits for the first call, which follows any fork."""
+
+    def write(*, is_last: bool = False) -> None:
+        for each in list(_outboxes.values()):
+            each.recorder.write(is_last=is_last)
+
+    count_repeats()
+    ticker = Ticker(
+        "outbox history", write, _HISTORY_INTERVAL, last=partial(write, is_last=True), timeout=2
+    )
+    until_shutdown().enter_context(ticker)
+    until_shutdown().callback(flush_wake_ups)
+
+
+class _Outbox:
+    """The loops that this process keeps for one outbox. Each serves one thread at a time."""
+
+    def __init__(self, relay: Job) -> None:
+        self.settings = outbox_settings()
+        self.waker = Waker(relay)
+        self.recorder = Recorder(relay.database)
+        self._relay, self._database = relay, database_for(relay.database)
+        self._idle = defaultdict[object, list[Any]](list)
+
+    def run(self, job: Job, seconds: float) -> None:
+        if job.work is Work.RELAY:
+            self.run_relay(seconds)
+        elif job.work is Work.MAIL:
+            self._send_mail(job, seconds)
+        elif job.work is Work.RUNNER:
+            self._run_runner(job)
+        elif is_registered(job.name):  # Otherwise, only workers with newer code have the consumer.
+            with self._borrowed(job, partial(_ConsumerLoop, job, self.waker)) as loop:
+                loop.run(seconds)
+
+    def run_relay(self, seconds: float, *, is_tick: bool = False) -> Totals:
+        """Publish for about ``seconds``, and wake the jobs that this has given work."""
+        create = partial(
+            Relay,
+            self._database,
+            without_mail(self.settings),
+            runs_schedules=is_tick,
+            task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
+        )
+        began = monotonic()
+        with self._borrowed((self._relay, is_tick), create) as relay:
+            totals: Totals = relay.publish_due(seconds)
+        is_cut_short = monotonic() > began + seconds
+        if totals.published and not is_tick:
+            self.waker.wake_consumers()
+            self.waker.wake_runners()
+        if totals.claimed and is_cut_short:
+            self.waker.wake(self._relay)
+        return totals
+
+    def _send_mail(self, job: Job, seconds: float) -> None:
+        create = partial(mail_relays, self._database, self.settings, is_task=True)
+        has_more = False
+        with self._borrowed(job, create) as relays:
+            for relay in relays:
+                began = monotonic()
+                totals = relay.publish_due(seconds)
+                has_more |= bool(totals.published) and monotonic() > began + seconds
+        if has_more:
+            self.waker.wake(job)
+
+    def _run_runner(self, job: Job) -> None:
+        create = partial(runner_named, job.name, job.database)
+        with self._borrowed(job, create) as runner, closing(_Slice(_LONG_SLICE)) as stop:
+            if runner and runner.run_due(stop) and stop.is_set:
+                self.waker.wake(job)
+
+    @contextmanager
+    def _borrowed(self, key: object, create: Callable[[], Any]) -> Iterator[Any]:
+        """Yield an idle loop or a new one. After an exception, the loop is not used again."""
+        try:
+            loop = self._idle[key].pop()
+        except IndexError:
+            loop = create()
+        yield loop
+        self._idle[key].append(loop)
+
+
+class _Slice(Stop):
+    """A ``Stop`` that is also set once its time is over, and ``has_progress`` returns True."""
+
+    def __init__(self, seconds: float, has_progress: Callable[[], object] = lambda: True) -> None:
+        super().__init__()
+        self._ends, self._has_progress = monotonic() + seconds, has_progress
+
+    @property
+    def is_set(self) -> bool:
+        late = monotonic() - self._ends
+        return super().is_set or (late > 0 and (bool(self._has_progress()) or late > _LONG_SLICE))
+
+
+class _ConsumerLoop:
+    """A worker for the deliveries of one consumer, or of one queue of Django tasks."""
+
+    def __init__(self, job: Job, waker: Waker) -> None:
+        self._job, self._waker = job, waker
+        consumers = [consumer_named(job.name)]
+        claimer = Claimer(store_for(job.database), consumers, [job.queue] if job.queue else ())
+        claimer.on_surplus = self._wake_another
+        self._worker = Worker(DatabaseSource(claimer), consumers)
+        [self._reported] = self._worker.activity.reports()
+        # Celery's rate limit counts calls.
+        self._most = 1 if getattr(task_of(job), "rate_limit", None) else None
+
+    def run(self, seconds: float) -> None:
+        worker = self._worker
+        ending: list[BaseException] = []
+        thread = threading.get_ident()
+
+        def note_failure(error: BaseException, **kwargs: Any) -> None:
+            is_own = threading.get_ident() == thread
+            if is_own and not isinstance(error, Exception) and is_from_pool(error):
+                ending.append(error)
+                stop.set("the pool")
+
+        consumer_failed.connect(note_failure)
+        try:
+            with closing(_Slice(seconds, lambda: worker.count)) as stop:
+                worker.run(stop, max_messages=self._most, until_empty=True)
+                is_cut_short = stop.is_set or worker.count == self._most
+        finally:
+            consumer_failed.disconnect(note_failure)
+            before, [self._reported] = self._reported, worker.activity.reports()
+            report_attempts(before, self._reported)
+        if ending:  # The attempt is stored, and the pool may now end the call or the process.
+            raise ending[0]
+        wait = self._waker.waits([self._job.name]).get(self._job, inf)
+        # Without progress, the due deliveries are locked, and another wake-up would only spin.
+        if wait <= 0 and (worker.count or is_cut_short):
+            self._waker.wake(self._job)
+        wake_when_due({self._job: wait})
+
+    def _wake_another(self) -> None:
+        """Wake another process if due deliveries are left for it."""
+        if self._waker.waits([self._job.name]).get(self._job, inf) <= 0:
+            self._waker.wake(self._job)
