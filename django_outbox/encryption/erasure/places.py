@@ -51,6 +51,9 @@ class Erasure:
     #: the person, such as ``{"account.EmailAddress": ["email"]}``. ``not_reached`` names these
     #: models too. A dry run includes the fields that your receivers would clear.
     uncovered: dict[str, list[str]] = field(default_factory=dict)
+    #: The topics of the event types that have personal fields but no ``subject``, so that no erasure
+    #: reaches their messages. ``not_reached`` names these topics too.
+    uncovered_events: list[str] = field(default_factory=list)
 
 
 class Place(Protocol):

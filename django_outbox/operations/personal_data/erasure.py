@@ -56,6 +56,10 @@ from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredDeadLett
 from django_outbox.operations.dead_letters.events import StoredEvent, stored_events
 from django_outbox.operations.messages.story import as_received
 from django_outbox.operations.personal_data import announcements
+from django_outbox.operations.personal_data.uncovered_events import (
+    report_uncovered_events,
+    subject_option,
+)
 from django_outbox.producer.validation import byte_length, write_json
 from django_outbox.tenants import TENANT_HEADER, is_of_predecessor
 
@@ -143,6 +147,7 @@ class Messages:
                 forget_tracebacks(as_received(message))
         if count:
             report.erased[_LABEL] = count
+        report_uncovered_events(report)
 
     def export(self, person: Person) -> dict[str, list[Any]]:
         """Return the person's decrypted messages, as ``{"django_outbox.OutboxMessage": [...]}``."""
@@ -220,9 +225,7 @@ def _subject_of(message: OutboxMessage) -> Subject | None:
 
     If the message's schema version has no ``subject`` option, that of another version is used.
     """
-    declared = topic_subjects.get((message.topic, message.schema_version)) or next(
-        (each for (topic, _), each in topic_subjects.items() if topic == message.topic), None
-    )
+    declared = subject_option(message.topic, message.schema_version)
     if declared is None:
         return None
     return declared.named(member_at(message.payload, declared.pointer))

@@ -325,3 +325,21 @@ def test_an_erasure_deletes_the_tracebacks_of_the_persons_messages():
         True,
         False,
     ]
+
+
+@pytest.mark.parametrize(
+    ("old_fields", "is_uncovered"),
+    [
+        ({"name": PERSONAL}, True),
+        ({"name": PERSONAL, "uid": PERSONAL}, True),
+        ({"name": PERSONAL, "uid": {"type": "string"}}, False),  # Version 2 says where the id is.
+        ({"name": {"type": "string"}}, False),
+    ],
+)
+def test_the_report_names_a_topic_with_a_version_that_no_erasure_reaches(old_fields, is_uncovered):
+    event_type(TYPED)(type("Old", (), {"schema": {"properties": old_fields}}))
+    event_type(TYPED, version=2, subject=("patient", "/uid"))(type("New", (Admitted,), {}))
+    report = erase(("patient", patient().uid), dry_run=True)
+    assert (TYPED in report.uncovered_events) is is_uncovered
+    assert (TYPED in str(report.not_reached)) is is_uncovered
+    assert not {OWN, SHARED} & set(report.uncovered_events)
