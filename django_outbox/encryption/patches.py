@@ -20,6 +20,7 @@ _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
         "guards.overwrites",
         "guards.ordering",
         "rest_framework",
+        "other_packages.field_maps",
     ),
     "blind indexes": ("guards.uniqueness",),
     "events with a subject": ("rest_framework",),  # A serializer may be given an erased value.
