@@ -30,6 +30,7 @@ from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState
 from django_outbox.encryption.keys.report import find_unreadable, unreadable
+from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
 from django_outbox.encryption.rotation import FieldSource
 from django_outbox.encryption.scanning.locations import Location, table_identity, tenants_to_check
@@ -454,7 +455,8 @@ def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
 def _check_contexts() -> Iterator[CheckMessage]:
     by_context: dict[str, list[EncryptedField]] = defaultdict(list)
     for field in encrypted_fields():
-        by_context[field.seal_context].append(field)
+        if not is_filled_by_trigger(field):  # It needs the context of the field that it copies.
+            by_context[field.seal_context].append(field)
     for context, fields in by_context.items():
         # An unmanaged model, such as a view, needs the context of the column that it shows.
         managed = [each for each in fields if each.model._meta.managed]

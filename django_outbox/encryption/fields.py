@@ -57,6 +57,7 @@ from django_outbox.encryption.masking import (
     masking,
     must_open,
 )
+from django_outbox.encryption.other_packages.event_tables import tracked_field
 from django_outbox.encryption.subjects import Erased, declaration, owners
 from django_outbox.encryption.subjects import fields as subject_fields
 from django_outbox.encryption.subjects import keys as subject_keys
@@ -166,6 +167,9 @@ class EncryptedField(models.Field):
         copied_from = getattr(self, "model", None)
         if copied_from is not None and not copied_from._meta.abstract:
             self.original_context, self.original_model = self.seal_context, copied_from
+        elif (tracked := tracked_field(cls, name)) is not None:
+            self.original_context, self.original_model = tracked.seal_context, tracked.model
+            self.previously = self.previously or tracked.previously
         super().contribute_to_class(cls, name, *args, **kw)
         for cached in (
             "blind_index",

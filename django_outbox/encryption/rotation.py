@@ -56,6 +56,7 @@ from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KID_LENGTH, Key, KeyState
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
 from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
@@ -200,7 +201,12 @@ def sources() -> list[Source]:
     """
     columns: list[Source] = [FieldSource(f) for f in encrypted_fields() if f.subject is None]
     columns += (source for find in source_finders for source in find())
-    return [*sorted(columns, key=lambda source: source.name), *_registered.values()]
+    columns.sort(key=lambda source: source.name)
+    # Re-encrypting a table that django-pghistory tracks adds rows to its event tables.
+    columns.sort(
+        key=lambda each: isinstance(each, FieldSource) and is_filled_by_trigger(each.field)
+    )
+    return [*columns, *_registered.values()]
 
 
 def is_on(source: Source, alias: str) -> bool:

@@ -30,6 +30,7 @@ from django_outbox.encryption.fields import column_text, encrypted_fields
 from django_outbox.encryption.guards.queries import label_of, stored_text
 from django_outbox.encryption.masking import opened_values
 from django_outbox.encryption.models import SubjectKey
+from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
 from django_outbox.encryption.scanning.views import shows_another_field
 from django_outbox.encryption.subjects import Erased, Subject, has_uuid, history, ids, moves
@@ -132,7 +133,11 @@ class Columns:
         if not person.is_erased:
             _refuse_values_of_others(person, found)
         _refuse_other_spellings(person, found, had_key=report.had_key)
-        for field, values in found.items():
+        for field in sorted(found, key=is_filled_by_trigger):
+            if is_filled_by_trigger(field) and not report.dry_run:
+                # Erasing the tracked rows has added events, which copy the values of that moment.
+                found[field] = _values(field, person, lock=True)
+            values = found[field]
             pks = [each.pk for each in _of(values, _Owner.PERSON, _Owner.ORPHAN) if each.is_set]
             pks += [
                 each.pk
