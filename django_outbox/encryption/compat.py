@@ -250,3 +250,10 @@ def on_commit_first(callback: Callable[[], object], using: str) -> None:
     if not is_in_test_case(using):
         callbacks = connections[using].run_on_commit
         callbacks.insert(0, callbacks.pop())
+
+
+def versioned_fields(model: type[Model]) -> tuple[str, ...]:
+    """Return the names of the model's fields that django-reversion stores in each version."""
+    from reversion import revisions  # The package is optional.
+
+    return tuple(revisions._get_options(model).fields) if revisions.is_registered(model) else ()

@@ -199,3 +199,14 @@ def test_a_commit_callback_can_be_put_first(database):
             compat.on_commit_first(lambda: calls.append("rolled back"), "default")
             transaction.set_rollback(True)
     assert calls == ["first", "other"], changed("run_on_commit", "compat.py")
+
+
+def test_reversion_tells_which_fields_it_stores():
+    import reversion
+
+    assert compat.versioned_fields(Customer) == ()
+    reversion.register(Customer, fields=["tax_id"])
+    try:
+        assert compat.versioned_fields(Customer) == ("tax_id",), "adapt compat.versioned_fields"
+    finally:
+        reversion.unregister(Customer)
