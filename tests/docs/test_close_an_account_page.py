@@ -204,6 +204,45 @@ user = User.objects.get(email=BOB)
 """
 
 
+SIGNING_UP = """
+from scene import *
+from django.db import transaction
+from django_outbox import enqueue
+from django_outbox.encryption.conf import keyring
+from django_outbox.event_types.sealing import open_members, sealed_members
+
+
+def sign_up(address):
+    with transaction.atomic():
+        user = User.objects.create_user(address[:3], address)
+        enqueue("user.signed_up", {"uid": user.uid, "email": user.email})
+    return user
+
+
+def readable():
+    rows = list(OutboxMessage.objects.filter(topic="user.signed_up").order_by("pk"))
+    for row in rows:
+        open_members(list(sealed_members(row.payload)), keyring(), row.topic, row.message_id)
+    return [row.payload["email"] for row in rows]
+"""
+WITHOUT_A_SUBJECT = """
+from signing_up import *
+
+report = erase(("user", sign_up(ADA).uid))
+assert report.uncovered_events == ["user.signed_up"] and readable() == [ADA]
+call_command("outbox_erase", f"user:{sign_up(BOB).uid}", "--dry-run")
+"""
+WITH_A_SUBJECT = f"""
+from signing_up import *
+
+call_command("outbox_erase", "--again", "--all", verbosity=0)
+user = sign_up("grace@example.com")
+assert readable() == ["", BOB, "grace@example.com"]
+{CHECK_OF_THE_REPORT}
+assert readable() == ["", BOB, ""]
+"""
+
+
 def migrate_a_plain_user_first(project, models):
     project.write("accounts/models.py", models.partition("    first_name")[0])
     project.run("$ makemigrations accounts --skip-checks")
@@ -278,3 +317,23 @@ def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
         views=EXAMPLES["accounts/views.py"].replace("uid", "pk")
         + EXAMPLES["accounts/views.py, with Django's user model"],
     )
+
+
+@pytest.mark.thorough
+def test_the_sign_up_event_is_reported_until_it_names_the_user(tmp_path):
+    events = EXAMPLES["accounts/events.py"]
+    with small_project(tmp_path, "sqlite") as project:
+        project.env |= {name: entry(name) for name in re.findall(r"\$ export (\w+)=", PAGE)}
+        project.write("settings.py", BARE + EXAMPLES["settings.py"] + SITE)
+        project.write("accounts/models.py", EXAMPLES["accounts/models.py"])
+        project.write("accounts/events.py", events.replace(', subject=("user", "/uid")', ""))
+        project.write("urls.py", "urlpatterns = []")
+        project.write("scene.py", SCENE.replace('root = User.objects.create_superuser("root")', ""))
+        project.write("signing_up.py", SIGNING_UP)
+        project.write("story.py", WITHOUT_A_SUBJECT)
+        printed = project.run("$ makemigrations accounts", "$ migrate -v 0", "import story")
+        assert "user.signed_up" in printed
+
+        project.write("accounts/events.py", events)
+        project.write("story.py", WITH_A_SUBJECT)
+        project.run("import story")
