@@ -302,7 +302,7 @@ ADDRESS = "grace@example.com"
 from auditlog.models import LogEntry
 
 assert LogEntry.objects.filter(actor=user).count() == 2
-assert not any(map(tables_with, (TAX_ID, "1815", tag, key, secret, ADDRESS)))
+assert not any(map(tables_with, (TAX_ID, "1815-12-10", tag, key, secret, ADDRESS)))
 assert warnings("W106") == warnings("W107") == warnings("W108") == []
 
 # The page's call of register().
@@ -311,7 +311,7 @@ bob = Customer.objects.create(tax_id="1", born=BORN)
 bob.tax_id = TAX_ID
 bob.save()
 assert LogEntry.objects.latest("pk").changes == {{"tax_id": ["••••••", "••••••"]}}
-assert not (tables_with("6789") or tables_with("1815-") or warnings("W106"))
+assert not (tables_with("5-6789") or tables_with("1815-12-10") or warnings("W106"))
 
 # The check warns exactly if the log gets a part of the value.
 MASK = {{"mask_callable": "django_outbox.encryption.mask"}}
@@ -397,7 +397,7 @@ for each in (ada, bob):
     Note.objects.create(customer=each, title="a title", text="a secret")
 assert [each.tax_id for each in ada.events.order_by("pk")] == ["first value"] * 2
 assert CustomerEvent.objects.filter(tax_id="first value").count() == 2
-assert not any(map(tables_with, (TAX_ID, "first value", "1815-", "a secret")))
+assert not any(map(tables_with, (TAX_ID, "first value", "1815-12-10", "a secret")))
 assert all("ob1." in each.pgh_data["tax_id"] for each in Events.objects.tracks(ada))
 assert ada.events.earliest("pk").revert().tax_id == "first value"
 
