@@ -18,7 +18,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, WorkerLostError
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.hooks import exception_info
+from django_outbox.brokers.celery.original_errors import exception_info
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias
 from django_outbox.consumers.options import MAX_ATTEMPTS

@@ -31,7 +31,7 @@ from kombu.exceptions import OperationalError
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import send_heartbeats
 from django_outbox.brokers.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
-from django_outbox.brokers.celery.hooks import pass_original_errors
+from django_outbox.brokers.celery.original_errors import pass_original_errors
 from django_outbox.brokers.celery.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.state import count_repeats, resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
