@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import os
 
 import django
@@ -36,6 +37,7 @@ if seconds := os.environ.get("CHILD_VISIBILITY_TIMEOUT"):
     app.conf.broker_transport_options = {"visibility_timeout": int(seconds), **restoring}
 if prefix := os.environ.get("CHILD_KEY_PREFIX"):
     app.conf.broker_transport_options = {"global_keyprefix": prefix}
+app.conf.update(json.loads(os.environ.get("CHILD_CELERY", "{}")))
 if tasks := os.environ.get("CHILD_DB_REUSE_MAX"):
     # For how many tasks Celery keeps a connection to the database: one, unless told.
     app.conf.CELERY_DB_REUSE_MAX = int(tasks)

@@ -10,6 +10,7 @@ from celery.exceptions import Reject
 
 from django_outbox import Message
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
+from tests.testapp.models import LedgerEntry
 from tests.transports import behaviour
 from tests.transports.behaviour import act, misbehave, note
 from tests.transports.consumers import update_one
@@ -100,3 +101,39 @@ class BookInvoice(ConsumerMixin, Task):  # type: ignore[misc, type-arg]
 
     def run(self, message: Message) -> None:
         act(message)
+
+
+class Clumsy(ConsumerTask):
+    """Its code around the handler raises, wherever the payload says."""
+
+    def __call__(self, event: Any) -> Any:
+        self._stumble("before __call__", event)
+        result = super().__call__(event)
+        self._stumble("after __call__", event)
+        return result
+
+    def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
+        self._stumble("before_start", args[0])
+        if args[0]["data"]["where"] == "query":
+            LedgerEntry.objects.exists()
+
+    def on_success(self, retval: Any, task_id: str, args: Any, kwargs: Any) -> None:
+        self._stumble("later", args[0])
+
+    def on_retry(self, exc: Any, task_id: str, args: Any, kwargs: Any, einfo: Any) -> None:
+        self._stumble("later", args[0])
+
+    on_failure = on_retry
+
+    def _stumble(self, where: str, event: Any) -> None:
+        is_early = where.startswith("before")
+        if event["data"]["where"] == where and not (is_early and self.request.retries):
+            raise LookupError(event["data"]["name"])
+
+
+@shared_task(base=Clumsy, name="ledger.clumsy", consumer_name="ledger.former", max_attempts=2)
+def book_clumsily(message: Message) -> None:
+    note("handling", message)
+    if message.attempt <= message.payload.get("failures", 0):
+        raise ValueError
+    behaviour.book(message, 1)

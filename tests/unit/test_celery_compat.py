@@ -2,6 +2,7 @@
 
 import inspect
 from types import SimpleNamespace
+from uuid import uuid4
 
 import celery
 import kombu
@@ -142,3 +143,25 @@ def test_the_consumer_knows_its_tasks(consumer):
 def test_a_lost_process_asks_for_a_stored_success():
     source = inspect.getsource(Request)
     assert "self._success_was_stored()" in source, changed("Request._success_was_stored()")
+
+
+def test_an_emulated_broker_says_whether_a_queue_is_bound(app):
+    with app.connection_for_write() as connection:
+        channel, name = connection.default_channel, uuid4().hex
+        assert compat.reaches_no_queue(channel, name, "a.b"), changed("virtual exchanges")
+        kombu.Queue(name, kombu.Exchange(name, "topic"), "a.*")(channel).declare()
+        assert not compat.reaches_no_queue(channel, name, "a.b"), changed("virtual exchanges")
+        assert compat.reaches_no_queue(channel, name, "b.a"), changed("virtual exchanges")
+
+
+def test_a_redis_result_backend_subscribes_late(app):
+    app.conf.result_backend = "redis://127.0.0.1:1/0"
+    compat.for_every_backend(app, compat.subscribe_late)
+    consumer = app.backend.result_consumer
+    assert hasattr(consumer, "wanted"), changed("_get_backend() or ResultConsumer")
+    app.backend.on_task_call(None, "7")
+    assert consumer.wanted == {"7"}, changed("RedisBackend.on_task_call()")
+
+
+def test_the_current_app_is_no_proxy():
+    assert type(compat.current_app_itself()) is not type(celery.current_app), changed("its proxy")

@@ -1,11 +1,13 @@
 """Every use of an undocumented part of Celery, kombu or py-amqp.
 
-Each use has a canary test in tests/unit/test_celery_compat.py, which fails when the library changes.
+Each use has a canary test in a file named test_celery_compat.py, which fails when the library changes.
 This module can be imported before Django has its settings.
 """
 
 from __future__ import annotations
 
+import json
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from functools import partial
@@ -13,8 +15,10 @@ from typing import Any
 
 from amqp.basic_message import Message as AMQPMessage
 from amqp.serialization import dumps
+from celery import current_app, states
 from celery.utils import log
 from celery.worker import state
+from kombu.transport import virtual
 
 # The app.
 
@@ -157,3 +161,161 @@ def running_and_waiting() -> tuple[list[Any], int]:
         with suppress(RuntimeError):
             running = list(state.active_requests)
             return running, max(len(state.reserved_requests) - len(running), 0)
+
+
+# Brokers that kombu emulates, such as Redis and SQS.
+
+
+def reaches_no_queue(channel: Any, exchange: str, routing_key: str) -> bool:
+    """Return whether kombu would silently drop a message, because no queue is bound to its key.
+
+    The result is False for a fanout exchange, whose subscribers kombu cannot list.
+    """
+    if not isinstance(channel, virtual.Channel):
+        return False
+    untyped: Any = channel
+    kind = untyped.typeof(exchange)
+    if kind.type == "fanout":
+        return False
+    try:
+        return not kind.lookup(untyped.get_table(exchange), exchange, routing_key, None)
+    except KeyError:  # The exchange was never declared.
+        return True
+
+
+def forget_declarations(connection: Any) -> None:
+    """Make kombu write the bindings to Redis again when their queues are next declared."""
+    connection.declared_entities.clear()
+    connection.transport.state.clear()
+
+
+def sentinel_master(connection: Any) -> str | None:
+    """Ask Sentinel for the master's address, and close idle connections to a former master.
+
+    Return None during a failover, and an empty string if the broker does not use Sentinel.
+    """
+    if connection.transport.driver_type != "redis":
+        return ""
+    pool = connection.default_channel.pool
+    if not hasattr(pool, "sentinel_manager"):
+        return ""
+    address = pool.get_master_address()
+    # The Sentinel that has just answered is the first one.
+    state = pool.sentinel_manager.sentinels[0].sentinel_master(pool.service_name)
+    return None if "failover_in_progress" in state["flags"] else str(address)
+
+
+# Results.
+
+
+def for_every_backend(app: Any, callback: Callable[[Any], None]) -> None:
+    """Call ``callback`` with each result backend that the app creates, which is one for each thread."""
+    create = app._get_backend
+
+    def get_backend() -> Any:
+        backend = create()
+        callback(backend)
+        return backend
+
+    app._get_backend = get_backend
+
+
+def subscribe_late(backend: Any) -> None:
+    """Make a Redis result backend subscribe to a result only when somebody waits for results.
+
+    Celery subscribes when a task is called, so the call would hang and fail while Redis is down.
+    """
+    consumer = getattr(backend, "result_consumer", None)
+    if hasattr(consumer, "subscribed_to") and not isinstance(consumer, _SubscribesLate):
+        untyped: Any = consumer
+        known = type(untyped)
+        untyped.__class__ = type(known.__name__, (_SubscribesLate, known), {})
+        untyped.wanted, untyped.subscribing = set(), threading.RLock()
+
+
+class _SubscribesLate:
+    """A mixin for the ``ResultConsumer`` of the Redis result backend."""
+
+    backend: Any
+    subscribed_to: set[bytes]
+    on_state_change: Any
+    wanted: set[str]
+    subscribing: Any
+
+    def consume_from(self, task_id: str) -> None:
+        self.wanted.add(task_id)
+
+    def cancel_for(self, task_id: str) -> None:
+        self.wanted.discard(task_id)
+        # Celery calls this whenever an AsyncResult is deleted, and 5.5 would always contact Redis.
+        if self.backend.get_key_for_task(task_id) in self.subscribed_to:
+            parent: Any = super()
+            parent.cancel_for(task_id)
+
+    def on_wait_for_pending(self, result: Any, **kwargs: Any) -> Any:
+        self._subscribe()  # Celery then reads the results that it has missed.
+        parent: Any = super()
+        return parent.on_wait_for_pending(result, **kwargs)
+
+    def drain_events(self, timeout: float | None = None) -> Any:
+        # Under gevent, a background loop calls this method to serve AsyncResult.then().
+        for task_id in self._subscribe():
+            meta = self.backend.get_task_meta(task_id)
+            if meta["status"] in states.READY_STATES:
+                self.on_state_change(meta, None)
+        parent: Any = super()
+        return parent.drain_events(timeout=timeout)
+
+    def _subscribe(self) -> set[str]:
+        parent: Any = super()
+        with self.subscribing:
+            task_ids = self.wanted.copy()
+            for task_id in task_ids:
+                parent.consume_from(task_id)
+                self.wanted.discard(task_id)
+        return task_ids
+
+
+# Waiting and unacknowledged messages.
+
+
+def redis_queue_length(channel: Any, queue: str) -> int:
+    """Return the length of a queue on Redis, with all its priorities.
+
+    A passive ``queue_declare()`` finds no queue if the app has a ``global_keyprefix``.
+    """
+    return int(channel._size(queue))
+
+
+def unacknowledged_on_redis(channel: Any, before: float, most: int) -> Iterator[dict[str, Any]]:
+    """Yield up to ``most`` messages that workers took before a Unix time, and have not acknowledged."""
+    client, prefix = redis_client(channel)
+    tags = client.zrangebyscore(prefix + channel.unacked_index_key, 0, before, start=0, num=most)
+    for entry in client.hmget(prefix + channel.unacked_key, tags) if tags else ():
+        if entry:
+            yield json.loads(entry)[0]
+
+
+def consumed_queues(consumer: Any) -> set[str]:
+    """Return the names of the queues that a connected worker is reading now."""
+    while True:
+        with suppress(RuntimeError):  # The worker's own thread changes them.
+            return {each.name for each in getattr(consumer.task_consumer, "queues", ())}
+
+
+def held_messages(consumer: Any) -> dict[str, Any]:
+    """Return the unacknowledged messages of a worker on Redis by delivery tag, or {} on other brokers."""
+    channel = getattr(consumer.task_consumer, "channel", None)
+    if not hasattr(channel, "unacked_key"):
+        return {}
+    untyped: Any = channel
+    while True:
+        with suppress(RuntimeError):  # The worker's own thread changes them.
+            held = list(untyped.qos._delivered.items())
+            return {tag: message for tag, message in held if not message.acknowledged}
+
+
+def current_app_itself() -> Any:
+    """Return this thread's current app. The proxy ``current_app`` is another app in another thread."""
+    untyped: Any = current_app
+    return untyped._get_current_object()
