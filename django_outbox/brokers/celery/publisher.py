@@ -7,30 +7,26 @@ flag. On other brokers, they are sent through kombu.
 
 from __future__ import annotations
 
-import os
 import ssl
 import threading
 from abc import ABC, abstractmethod
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from functools import cached_property
-from time import monotonic
 from typing import Any, ClassVar, Final
 from urllib.parse import quote
 
 from celery import Celery
 from celery.app.utils import find_app
-from kombu import Connection
-from kombu.common import maybe_declare
 from kombu.utils.url import parse_url
 
 from django_outbox.brokers.celery.calls import encoded
-from django_outbox.brokers.celery.declarations import Entity
 from django_outbox.brokers.celery.format import task_for, to_celery
+from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
+from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
@@ -136,31 +132,6 @@ def _tasks(value: Any) -> Mapping[str, str]:
 # Routing task messages, by the publisher's options or else by the Celery app's routes.
 
 
-@dataclass(frozen=True, slots=True)
-class TaskRoute:
-    """The exchange and routing key to which a task message is sent."""
-
-    exchange: str
-    routing_key: str
-    declare: tuple[Entity, ...] = ()
-    """The queues and exchanges to declare before a message is sent through kombu, as Celery does."""
-
-
-@dataclass(frozen=True, slots=True)
-class TaskCall:
-    """A task message with its exchange and routing key, ready to be sent."""
-
-    message: Message
-    """The outbox message from which the task message was built."""
-    address: TaskRoute
-    headers: Mapping[str, Any] = field(repr=False)
-    properties: Mapping[str, Any] = field(repr=False)
-    """The message properties, under their AMQP names."""
-    body: bytes = field(repr=False)
-    is_mandatory: bool = True
-    """Whether publishing fails if no queue receives the message."""
-
-
 def speaks_amqp(app: Celery) -> bool:
     """Return whether the app's broker is RabbitMQ."""
     return bool(app.connection_for_write().transport.driver_type == "amqp")
@@ -178,14 +149,24 @@ def address_of(options: CeleryOptions, app: Celery | None, task: str, topic: str
     if app is None:
         return TaskRoute("", options.queue)
     route = app.amqp.router.route({"queue": options.queue} if options.queue else {}, task)
+    # The rest follows Celery's send_task_message().
     queue: Any = route.get("queue")
-    exchange, key = route.get("exchange"), route.get("routing_key")
-    kind = getattr(getattr(queue, "exchange", None), "type", None) or "direct"
-    if queue is not None and kind == "direct" and not (exchange and key):
-        return TaskRoute("", queue.name, (queue,))
-    if exchange is None:
-        exchange, key = queue.exchange.name, key or queue.routing_key
-    return TaskRoute(exchange or "", key or "", () if queue is None else (queue,))
+    exchange: Any = route.get("exchange")
+    key = route.get("routing_key")
+    if queue is None and exchange is None:
+        queue = app.amqp.default_queue
+    kind = route.get("exchange_type") or getattr(getattr(queue, "exchange", None), "type", None)
+    if queue is not None and (kind or "direct") == "direct" and not (exchange and key):
+        exchange, key = "", queue.name
+    elif exchange is None:
+        exchange = queue.exchange.name or app.amqp.default_exchange
+        key = key or queue.routing_key or app.conf.task_default_routing_key
+    return TaskRoute(
+        getattr(exchange, "name", exchange) or "",
+        key or "",
+        () if queue is None else (queue,),
+        route.get("priority", app.conf.task_default_priority),
+    )
 
 
 def connection_options(app: Celery) -> dict[str, Any]:
@@ -197,8 +178,9 @@ def connection_options(app: Celery) -> dict[str, Any]:
     options: dict[str, Any] = {"URL": [_url(parts, tls=bool(tls)) for parts in brokers]}
     if isinstance(connection.ssl, dict):
         named = {"ca": "ca_certs", "cert": "certfile", "key": "keyfile"}
-        files = {ours: connection.ssl.get(theirs) for ours, theirs in named.items()}
-        options["TLS"] = {name: path for name, path in files.items() if path}
+        named["server_hostname"] = "server_hostname"
+        given = {ours: connection.ssl.get(theirs) for ours, theirs in named.items()}
+        options["TLS"] = {name: value for name, value in given.items() if value}
         options["TLS"]["verify"] = connection.ssl.get("cert_reqs") != ssl.CERT_NONE
     return options
 
@@ -212,148 +194,6 @@ def _url(parts: Mapping[str, Any], *, tls: bool) -> str:
     port = parts["port"] or (5671 if tls else 5672)
     host = quote((parts["hostname"] or "localhost").strip("[]"), safe=":")
     return f"amqp{'s' * tls}://{user}:{password}@{host_and_port(host, port)}/{vhost}"
-
-
-# Sending task messages through kombu, for brokers other than RabbitMQ.
-
-#: The timeout for opening a connection, in seconds.
-_CONNECT_TIMEOUT: Final = 4
-#: The Redis errors that affect only one queue. All other errors (full, read-only, missing replicas,
-#: failing over) mean that the whole server is unavailable.
-_QUEUE_ERRORS: Final = frozenset({"WRONGTYPE", "NoPermissionError"})
-#: The message properties that a kombu channel takes as separate arguments.
-_KOMBU_PARAMETERS: Final = ("priority", "content_type", "content_encoding")
-
-
-class KombuTaskSender:
-    """Sends task messages through kombu one at a time, and treats each completed send as confirmed.
-
-    Brokers such as Redis offer no stronger confirmation. If they crash, they lose the messages that
-    they have not written to disk. See docs/reference/celery.md.
-    """
-
-    def __init__(self, app: Celery, timeout: float) -> None:
-        """Create a sender whose ``publish`` sends for at most ``timeout`` seconds.
-
-        New sends start only in the first half of that time, so that the last one can finish.
-        """
-        self._app = app
-        self._timeout = timeout / 2
-        self._lock = threading.Lock()
-        self._connection: Connection | None = None
-        self._pid = 0
-
-    @property
-    def longest_publish(self) -> float:
-        """Return the maximum duration of ``publish`` in seconds, including a reconnect."""
-        return 2 * self._timeout + 2 * _CONNECT_TIMEOUT
-
-    def publish(self, calls: Sequence[TaskCall]) -> list[Receipt]:
-        """Send the task messages in order, and return a receipt for each.
-
-        Sending stops early if the broker goes down or time runs out. The remaining messages then
-        have the outcome ``BROKER_DOWN`` or ``NOT_SENT``, respectively.
-        """
-        receipts: list[Receipt] = []
-        ends = monotonic() + self._timeout
-        outcome, reason = (
-            Outcome.NOT_SENT,
-            "the broker was too slow to send the whole batch in time",
-        )
-        with self._lock:
-            for call in calls:
-                if monotonic() > ends:
-                    break
-                receipts.append(self._send(call))
-                if receipts[-1].outcome is Outcome.BROKER_DOWN:
-                    outcome, reason = Outcome.BROKER_DOWN, receipts[-1].reason
-                    break
-        left = calls[len(receipts) :]
-        return receipts + [Receipt(call.message.id, outcome, reason) for call in left]
-
-    def probe(self) -> str:
-        """Test the connection to the broker. Return an empty string on success, or else the reason."""
-        with self._lock:
-            self._drop()
-            try:
-                self._open()
-            except Exception as error:  # Each kombu transport raises its own errors.
-                return _outage_reason(error)
-            finally:
-                self._drop()
-        return ""
-
-    def close(self) -> None:
-        """Close the connection to the broker."""
-        with self._lock:
-            self._drop()
-
-    def _send(self, call: TaskCall) -> Receipt:
-        message, address = call.message, call.address
-        try:
-            connection = self._open()
-        except Exception as error:
-            return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
-        try:
-            channel: Any = connection.default_channel  # The type stubs lack its methods.
-            for entity in address.declare:
-                maybe_declare(entity, channel)
-            others = dict(call.properties)
-            properties = {name: others.pop(name, None) for name in _KOMBU_PARAMETERS}
-            channel.basic_publish(
-                channel.prepare_message(
-                    call.body, headers=dict(call.headers), properties=others, **properties
-                ),
-                exchange=address.exchange,
-                routing_key=address.routing_key,
-            )
-        except Exception as error:  # Each kombu transport raises its own errors.
-            self._drop()
-            down: Any = (*connection.connection_errors, OSError)
-            if isinstance(error, down):
-                return Receipt(message.id, Outcome.BROKER_DOWN, _outage_reason(error))
-            if isinstance(error, connection.channel_errors) and not _QUEUE_ERRORS & _error_codes(
-                error
-            ):
-                reason = f"the broker refuses all messages: {' '.join(sorted(_error_codes(error)))}"
-                return Receipt(message.id, Outcome.BROKER_DOWN, reason)
-            return Receipt(message.id, Outcome.FAILED, f"kombu raised {type(error).__name__}")
-        return Receipt(message.id, Outcome.CONFIRMED)
-
-    def _open(self) -> Connection:
-        if self._pid != os.getpid():
-            self._connection = None  # After a fork, the connection belongs to the parent process.
-        if self._connection is None:
-            timeouts = {
-                "socket_timeout": self._timeout,
-                "socket_connect_timeout": _CONNECT_TIMEOUT,
-                "max_retries": 1,
-            }
-            connection = self._app.connection_for_write(
-                connect_timeout=_CONNECT_TIMEOUT, transport_options=timeouts
-            )
-            connection.ensure_connection(max_retries=1, timeout=_CONNECT_TIMEOUT)
-            self._connection, self._pid = connection, os.getpid()
-        return self._connection
-
-    def _drop(self) -> None:
-        connection, self._connection = self._connection, None
-        if connection is not None and self._pid == os.getpid():
-            with suppress(Exception):
-                connection.release()
-
-
-def _outage_reason(error: Exception) -> str:
-    # Omit the error's text, because some transports include the URL with its password.
-    return f"the broker cannot be reached: {type(error.__cause__ or error).__name__}"
-
-
-def _error_codes(error: Exception) -> set[str]:
-    """Return the error's class name and, if its text contains one, the Redis error code."""
-    # Drop the text before these words, because it contains the command and its values.
-    answer = str(error).rpartition("caused error: ")[2]
-    code = answer.partition(" ")[0]
-    return {type(error).__name__} | ({code} if code.isupper() and code.isalpha() else set())
 
 
 # The publishers. They use the RabbitMQ publisher's confirms on RabbitMQ, and kombu on other
@@ -514,6 +354,7 @@ class CeleryPublisher(TaskPublisher):
             "correlation_id": call.correlation_id,
             "delivery_mode": PERSISTENT,
             "message_id": call.correlation_id,
+            "priority": address.priority,
         }
         body = utf8(call.body, "its body")
         return TaskCall(message, address, call.headers, properties, body, self._options.mandatory)
