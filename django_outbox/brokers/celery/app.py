@@ -73,6 +73,7 @@ def send_through_outbox(app: Celery) -> None:
         anything.task_cls = OutboxTask
     compat.forget_cached_classes(app)
     compat.for_every_task(app, adapt)
+    compat.for_every_backend(app, compat.subscribe_late)
     send_heartbeats()
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
