@@ -63,7 +63,8 @@ _ADVICE: dict[str, Promise] = {
     ),
     Cause.UNHANDLED: _(
         "No consumer handles this topic. Declare a consumer or route the topic elsewhere, then requeue"
-        " any dead messages."
+        " any dead messages. If a Celery task was renamed, set its consumer_name to the old name before"
+        " you requeue, or replay the events with outbox_replay and discard the dead letters."
     ),
     Cause.RAISED: _(
         "The handler raised an exception, and the traceback is in the consumer's log. Fix the handler,"

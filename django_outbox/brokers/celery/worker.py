@@ -61,7 +61,7 @@ class LoseNoMessage(bootsteps.Step):
         ):
             logger.warning(
                 "DEAD_LETTERS_IN is 'table', but consumer tasks keep dead letters only on RabbitMQ and"
-                " Redis. On %s, a message is dropped after its last attempt.",
+                " Redis. On %s, the broker decides what happens to a message after its last attempt.",
                 driver,
                 extra={"event": "dead_letters_unsupported", "transport": driver},
             )
@@ -83,6 +83,7 @@ def _keep_if_rejected(consumer: Any, message: Any) -> None:
 
 def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any, *, keeps: bool) -> Any:
     """Pass a received task message to Celery, or reject it if it is malformed."""
+    _follow_renaming(consumer, message)
     if keeps:
         _keep_if_rejected(consumer, message)
     task, fault = _task_and_fault(message)
@@ -101,6 +102,20 @@ def _on_message(consumer: Any, handle: Callable[[Any], Any], message: Any, *, ke
                 raise
             fault = f"the worker cannot convert it to a task: {class_name(error)}"
     return _reject(consumer, message, task, fault)
+
+
+def _follow_renaming(consumer: Any, message: Any) -> None:
+    """Address a message for an unknown task to the task that keeps that name as ``consumer_name``."""
+    name = message.headers.get("task")
+    if not isinstance(name, str) or not name or compat.knows_task(consumer, name):
+        return
+    successors = [
+        task.name
+        for task in consumer.app.tasks.values()
+        if isinstance(task, ConsumerMixin) and task.consumer_name == name
+    ]
+    if len(successors) == 1:
+        message.headers["task"] = successors[0]
 
 
 def _is_lost_connection(error: Exception, consumer: Any) -> bool:
