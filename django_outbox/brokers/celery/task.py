@@ -33,6 +33,7 @@ from kombu.exceptions import OperationalError
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import send_heartbeats
 from django_outbox.brokers.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
+from django_outbox.brokers.celery.hooks import error_before_start, guard_hooks
 from django_outbox.brokers.celery.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.state import resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
@@ -418,6 +419,7 @@ class ConsumerMixin:
                 )
         cls._retries()  # An invalid option is reported at startup.
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
+        guard_hooks(cls, ConsumerMixin)
         send_heartbeats()
         parent: Any = super()
         parent.on_bound(app)
@@ -528,6 +530,8 @@ class ConsumerMixin:
             if self.topics and not self.declared.takes(message.topic):
                 reason = "the task does not handle the message's topic"
                 return Failed(Failure.REJECTED, reason), None, message
+            if early := error_before_start(self.request):
+                raise early
             if may_be_poison(self.request):
                 return self._process_recorded(message), None, message
             return self._process(message), None, message
@@ -673,6 +677,8 @@ class ConsumerMixin:
 
         The wait must end before the hard time limit, which would count as a failed attempt.
         """
+        if error_before_start(self.request):
+            return 0.0  # Only another delivery runs the hook again.
         limit = (self.request.timelimit or (None,))[0] or self.time_limit
         return min(_OUTAGE_TIMEOUT, limit / 2) if limit else _OUTAGE_TIMEOUT
 

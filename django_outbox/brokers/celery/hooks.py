@@ -1,0 +1,155 @@
+"""Keep a consumer task's hooks and result backend from deciding what happens to its message.
+
+Celery treats any error around a task's body as the task's failure, and rejects the message. For a
+consumer task, only ``ConsumerMixin`` may do that. So in a worker:
+
+- An error before the mixin starts is passed to the mixin, which treats it like an error of the handler.
+- An error after the mixin has decided is only logged, and so is any error of the result backend.
+
+This module can be imported before Django has its settings.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable
+from functools import partial
+from typing import Any, Final
+
+from celery import Task, states
+from celery.exceptions import Ignore, Reject, Retry
+
+from django_outbox.brokers.celery.state import is_worker_or_beat
+from django_outbox.consumers.policy import Ack
+from django_outbox.logs import Traceback, class_name
+from django_outbox.logs.safety import get_logger
+
+logger = get_logger("django_outbox.consumers.celery")
+
+_LATER_HOOKS: Final = ("on_success", "on_retry", "on_failure", "after_return")
+#: The methods with which Celery stores the end of a task. They also call error callbacks and chords.
+_FINAL_WRITES: Final = frozenset({"mark_as_done", "mark_as_retry", "mark_as_failure"})
+
+
+def guard_hooks(cls: Any, mixin: Any) -> None:
+    """Wrap the hooks and the result backend of a task class that inherits from ``mixin``."""
+    for name in _LATER_HOOKS:
+        _wrap(cls, name, Task, partial(_after_the_decision, name))
+    _wrap(cls, "before_start", Task, _before_start)
+    _wrap(cls, "__call__", mixin, partial(_own_call, mixin))
+    backend = inspect.getattr_static(cls, "backend")
+    if not isinstance(backend, _BackendAttribute):
+        cls.backend = _BackendAttribute(backend)
+
+
+def error_before_start(request: Any) -> Exception | None:
+    """Return the error that the task's own class raised before the mixin started, or None."""
+    return getattr(request, "outbox_error_before_start", None)
+
+
+def _is_in_worker(task: Any) -> bool:
+    # After a hard time limit, the worker's main process calls hooks without a current request.
+    request = task.request
+    return not request.is_eager and (not request.called_directly or is_worker_or_beat())
+
+
+def _bound(attribute: Any, task: Any) -> Any:
+    return attribute.__get__(task, type(task)) if hasattr(attribute, "__get__") else attribute
+
+
+def _wrap(cls: Any, name: str, stock: Any, guard: Callable[..., Any]) -> None:
+    """Pass the worker's calls of a method through ``guard``, unless it is the method of ``stock``."""
+    method = inspect.getattr_static(cls, name)
+    if method is inspect.getattr_static(stock, name) or hasattr(method, "outbox_guard"):
+        return
+
+    def guarded(self: Any, /, *args: Any, **kwargs: Any) -> Any:
+        own = _bound(method, self)
+        if not _is_in_worker(self):
+            return own(*args, **kwargs)
+        return guard(self, own, *args, **kwargs)
+
+    vars(guarded)["outbox_guard"] = guard
+    setattr(cls, name, guarded)
+
+
+def _before_start(task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
+    try:
+        hook(*args, **kwargs)
+    except (Retry, Reject, Ignore):
+        raise
+    except Exception as error:
+        task.request.outbox_error_before_start = error
+
+
+def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) -> Any:
+    """Run a ``__call__`` that overrides the mixin's, and let the mixin judge an error that precedes it."""
+    try:
+        return call(*args, **kwargs)
+    except (Retry, Reject, Ignore):
+        raise
+    except Exception as error:
+        decided = getattr(task.request, "outbox_disposition", None)
+        if isinstance(decided, Ack):
+            _log(task, "its __call__()", error)
+            return decided.processed.name.lower()
+        if decided is not None or task.request.called_directly:
+            raise
+        task.request.outbox_error_before_start = error
+    return mixin.__call__(task, *args, **kwargs)
+
+
+def _after_the_decision(name: str, task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
+    try:
+        hook(*args, **kwargs)
+    except Exception as error:
+        _log(task, f"its hook {name}()", error)
+
+
+def _log(task: Any, part: str, error: Exception) -> None:
+    logger.error(
+        "%s: %s raised %s. This does not change what happens to the message.\n%s",
+        task.name,
+        part,
+        class_name(error),
+        Traceback(error),
+        extra={"event": "task_hook_failed", "consumer": task.name, "error": class_name(error)},
+    )
+
+
+class _BackendAttribute:
+    """Replaces ``Task.backend``, so that a worker gets an ``_OptionalResults``."""
+
+    def __init__(self, original: Any) -> None:
+        self._original = original
+
+    def __get__(self, task: Any, owner: Any = None) -> Any:
+        if task is None:
+            return self
+        backend = _bound(self._original, task)
+        return _OptionalResults(task, backend) if _is_in_worker(task) else backend
+
+
+class _OptionalResults:
+    """A proxy for a result backend, which logs the errors of Celery's writes instead of raising them."""
+
+    def __init__(self, task: Any, backend: Any) -> None:
+        self._task, self._backend = task, backend
+
+    def __getattr__(self, name: str) -> Any:
+        found = getattr(self._backend, name)
+        return partial(self._write, found) if name in _FINAL_WRITES else found
+
+    def __reduce__(self) -> Any:
+        return self._backend.__reduce__()  # A pickled AsyncResult contains its backend.
+
+    def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
+        """Store a state. An error is raised only for the states that the handler itself reports."""
+        store = partial(self._backend.store_result, task_id, result, state, *args, **kwargs)
+        return self._write(store) if state == states.STARTED else store()
+
+    def _write(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
+        try:
+            write(*args, **kwargs)
+        except Exception as error:
+            _log(self._task, "the result backend", error)

@@ -1,0 +1,70 @@
+"""Only the mixin decides what happens to a message, whatever the code around it raises."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from django_outbox.models import ProcessedMessage
+from tests.faults.test_celery_dead_letters import IN_TABLE, dead
+from tests.faults.test_celery_on_redis import call_of, send
+from tests.support.messages import received
+from tests.support.proxy import TcpProxy
+from tests.support.threads import wait_until
+from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
+
+__all__ = ["workers"]
+pytestmark = pytest.mark.compatibility
+
+
+def event(where, failures=0):
+    return received(body=json.dumps({"where": where, "failures": failures, "name": "Lovelace"}))
+
+
+def test_errors_of_hooks_and_the_result_backend_neither_lose_nor_repeat_a_message(
+    database, redis_server, workers
+):
+    redis_server.client.execute_command("ACL", "SETUSER", "results", "on", ">secret", "+@all")
+    # This user may write no key.
+    backend = redis_server.url.replace("//", "//results:secret@")
+    conf = json.dumps({"result_backend": backend, "task_track_started": True})
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger", CHILD_CELERY=conf)
+    hopeless = event("later", failures=9)
+    expected = [
+        (event("nowhere"), [1]),
+        (event("before_start"), [2]),
+        (event("before __call__"), [2]),
+        (event("after __call__"), [1]),
+        (event("later", failures=1), [1, 2]),
+        (hopeless, [1, 2]),
+    ]
+    send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each, _ in expected))
+    wait_until(lambda: LedgerEntry.objects.count() == 5 and dead.exists(), "all have ended")
+    wait_until(lambda: not redis_server.client.exists("unacked", "ledger", "ledger.dead"), "idle")
+    assert worker.stop() == 0
+    for message, attempts in expected:
+        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == attempts
+    assert [(row.message_id, row.cause) for row in dead.all()] == [(hopeless.id, "raised")]
+    assert "the result backend raised" in worker.text
+    assert "Lovelace" not in worker.text
+
+
+def test_an_outage_in_a_hook_counts_no_attempt(database, redis_server, workers):
+    address, message = database.connection.settings_dict, event("query")
+    with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
+        through = {"HOST": "127.0.0.1", "PORT": str(proxy.port)}
+        worker = workers.celery(IN_TABLE, redis_server.url, "ledger", database=through)
+        proxy.refuse()
+        send(redis_server.url, "ledger", call_of(message, "ledger.clumsy"))
+        wait_until(lambda: worker.text.count("Postponed for") > 2, "it was postponed repeatedly")
+        proxy.accept()
+        wait_until(ProcessedMessage.objects.exists, "it is handled")
+    assert [each["attempt"] for each in workers.diary.entries("handling")] == [1]
+
+
+def test_a_renamed_task_gets_the_messages_for_its_former_name(database, redis_server, workers):
+    send(redis_server.url, "ledger", call_of(event("nowhere", failures=1), "ledger.former"))
+    workers.celery(IN_TABLE, redis_server.url, "ledger")
+    wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")
