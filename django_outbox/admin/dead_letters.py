@@ -125,7 +125,10 @@ class BulkOnLetters(MessagesBulkAction):
             raise DeadLettersUnavailable(problem)
         # A table continues after the last row. A broker's queue is read from its start in each step, so
         # it is finished when a step changes nothing, and only that step counts what was refused.
-        done, named = plan.get("done", 0) + changed, len(selection.message_ids)
+        done, named = (
+            plan.get("done", 0) + changed,
+            len(selection.letter_keys or selection.message_ids),
+        )
         has_rest = visit.seen < visit.total and not 0 < named <= done
         goes_on = has_rest and bool(visit.last or changed)
         if has_rest and not goes_on:
@@ -193,7 +196,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
             # Read the time before counting, so that "all matching" includes no later dead letter.
             context["shown_at"] = read_clock(outbox_alias()).isoformat()
             context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
-            context["shown"] = ",".join(str(letter.id) for letter in found.letters)
+            context["shown"] = ",".join(letter.key for letter in found.letters)
             context["is_later_page"] = bool(selection.after)
             context["groups"] = [] if selection.after else _frequent(found)
             if letter_id:
@@ -308,7 +311,7 @@ def _apply(
     if not form.is_valid() or not (chosen or takes_all):
         text = _("Select at least one dead letter and enter a reason.")
         return admin.redirect_with_message(request, text, request.get_full_path())
-    selection = _as_counted(filters, request) if takes_all else _by_ids(chosen)
+    selection = _as_counted(filters, request) if takes_all else _by_keys(chosen)
     is_everything = takes_all or "everything" in request.POST
     if name == "discard" and is_everything and "confirmed" not in request.POST:
         found = store.find(queue, selection) if takes_all else None
@@ -322,7 +325,7 @@ def _apply(
             "back": request.get_full_path(),
         }
         return admin.respond(request, "confirm_letters.html", context)
-    which = f"{queue}: {selection.describe() if takes_all else ', '.join(chosen)}"
+    which = f"{queue}: {selection.describe() if takes_all else ', '.join(map(str, selection.message_ids))}"
     title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
     left = request.GET.copy()
     left.pop("id", None)
@@ -336,11 +339,16 @@ def _apply(
     )
 
 
-def _by_ids(chosen: list[str]) -> Selection:
+def _by_keys(chosen: list[str]) -> Selection:
     try:
-        return Selection(message_ids=tuple(map(UUID, chosen)))
+        parts = [(UUID(text), rest) for text, _, rest in (each.partition(":") for each in chosen)]
     except ValueError:
         raise BadRequest("The id of the dead letter is not a valid UUID.") from None
+    keys = tuple(f"{message_id}:{rest}".removesuffix(":") for message_id, rest in parts)
+    return Selection(
+        message_ids=tuple(dict.fromkeys(message_id for message_id, _ in parts)),
+        letter_keys=keys if any(rest for _, rest in parts) else (),
+    )
 
 
 def _as_counted(filters: Selection, request: HttpRequest) -> Selection:

@@ -41,7 +41,10 @@ class DeadLetter:
     topic: str
     """The message's topic, or the task name if it is a Celery task message without an event."""
     reason: str
-    """Why the message was dead-lettered. The text contains no values from the payload."""
+    """Why the message was dead-lettered. The text contains no values from the payload.
+
+    For an event that was sent to a Celery task, it begins with the task's name.
+    """
     queue: str
     """The queue from which the message was dead-lettered, or an empty string if it is unknown."""
     given_up_at: datetime | None
@@ -51,6 +54,24 @@ class DeadLetter:
     """A function that parses the dead letter into a ``Message``, or raises ``MalformedMessage``."""
     cause: str = ""
     """The ``Cause`` of the failure. It is empty if the broker or an older version dead-lettered the message."""
+    row_id: int = 0
+    """The id of its row in the table of dead letters, or 0."""
+
+    @property
+    def task(self) -> str:
+        """Return the name of the Celery task that the message is for, if the headers name one."""
+        return text_of(self.headers.get("task"))
+
+    @property
+    def key(self) -> str:
+        """Return a text that tells it from other tasks' dead letters for the same event.
+
+        The text begins with the message id.
+        """
+        if self.row_id:
+            return f"{self.id}:{self.row_id}"
+        digest = sha256(self.task.encode(errors="replace")).hexdigest()[:12]
+        return f"{self.id}:t{digest}" if self.task else str(self.id)
 
 
 @dataclass(slots=True)
@@ -73,6 +94,8 @@ class Visit:
 
     Pass it as ``Selection.after`` to continue with the following dead letters.
     """
+    requeued_ids: set[UUID] = field(default_factory=set, repr=False, compare=False)
+    """The ids of the messages that were requeued from the table of dead letters."""
 
 
 class DeadLetterStore(Protocol):
@@ -269,17 +292,20 @@ def letter_of(
     ``reason``, ``queue`` and ``time`` are the broker's record of why, from which queue and when the
     message was dead-lettered. Headers that a consumer added take precedence over them.
     """
+    task = text_of(headers.get("task"))
     try:
         message = decode()
         message_id, topic = message.id, message.topic
-    except MalformedMessage:  # It is malformed, or it is a task message without an event.
+    except MalformedMessage:  # It is malformed, compressed, or a task message without an event.
         name = text_of(broker_id, headers.get("id")) or sha256(body).hexdigest()
         message_id = event_identity("", name)
-        topic = text_of(headers.get("task"), topic)
+        topic = text_of(task and headers.get("ce-type"), task, topic)
+    reason = text_of(headers.get(REASON)) or reason or "no reason was recorded"
     return DeadLetter(
         id=message_id,
         topic=topic,
-        reason=text_of(headers.get(REASON)) or reason or "no reason was recorded",
+        # Several tasks can fail on one event, and the topic does not say which.
+        reason=f"{task}: {reason}" if task and task != topic and "id" in headers else reason,
         queue=text_of(headers.get(QUEUE), queue),
         given_up_at=_moment(headers.get(DEAD_AT)) or _moment(time),
         headers=headers,

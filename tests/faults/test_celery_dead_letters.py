@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import json
+import re
 import sys
 from io import StringIO
+from uuid import uuid4
 
 import pytest
 from celery import Celery
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.publishers.base import Outcome
@@ -19,11 +21,12 @@ from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.proxy import TcpProxy
 from tests.support.publishing import outcomes
+from tests.support.sqs import sqs
 from tests.support.threads import wait_until
 from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
 
-__all__ = ["browse", "workers"]
+__all__ = ["browse", "sqs", "workers"]
 
 PAGE = f"{LIST}dead-letters/"
 IN_TABLE = {"CONSUMERS": {"DEAD_LETTERS_IN": "table", "BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}}
@@ -166,3 +169,62 @@ def test_a_message_is_not_rejected_if_redis_refuses_its_dead_letter(
     worker.wait_for_line("could not be dead-lettered")
     assert worker.stop() == 0
     assert redis_server.client.llen("ledger") == 1
+
+
+@pytest.mark.parametrize("place", ["table", "broker"])
+def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(
+    browse, rabbitmq, workers, broken, outbox_settings, request, place
+):
+    """The project compresses its task messages, and so the dead letters that the worker publishes."""
+    plant = Plant(rabbitmq, TYPE="classic")
+    request.addfinalizer(plant.remove)
+    outbox = {"CONSUMERS": {**IN_TABLE["CONSUMERS"], "DEAD_LETTERS_IN": place}}
+    outbox["TOPOLOGY"] = plant.settings
+    outbox_settings(**outbox)
+    url, queue, tasks = plant.settings["URL"], plant.queue, ["ledger.clumsy", "ledger.fragile"]
+    conf = json.dumps({"task_compression": "bzip2" if place == "table" else "gzip"})
+    worker = workers.celery(outbox, url, queue, CHILD_QUEUE_TYPE="classic", CHILD_CELERY=conf)
+    body = {"do": "raise", "broken": str(broken), "where": "", "failures": 9}
+    message = received(topic="invoice.paid", body=json.dumps(body))
+    send(url, queue, *(call_of(message, task) for task in tasks))
+    wait_until(lambda: worker.text.count("DeadLettered") == 2, "both tasks have given up")
+    wait_until(lambda: place == "broker" or dead.count() == 2, "both are moved")
+    assert worker.stop() == 0
+
+    def listed():
+        printed = command("--topic", "invoice.*")
+        return [task for task in tasks if task in printed]
+
+    assert listed() == tasks
+    assert '"do": "raise"' in command("--id", str(message.id))
+    with pytest.raises(CommandError, match=re.escape("--error 'ledger.clumsy:'")):
+        command("--discard", "--id", str(message.id), "--reason", "done by hand")
+    hinted = ["--id", str(message.id), "--error", "ledger.clumsy:"]
+    assert "Would discard 1 message" in command("--discard", "--dry-run", *hinted)
+
+    client, page = browse("view", "discard"), f"{PAGE}?queue={queue}.dead"
+    for text in (client.get(f"{page}&id={message.id}").text, client.get(page).text):
+        keys = re.findall(r'type="checkbox" name="_selected_action" value="(.*?)"', text)
+        assert len(set(keys)) == 2
+    first = min(tasks, key=text.index)
+    form = {"action": "discard", "_selected_action": keys[0], "reason": "done by hand"}
+    assert client.post(page, form, follow=True).status_code == 200
+    assert listed() == [task for task in tasks if task != first]
+
+
+def test_on_sqs_only_a_redrive_policy_ends_the_repetitions(database, sqs, workers, broken):
+    queue = uuid4().hex
+    dead_url = sqs.client.create_queue(QueueName="dead")["QueueUrl"]
+    arn = sqs.client.get_queue_attributes(QueueUrl=dead_url, AttributeNames=["QueueArn"])
+    policy = {"deadLetterTargetArn": arn["Attributes"]["QueueArn"], "maxReceiveCount": 3}
+    attributes = {"VisibilityTimeout": "2", "RedrivePolicy": json.dumps(policy)}
+    sqs.client.create_queue(QueueName=queue, Attributes=attributes)
+    app = Celery("project", broker=sqs.url, set_as_current=False)
+    app.conf.broker_transport_options = sqs.options
+    with app.connection_for_write() as connection:
+        headers, body = call_of(failing(broken, "reject"), "ledger.fragile")
+        connection.Producer().publish(body, routing_key=queue, headers=headers)
+    conf = json.dumps({"broker_transport_options": sqs.options})
+    workers.celery({}, sqs.url, queue, CHILD_CELERY=conf)
+    wait_until(lambda: sqs.length(dead_url) == 1, "SQS has moved it", every=0.2)
+    workers.diary.wait_for("handling", times=3)

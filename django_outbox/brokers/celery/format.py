@@ -8,8 +8,12 @@ https://docs.celeryq.dev/en/stable/internals/protocol.html
 from __future__ import annotations
 
 import base64
+import bz2
 import json
+import lzma
+import zlib
 from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Final, TypeGuard
 
@@ -32,6 +36,7 @@ CONTENT_ENCODING: Final = "utf-8"
 #: The prefix that is added to a custom header whose name Celery reserves.
 MOVED_PREFIX: Final = "outbox-header-"
 
+_LARGEST_DECOMPRESSED: Final = 128 * 1024 * 1024
 _EMBED: Final = '{"callbacks":null,"errbacks":null,"chain":null,"chord":null}'
 
 #: The headers of Celery's protocol that are the same in every message.
@@ -190,10 +195,21 @@ def from_task_message(headers: Mapping[str, Any], body: bytes, task: str) -> Mes
     is invalid.
     """
     try:
-        (argument,), _, _ = json.loads(body)
+        (argument,), _, _ = json.loads(decompressed(body) if headers.get("compression") else body)
     except (ValueError, TypeError):
         raise MalformedMessage("task", "is not called with one argument, the event") from None
     return from_celery(argument, headers=headers, task_id="", task=task)
+
+
+def decompressed(body: bytes) -> bytes:
+    """Undo Celery's ``task_compression`` with gzip, bzip2 or LZMA. Return any other body unchanged.
+
+    Events are published without compression, but that setting applies to retries and dead letters.
+    """
+    for reader in (zlib.decompressobj, bz2.BZ2Decompressor, lzma.LZMADecompressor):
+        with suppress(zlib.error, OSError, lzma.LZMAError):
+            return reader().decompress(body, _LARGEST_DECOMPRESSED) or body
+    return body
 
 
 def _is_event(argument: object) -> TypeGuard[Mapping[str, Any]]:
@@ -202,6 +218,6 @@ def _is_event(argument: object) -> TypeGuard[Mapping[str, Any]]:
 
 def _moved(name: str) -> str:
     # Celery turns headers into attributes, and Python reserves names that start with two
-    # underscores.
-    is_taken = name in _CELERYS_NAMES or name.startswith("__")
+    # underscores. A name that already has the prefix would lose it in from_celery().
+    is_taken = name in _CELERYS_NAMES or name.startswith(("__", MOVED_PREFIX))
     return f"{MOVED_PREFIX}{name}" if is_taken else name

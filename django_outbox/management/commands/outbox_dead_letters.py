@@ -11,6 +11,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from typing import Any, Final
+from uuid import UUID
 
 from django.core.management.base import CommandError
 
@@ -28,6 +29,7 @@ from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.actions import (
     FoundLetters,
+    SearchableStore,
     content,
     dead_letters,
     shortfall,
@@ -35,12 +37,14 @@ from django_outbox.operations.dead_letters.actions import (
 from django_outbox.operations.dead_letters.mover import move_queue, problem_of
 from django_outbox.operations.dead_letters.queues import (
     IN_TABLE,
+    ON_BROKER,
     broker_queues,
     dead_letter_queues,
     keeps_in_table,
 )
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.startup.parts import uses_celery
 from django_outbox.transports.dead_letters import DeadLetter, Decision
 
 #: How many ids are listed for each reason and topic. ``-v 2`` lists all that were read.
@@ -135,8 +139,15 @@ class Command(OutboxCommand):
                 "No queues are configured in the settings. Specify one with --queue."
             )
         decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
+        self._requeued = defaultdict[str, set[UUID]](set)
         visit = partial(self._visit, stores, selection, options)
-        _in_each(queues, visit, decision.name.lower() if decision else "", which, options)
+        _in_each(
+            sorted(queues, key=stores.is_on_broker),
+            visit,
+            decision.name.lower() if decision else "",
+            which,
+            options,
+        )
         if not self._has_written:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
 
@@ -192,7 +203,12 @@ class Command(OutboxCommand):
             options["decision"],
             options["verbosity"],
         )
+        # A message that is requeued from the table can fail again before the broker's queue is read.
+        requeued = self._requeued[queue.removesuffix(ON_BROKER).removesuffix(IN_TABLE)]
+        selection = replace(selection, except_ids=frozenset(requeued))
         try:
+            if decision is Decision.DISCARD and (problem := _ambiguity(store, queue, selection)):
+                return problem
             if decision is not None and not options["dry_run"]:
                 with ProgressLine(self.stderr, verbosity) as progress:
                     visit = store.change(
@@ -202,6 +218,7 @@ class Command(OutboxCommand):
                         reason=options["reason"],
                         progress=progress,
                     )
+                requeued |= visit.requeued_ids
                 done = visit.requeued + visit.discarded
                 entry.count += done
                 entry.skipped += visit.refused.total()
@@ -244,6 +261,23 @@ def _in_each(
             entry.outcome = AuditOutcome.PARTIAL if entry.count else AuditOutcome.FAILED
             entry.details = " ".join(problems)
             raise CommandError(lines(problems))
+
+
+def _ambiguity(store: SearchableStore, queue: str, selection: Selection) -> str:
+    """Return a problem if an ``--id`` selects the dead letters of several Celery tasks, or else ""."""
+    if not (selection.message_ids and uses_celery()):
+        return ""
+    tasks = defaultdict[UUID, set[str]](set)
+    for letter in store.find(queue, selection, with_bodies=True).letters:
+        tasks[letter.id].add(letter.task)
+    for message_id, names in tasks.items():
+        if len(names := names - {""}) > 1:
+            return (
+                f"Nothing was discarded from {queue!r}, because {message_id} has dead letters of several"
+                f" tasks: {', '.join(sorted(names))}. Choose one with --error '{min(names)}:', or in"
+                " the admin."
+            )
+    return ""
 
 
 def _selection(options: dict[str, Any]) -> Selection:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import json
 import re
-import zlib
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
-from contextlib import suppress
 from typing import Any, Final
 
+from django_outbox.brokers.celery.format import decompressed
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.idempotency.sealing import Binding, token_in
 from django_outbox.models import StoredDeadLetter
@@ -17,7 +16,6 @@ from django_outbox.transports.dead_letters import RawLetter
 
 #: A compact JWE. Its first part is a JSON object in Base64.
 _TOKEN: Final = re.compile(rb"eyJ[\w-]{1,8192}+(?:\.[\w-]++){4}")
-_LARGEST_DECOMPRESSED: Final = 128 * 1024 * 1024
 
 
 def content_of(raw: RawLetter, fingerprint: str) -> dict[str, Any]:
@@ -50,10 +48,7 @@ def tokens_in(raw: RawLetter) -> Iterator[str]:
     """Yield whatever looks like an encrypted payload field, in any broker's format."""
     __traceback_hide__ = True
     for _, value in raw:
-        part = value or b""
-        with suppress(zlib.error):  # Celery's task_compression applies to retries.
-            part = zlib.decompressobj().decompress(part, _LARGEST_DECOMPRESSED)
-        yield from (token.decode() for token in _TOKEN.findall(part))
+        yield from (token.decode() for token in _TOKEN.findall(decompressed(value or b"")))
 
 
 def _binding(fingerprint: str) -> Binding:

@@ -83,6 +83,10 @@ class AllDeadLetters:
         numbers = self.count(list(self._in_tables))
         return next((queue for queue, number in numbers.items() if number), "")
 
+    def is_on_broker(self, queue: str) -> bool:
+        """Return whether the dead letters of this queue are on a broker, and not in the database."""
+        return queue not in self._in_tables
+
     def store_of(self, queue: str) -> SearchableStore:
         """Return the object that lists, requeues and discards this queue's dead letters.
 

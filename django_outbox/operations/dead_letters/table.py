@@ -12,7 +12,7 @@ from typing import Final, NoReturn
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Count, Max, QuerySet
+from django.db.models import Count, Max, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
@@ -163,6 +163,12 @@ class DeadLetterTable:
             status=DeadLetterStatus.DEAD,
             queue=self._keys[queue],
         )
+        if selection.letter_keys:
+            keys = [each.partition(":") for each in selection.letter_keys]
+            rows = rows.filter(
+                Q(id__in=[row_id for _, _, row_id in keys if row_id.isdecimal()])
+                | Q(message_id__in=[message_id for message_id, _, row_id in keys if not row_id])
+            )
         if selection.moved_until is not None:
             rows = rows.filter(
                 changed_at__lte=as_parameter(selection.moved_until, connections[self.alias])
@@ -239,6 +245,7 @@ class DeadLetterTable:
         for position in send(raws, visit):
             by_arrivals[rows[position].arrivals].append(rows[position].id)
             visit.requeued += 1
+            visit.requeued_ids.add(rows[position].message_id)
         for arrivals, ids in by_arrivals.items():
             # A message that has already failed again keeps its row.
             self._mark(step.filter(id__in=ids, arrivals=arrivals), DeadLetterStatus.REQUEUED)
@@ -293,6 +300,7 @@ def _letter(row: StoredDeadLetter) -> DeadLetter:
         queue=row.original_queue,
         given_up_at=as_utc(row.dead_at),
         cause=row.cause,
+        row_id=row.id,
         headers={},
         body=b"",
         decode=partial(_unreadable, "was not loaded"),

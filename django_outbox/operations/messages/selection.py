@@ -74,6 +74,13 @@ class Selection:
     """Match only rows and dead letters whose last failure has this stored ``Cause``."""
     moved_until: datetime | None = None
     """Match only dead letters that were moved to the table at or before this time. Other stores ignore it."""
+    letter_keys: tuple[str, ...] = ()
+    """Of the dead letters with ``message_ids``, match only those with one of these ``DeadLetter.key``.
+
+    A plain message id matches all dead letters of that message.
+    """
+    except_ids: frozenset[UUID] = field(default=frozenset(), repr=False)
+    """Skip the dead letters on a broker that have one of these message ids."""
 
     def messages(self, among: OutboxMessageQuerySet | None = None) -> OutboxMessageQuerySet:
         """Return the messages in ``among`` (by default, all messages) that match the filters."""
@@ -195,6 +202,11 @@ class Selection:
             and self.error.lower() in letter.reason.lower()
             and self.cause in ("", letter.cause)
             and (not self.message_ids or letter.id in self.message_ids)
+            and (
+                not self.letter_keys
+                or not {letter.key, str(letter.id)}.isdisjoint(self.letter_keys)
+            )
+            and letter.id not in self.except_ids
             and (self.since is None or (given_up_at is not None and given_up_at >= self.since))
             and (self.until is None or (given_up_at is not None and given_up_at < self.until))
         )
@@ -261,6 +273,7 @@ class Selection:
             "moved_until": datetime.fromisoformat,
             "message_ids": lambda ids: tuple(map(UUID, ids)),
             "index_tags": tuple,
+            "letter_keys": tuple,
         }
         return cls(
             **{name: readers[name](v) if name in readers else v for name, v in values.items()}

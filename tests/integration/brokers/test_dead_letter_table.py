@@ -1,5 +1,6 @@
 """Dead letters are moved from a real RabbitMQ to the table, and managed there."""
 
+import bz2
 import json
 import zlib
 from datetime import timedelta
@@ -219,7 +220,7 @@ def store(plant, body):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("encode", [bytes, zlib.compress])
+@pytest.mark.parametrize("encode", [bytes, zlib.compress, bz2.compress])
 def test_the_key_of_a_field_inside_a_letter_cannot_be_destroyed(plant, rings, encode):
     store(plant, encode(encrypted_body()))
     rings(default=[entry("b"), entry("a", "retired")])
@@ -305,3 +306,17 @@ def test_a_running_mover_notices_new_dead_letters(plant, monkeypatch):
         plant.send_to_queue(b"{}", pika.BasicProperties(), plant.dead_letter_queue)
         wait_until(rows.exists, "it is in the table")
     stop.close()
+
+
+@pytest.mark.slow
+def test_a_message_that_fails_again_during_a_requeue_is_not_requeued_twice(plant, monkeypatch):
+    stored, unmoved = make_messages(2)
+    give_up(plant, stored)
+    move(plant)
+    wait_for(plant, plant.dead_letter_queue, 0)
+    give_up(plant, unmoved)
+    # The table's requeue ends by logging. By then, a fast consumer has rejected the message again.
+    monkeypatch.setattr(dead_letter_table, "log_change", lambda *args: give_up(plant, stored))
+    run("--requeue", "--all")
+    wait_for(plant, plant.dead_letter_queue, 1)
+    assert sorted(plant.broker.ids(plant.queue)) == sorted([stored.id, unmoved.id])

@@ -277,7 +277,7 @@ def test_a_task_that_celery_gave_up_is_shown_and_has_all_its_attempts_again(plan
     notes = {"x-outbox-reason": "ValueError", "x-outbox-queue": plant.queue, "retries": 9}
     plant.call(message, "ledger.book", plant.dead_letter_queue, **notes)
     plant.wait_for_dead(1)
-    assert "1  invoice.issued  ValueError" in run()
+    assert "1  invoice.issued  ledger.book: ValueError" in run()
     assert '"number": 17' in run("--id", str(message.id))
     run("--requeue", "--all")
     ((properties, body),) = plant.broker.take(plant.queue)
