@@ -128,6 +128,8 @@ class Report:
     """The oldest messages that wait for another attempt. The database transport reports none."""
     bindings: Mapping[str, bool] = field(default_factory=dict)
     """For each topic pattern that the worker has tried to bind to the queue, whether it could."""
+    is_cancelled: bool = False
+    """Whether a Celery worker has stopped reading the queue, as after ``cancel_consumer``."""
 
     @classmethod
     def from_json(cls, stored: Mapping[str, Any]) -> Report:

@@ -20,6 +20,7 @@ from celery import bootsteps, signals, states
 from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.reading import Reading
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.brokers.rabbitmq.topology import Binding, topology
 from django_outbox.causes import Cause
@@ -47,6 +48,7 @@ class _WorkerActivity(Activity):
         """Maps a routing key or queue name to the queue name under which tasks are reported."""
         self.bindings: dict[str, dict[str, bool]] = {}
         """For each queue, the topic patterns that the worker has tried to bind, and whether it could."""
+        self.reading = Reading()
         self._running_since: dict[str, float] = {}
         self._busy_from: float | None = None
 
@@ -61,6 +63,10 @@ class _WorkerActivity(Activity):
     def reports(self) -> list[Report]:
         """Return the heartbeat data for each queue and task: counts and current running times."""
         now = monotonic()
+        self.reading.update(self.queues)
+        for name in self.reading.consumed or ():  # An operator can add queues.
+            self.queues.setdefault(name, name)
+            self.subscribe(name, "")
         running, waiting = compat.running_and_waiting()
         self._running_since = {each.id: self._running_since.get(each.id, now) for each in running}
         self._busy_from = (self._busy_from or now) if waiting else None
@@ -80,6 +86,7 @@ class _WorkerActivity(Activity):
             replace(
                 each,
                 **longest.get((each.queue, each.consumer), {}),
+                **({} if each.consumer else self.reading.of_queue(each.queue)),
                 busy_for=round(now - (self._busy_from or now), 3),
                 wait=None,
                 bindings={} if each.consumer else self.bindings.get(each.queue, {}),
@@ -232,10 +239,12 @@ class ReportsConnection(bootsteps.StartStopStep):
                     activity.bindings[name] = {
                         each.key: _bind(consumer.connection, each) for each in wanted
                     }
+            activity.reading.consumer = consumer
             activity.set_connected(True)
 
     def stop(self, consumer: Any) -> None:
         if activity := _activity_of(consumer):
+            activity.reading.consumer = None
             activity.set_connected(False)
 
 

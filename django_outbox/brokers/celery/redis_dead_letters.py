@@ -101,7 +101,7 @@ class KeptWhenRejected:
 
     def _append(self) -> None:
         __traceback_hide__ = True
-        message, queue = self._message, _queue_of(self._app, self._message.delivery_info)
+        message, queue = self._message, queue_of_delivery(self._app, self._message.delivery_info)
         body = self._body.encode() if isinstance(self._body, str) else self._body or b""
         entry = {
             "id": uuid4().hex,  # Two dead letters are never equal, even within one second.
@@ -124,19 +124,21 @@ def explain_rejection(message: Any, reason: str, cause: str) -> None:
         message.reject.reason, message.reject.cause = reason, cause
 
 
-def _queue_of(app: Any, delivery: Mapping[str, Any]) -> str:
+def queue_of_delivery(app: Any, delivery: Mapping[str, Any]) -> str:
     """Return the name of the worker's queue that a message came from, which kombu does not report."""
     exchange, key = delivery.get("exchange"), delivery.get("routing_key")
+    if not exchange:
+        return str(key)
 
     def likeness(queue: Any) -> tuple[bool, ...]:
-        if not exchange:
-            return (queue.name == key,)
         return max(
             (getattr(each.exchange, "name", "") == exchange, each.routing_key == key)
             for each in (queue, *queue.bindings)
         )
 
-    return str(max(app.amqp.queues.consume_from.values(), key=likeness).name)
+    return str(
+        max(list((app.amqp.queues.consume_from or app.amqp.queues).values()), key=likeness).name
+    )
 
 
 # Moving and requeueing.
