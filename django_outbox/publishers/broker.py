@@ -132,6 +132,11 @@ class QueueDepth:
     """Why the broker could not report the queue's length, or an empty string."""
     is_missing: bool = False
     """Whether the queue does not exist, and the broker therefore drops its messages."""
+    unacknowledged: int = 0
+    """How many messages workers took at least a minute ago and have not acknowledged.
+
+    It is counted only on Redis, which does not return a killed worker's messages to the queue.
+    """
 
 
 class QueueMonitor(Protocol):

@@ -58,9 +58,15 @@ def outbox_mailers() -> list[str]:
 
 
 def uses_celery() -> bool:
-    """Return whether the project has loaded Celery, or means to send its calls through the outbox."""
+    """Return whether the project has loaded Celery, or means to send events or calls to it."""
     is_configured = bool(getattr(settings, "OUTBOX", {}).get("CELERY"))
+    is_configured |= any("TASKS" in each.options for each in outbox_settings().publishers.values())
     return "celery" in sys.modules or is_configured or any(unloaded_celery_apps())
+
+
+def workers_run_deliveries() -> bool:
+    """Return whether Celery's workers run the deliveries, so that its broker carries only wake-ups."""
+    return bool(getattr(settings, "OUTBOX", {}).get("CELERY", {}).get("APP"))
 
 
 def unloaded_celery_apps() -> Iterator[str]:

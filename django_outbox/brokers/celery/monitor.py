@@ -2,24 +2,34 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections import Counter
+from collections.abc import Collection, Mapping
 from contextlib import suppress
 from dataclasses import replace
+from time import time
 from typing import Any, Final
 
-from celery import current_app
 from celery.app.utils import find_app
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.queues import added
-from django_outbox.brokers.celery.redis_dead_letters import dead_letter_queue_of, keeps_dead_letters
+from django_outbox.brokers.celery.redis_dead_letters import (
+    dead_letter_queue_of,
+    keeps_dead_letters,
+    queue_of_delivery,
+)
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
+from django_outbox.startup.parts import workers_run_deliveries
 
 #: The timeout in seconds for connecting and for each answer.
 _TIMEOUT: Final = 5.0
+#: After this many seconds, a running worker has certainly counted a message that it holds in a heartbeat.
+_HELD_LONG: Final = 60.0
+#: The maximum number of unacknowledged messages that are read from Redis, oldest first.
+_MOST_HELD: Final = 1_000
 
 
 def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> CeleryMonitor | None:
@@ -31,7 +41,7 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
     broker or runs tasks eagerly.
     """
     publishers = outbox_settings().publishers
-    names, app = set(of_workers), current_app
+    names, app = set(of_workers), compat.current_app_itself()
     if CELERY_TASKS in publishers:
         app = publishers[CELERY_TASKS].options["APP"]
         if not names:
@@ -77,7 +87,7 @@ class CeleryMonitor:
         if self._connection is not None:
             # The broker may have closed an idle connection, which says nothing about its state now.
             with suppress(Exception):
-                return [self._depth(each) for each in self.queues]
+                return self._depths()
             self.close()
         try:
             timeouts = ("socket_timeout", "socket_connect_timeout", "read_timeout", "write_timeout")
@@ -87,7 +97,7 @@ class CeleryMonitor:
                 transport_options=dict.fromkeys(timeouts, _TIMEOUT),
             )
             self._connection.connect()
-            return [self._depth(each) for each in self.queues]
+            return self._depths()
         except (
             Exception
         ) as error:  # Each kombu transport raises its own errors, which may quote the URL.
@@ -101,20 +111,47 @@ class CeleryMonitor:
             with suppress(Exception):
                 connection.release()
 
+    def _depths(self) -> list[QueueDepth]:
+        if self._connection.transport.driver_type != "redis":
+            return [self._depth(each) for each in self.queues]
+        channel = self._connection.default_channel
+        client, prefix = compat.redis_client(channel)
+        unacknowledged = Counter(
+            queue_of_delivery(self._app, message["properties"]["delivery_info"])
+            for message in compat.unacknowledged_on_redis(channel, time() - _HELD_LONG, _MOST_HELD)
+            if not _is_expendable(message.get("headers") or {})
+        )
+        return [
+            replace(
+                each,
+                backlog=compat.redis_queue_length(channel, each.name),
+                dead=client.llen(prefix + each.dead_letter_queue)
+                if each.dead_letter_queue
+                else None,
+                unacknowledged=unacknowledged[each.name],
+            )
+            for each in self.queues
+        ]
+
     def _depth(self, queue: QueueDepth) -> QueueDepth:
         channel = self._connection.default_channel
-        if queue.dead_letter_queue:
-            client, prefix = compat.redis_client(channel)
-            queue = replace(queue, dead=client.llen(prefix + queue.dead_letter_queue))
         is_amqp = self._connection.transport.driver_type == "amqp"
         try:
-            # RabbitMQ reopens the channel if the queue is missing. On Redis, a channel is a connection.
+            # RabbitMQ reopens the channel if the queue is missing.
             found = channel.queue_declare(queue.name, passive=True)
         except self._connection.channel_errors as error:
             if str(getattr(error, "reply_code", "")) != "404":
                 raise
-            # Redis deletes a list when it becomes empty, and Celery creates a queue when it first uses it.
+            # Celery creates a queue when it first uses it.
             return replace(queue, backlog=0, attached=0 if is_amqp else queue.attached)
         # Only RabbitMQ knows its consumers. Other transports always report 0.
         attached = found.consumer_count if is_amqp else queue.attached
         return replace(queue, backlog=found.message_count, attached=attached)
+
+
+def _is_expendable(headers: Mapping[str, Any]) -> bool:
+    """Return whether a task message only tells a worker to look for work in the database."""
+    if str(headers.get("task")).startswith("django_outbox."):
+        return True
+    has_arguments = headers.get("argsrepr") not in ("()", "[]") or headers.get("kwargsrepr") != "{}"
+    return workers_run_deliveries() and not has_arguments

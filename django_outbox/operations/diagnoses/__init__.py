@@ -50,6 +50,7 @@ CONDITIONS: tuple[Condition, ...] = (
     deliveries.postponed,
     publishing.relay_missing,
     consuming.consumer_missing,
+    consuming.messages_stranded,
     consuming.queue_unknown,
     publishing.calls_unresolved,
     publishing.dead,

@@ -124,7 +124,11 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
         advice = _("Start manage.py outbox_consume. No messages are lost.")
         if _is_for_celery(row):
-            advice = _("Start a Celery worker for this queue. No messages are lost.")
+            advice = _(
+                "Start a Celery worker for this queue. If it was paused with cancel_consumer, run celery"
+                " control add_consumer %s. No messages are lost."
+            )
+            advice %= row.name
         elif row.kind == QUEUE:
             advice = _(
                 "Start manage.py outbox_consume --queue %s, or the worker that reads this queue. No"
@@ -200,6 +204,25 @@ def consumer_missing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             _processes(),
             details,
         )
+
+
+def messages_stranded(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report each queue on Redis whose messages a killed Celery worker has left unacknowledged."""
+    for row in stats.flow:
+        if row.stranded:
+            summary = ngettext(
+                "A killed worker has left %(number)d message of '%(name)s' unacknowledged.",
+                "Killed workers have left %(number)d messages of '%(name)s' unacknowledged.",
+                row.stranded,
+            )
+            summary %= {"name": row.name, "number": row.stranded}
+            advice = _(
+                "They are redelivered after Celery's visibility_timeout, which is one hour by default."
+                " To handle the events among them sooner, run manage.py outbox_replay --since TIME."
+            )
+            yield Diagnosis(
+                "consumer_missing", Level.WARNING, row.name, summary, advice, _processes()
+            )
 
 
 def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -132,6 +132,7 @@ def _queue_row(name: str, transport: str, depth: QueueDepth, dead_letter_queue: 
         attached=depth.attached,
         unknown=depth.problem,
         is_missing=depth.is_missing,
+        stranded=depth.unacknowledged,
     )
 
 

@@ -148,6 +148,8 @@ class FlowRow:
     """The number of messages in handlers at the last heartbeats, or None without a heartbeat."""
     prefetched: int = 0
     """The number of messages that waited in workers then. They are not part of ``backlog``."""
+    stranded: int = 0
+    """The number of messages that killed workers have left unacknowledged on Redis."""
     retrying: Count | None = None
     unknown_to_workers: Count | None = None
     """How many of the waiting deliveries have a topic, task or version that their worker did not know."""
@@ -221,6 +223,7 @@ class FlowRow:
             **{name: count and count.as_json() for name, count in counts.items()},
             "oldest_seconds": in_seconds(self.oldest),
             "without_progress_seconds": in_seconds(self.without_progress),
+            "stranded": self.stranded,
             "attached": self.attached,
             "handled_per_minute": self.handled_per_minute,
             "failed_per_minute": self.failed_per_minute,
@@ -274,9 +277,14 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
     reports = [report for process, report in found if process.is_alive]
     attached = row.attached
     if attached is None and (processes or row.transport == "database"):
-        attached = sum(each.state == "running" for each in processes)
+        cancelled = {process.name for process, report in found if report.is_cancelled}
+        attached = sum(each.state == "running" and each.name not in cancelled for each in processes)
     missing, last = missing_processes(processes, now), next(iter(processes), None)
-    row = replace(row, attached=attached, missing=missing, last_process=last)
+    # Redis does not record who holds a message, so subtract those that running workers hold.
+    held = sum(each.prefetched for each in reports)
+    was_killed = any(each.state == "killed" for each in processes)
+    stranded = max(row.stranded - held, 0) if was_killed else 0
+    row = replace(row, attached=attached, missing=missing, last_process=last, stranded=stranded)
     if not reports:
         # Consumers that send no heartbeat, such as those of another service, have unknown rates.
         if attached != 0:

@@ -99,7 +99,7 @@ def test_a_queue_on_redis_that_no_worker_reports_counts_as_unread(
 ):
     app = Celery(broker=redis_server.url, set_as_current=False)
     add_consumer_queue(app, "ledger")
-    monkeypatch.setattr("django_outbox.brokers.celery.monitor.current_app", app)
+    monkeypatch.setattr("django_outbox.brokers.celery.compat.current_app_itself", lambda: app)
     redis_server.client.lpush("ledger", "{}")
     with closing(celery_monitor(reported, ())) as monitor:
         found = {each.name: (each.backlog, each.attached) for each in monitor.read()}
@@ -112,7 +112,7 @@ def test_dead_letters_that_are_still_on_redis_are_counted(
 ):
     outbox_settings(CONSUMERS={"DEAD_LETTERS_IN": "table"})
     app = Celery(broker=redis_server.url, set_as_current=False)
-    monkeypatch.setattr("django_outbox.brokers.celery.monitor.current_app", app)
+    monkeypatch.setattr("django_outbox.brokers.celery.compat.current_app_itself", lambda: app)
     monkeypatch.setattr(status, "reported_queues", lambda *args: {"celery": {"ledger"}})
     for _ in range(number):
         redis_server.client.rpush("ledger.dead", "{}")
