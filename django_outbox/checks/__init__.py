@@ -45,6 +45,8 @@ _WITH_VALID_SETTINGS: Final = (
     "brokers.celery.checks.check_calls",
     "brokers.celery.checks.check_queues",
     "brokers.celery.checks.check_published_queues",
+    "brokers.celery.event_checks.check_publishers",
+    "brokers.celery.event_checks.check_consumers",
     "checks.django_tasks.check_task_routes",
     "checks.mail.check_backends",
     "brokers.rabbitmq.checks.check_partitions",
@@ -63,6 +65,9 @@ _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_seen_in_cache",
     "brokers.celery.checks.check_dead_letters",
     "brokers.celery.checks.check_task_classes",
+    "brokers.celery.event_checks.check_tasks",
+    "brokers.celery.event_checks.check_own_tasks",
+    "brokers.celery.event_checks.check_brokers",
     "checks.mail.check_encryption",
     "brokers.rabbitmq.checks.check_dead_letters",
 )
@@ -79,6 +84,7 @@ _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
     "brokers.celery.checks": parts.uses_celery,
+    "brokers.celery.event_checks": parts.uses_celery,
     "checks.mail": parts.outbox_mailers,
     "checks.schedules": lambda: parts.uses_schedules() or parts.undiscovered_schedules(),
     "brokers.kafka.checks": parts.uses_kafka,

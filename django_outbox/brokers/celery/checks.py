@@ -29,9 +29,9 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
 
     Also warn about the ``rpc://`` result backend, with which calling a task needs the broker.
     """
-    app = _outbox_app()
+    app = outbox_app()
     if app is None:
-        if getattr(django_settings, "OUTBOX", {}).get("CELERY"):
+        if set(getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()) - {"APP"}:
             yield no_celery_app()
         else:
             yield from map(app_not_loaded, unloaded_celery_apps())
@@ -41,7 +41,7 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
         yield from _check_current_app(app)
 
 
-def _outbox_app() -> Any:
+def outbox_app() -> Any:
     """Return the Celery app whose calls go through the outbox, or None."""
     settings = outbox_settings()
     routes = settings.routes.of_kind(Kind.CELERY_TASK).routes
@@ -88,7 +88,7 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
     from django_outbox.brokers.celery.bypass import is_excluded
     from django_outbox.brokers.celery.task_classes import OutboxTask, uses_outbox
 
-    app = _outbox_app()
+    app = outbox_app()
     if app is None:
         names = [name for name, task in current_app.tasks.items() if isinstance(task, OutboxTask)]
         if names and not uses_outbox(current_app):

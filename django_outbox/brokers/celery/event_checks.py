@@ -1,0 +1,322 @@
+"""System checks for events that would never reach their Celery task, or that its broker can lose.
+
+Importing this module does not import Celery. Only deployment checks may load the task modules, because
+loading them makes Celery run the other checks.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from contextlib import suppress
+from dataclasses import dataclass
+from difflib import get_close_matches
+from typing import Any, Final
+
+from django.apps import apps
+from django.core import checks
+from django.core.checks import CheckMessage
+
+from django_outbox.brokers.celery.checks import outbox_app
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import all_consumers, registry_problems
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import EVENT_KINDS, covers, overlap
+from django_outbox.publishers.registry import all_brokers, is_own_transport, publisher_class
+from django_outbox.startup.parts import workers_run_deliveries
+
+_CURE: Final = (
+    "set OUTBOX['CELERY']['APP'], call add_periodic_tasks(app), give each consumer task its topics,"
+    " and remove the CeleryPublisher. See docs/howto/celery.md."
+)
+
+
+@dataclass(frozen=True, slots=True)
+class _Publisher:
+    """A ``CeleryPublisher`` in the settings."""
+
+    alias: str
+    tasks: Mapping[str, str]
+    queue: str
+    app: Any
+    """Its ``APP``, or None if it has connection options instead."""
+
+    @property
+    def has_own_queue(self) -> bool:
+        """Return whether this project has added the publisher's queue to those of its workers."""
+        from django_outbox.brokers.celery.queues import added
+
+        app = self.app or _current_app()
+        app.conf.get("task_queues")  # Queues are added when the configuration is loaded.
+        return any(self.queue in it.needed for each, it in list(added.items()) if each == app)
+
+
+def _publishers() -> Iterator[_Publisher]:
+    for alias, config in outbox_settings().publishers.items():
+        if "TASKS" not in config.options:
+            continue
+        with suppress(Exception):  # The check of the publishers reports a wrong option.
+            from celery.app.utils import find_app
+
+            from django_outbox.brokers.celery.publisher import CeleryPublisher, read_options
+
+            options, problems = read_options(alias, config.options)
+            if issubclass(publisher_class(config.backend), CeleryPublisher) and not problems:
+                app = find_app(config.options["APP"]) if options.app else None
+                yield _Publisher(alias, options.tasks, options.queue, app)
+
+
+def _current_app() -> Any:
+    from celery import current_app
+
+    return current_app
+
+
+def _loaded_tasks(app: Any) -> Mapping[str, Any]:
+    """Return the tasks that a worker of this app would have, or {} if they cannot be imported."""
+    try:
+        app.loader.import_default_modules()
+    except Exception:  # A worker reports this error.
+        return {}
+    return dict(app.tasks)
+
+
+def _is_consumer(task: Any) -> bool:
+    from django_outbox.brokers.celery.task import ConsumerMixin
+
+    return isinstance(task, ConsumerMixin)
+
+
+def _gets_deliveries(task: Any) -> bool:
+    return workers_run_deliveries() and _is_consumer(task) and bool(task.topics)
+
+
+def _driver_of(app: Any) -> str:
+    """Return the kind of the app's broker, such as "redis", or "" if it uses none or cannot load it."""
+    with suppress(Exception):  # The broker's client library may be missing.
+        if app.conf.broker_write_url and not app.conf.task_always_eager:
+            return str(app.connection_for_write().transport.driver_type)
+    return ""
+
+
+# The checks that load no tasks.
+
+
+def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about patterns in ``TASKS`` that are never used, and about eager mode."""
+    for publisher in _publishers():
+        if not workers_run_deliveries():  # Otherwise, this depends on the tasks. See check_tasks().
+            yield from _hidden_patterns(publisher, {})
+        if publisher.app is not None and publisher.app.conf.task_always_eager:
+            packages = {name for each in apps.get_app_configs() for name in (each.label, each.name)}
+            prefixes = tuple(f"{name}." for name in packages)
+            names = publisher.tasks.values()
+            if publisher.has_own_queue or any(each.startswith(prefixes) for each in names):
+                yield eager_mode_ignored(publisher.alias)
+
+
+def _hidden_patterns(publisher: _Publisher, tasks: Mapping[str, Any]) -> Iterator[CheckMessage]:
+    earlier: dict[str, str] = {}
+    for pattern, name in publisher.tasks.items():
+        rivals = [each for each, it in earlier.items() if it != name and overlap(each, pattern)]
+        if rivals and covers(earlier, pattern) and not _gets_deliveries(tasks.get(name)):
+            yield pattern_never_used(publisher.alias, pattern, name, rivals[0])
+        earlier[pattern] = name
+
+
+def check_consumers(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about each ``@consumer`` whose topics are published only to Celery tasks."""
+    publishers = {each.alias: each for each in _publishers()}
+    if not publishers or workers_run_deliveries() or registry_problems() or not all_consumers():
+        return
+    settings = outbox_settings()
+    if any(map(is_own_transport, settings.publishers)):
+        return
+    of_tasks = {each.queue for each in publishers.values()}
+    try:
+        queues = [it for each in all_brokers() for it in each.queues() if it.name not in of_tasks]
+    except (ImproperlyConfiguredOutbox, ImportError):  # Other checks report it.
+        return
+    for consumer in all_consumers():
+        aliases = {alias for pattern in consumer.patterns for alias in _publishers_of(pattern)}
+        is_received = any(queue.receivers([consumer]) for queue in queues)
+        if aliases and aliases <= publishers.keys() and not is_received:
+            yield consumer_never_called(consumer.name)
+
+
+def _publishers_of(pattern: str) -> Iterator[str]:
+    """Yield the aliases of the publishers that get events whose topic matches the pattern."""
+    earlier: list[str] = []
+    for route in outbox_settings().routes.routes:
+        if route.kind not in EVENT_KINDS:
+            continue
+        if overlap(route.pattern, pattern) and not covers(earlier, pattern):
+            yield from route.publishers
+        earlier.append(route.pattern)
+
+
+# The deployment checks.
+
+
+def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about names in ``TASKS`` that are misspelt, or that are not consumer tasks.
+
+    A name that this project does not define usually belongs to another project's workers.
+    """
+    publishers = list(_publishers())
+    named = {name for each in publishers for name in each.tasks.values()}
+    for publisher in publishers:
+        tasks = _loaded_tasks(publisher.app or _current_app())
+        if workers_run_deliveries():
+            yield from _hidden_patterns(publisher, tasks)
+        consumers = {name: task for name, task in tasks.items() if _is_consumer(task)}
+        former_names = {task.consumer_name for task in consumers.values()}
+        unused = [
+            n for n, task in consumers.items() if n not in named and not _gets_deliveries(task)
+        ]
+        for name in dict.fromkeys(publisher.tasks.values()) if tasks else ():
+            if name in tasks:
+                if name not in consumers:
+                    yield not_a_consumer_task(publisher.alias, name)
+            elif name not in former_names:
+                guesses = get_close_matches(name, unused, n=1, cutoff=0.85)
+                if guesses or publisher.has_own_queue:
+                    yield unknown_task(publisher.alias, name, guesses)
+
+
+def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if beat starts a task of this package that the workers have not registered."""
+    for app in _apps():
+        scheduled = {str(each.get("task")) for each in (app.conf.beat_schedule or {}).values()}
+        ours = sorted(name for name in scheduled if name.startswith("django_outbox."))
+        tasks = _loaded_tasks(app) if ours else {}
+        yield from (own_task_unknown(name) for name in ours if tasks and name not in tasks)
+
+
+def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about what Redis can lose and SQS repeats. This check connects to Redis."""
+    publishers = list(_publishers())
+    for publisher in publishers:
+        if publisher.app is not None and _driver_of(publisher.app) == "redis":
+            tasks = _loaded_tasks(publisher.app)
+            names = [name for name in publisher.tasks.values() if name in tasks]
+            if not all(_gets_deliveries(tasks[name]) for name in names):
+                yield only_copy_on_redis(publisher.alias)
+    senders = [outbox_app(), *(each.app for each in publishers)]
+    for app in _apps():
+        driver = _driver_of(app)
+        if driver == "redis" and app in senders:
+            from django_outbox.brokers.celery.redis_server import caches_sharing, eviction_policy
+
+            if policy := eviction_policy(app):
+                yield redis_evicts(policy)
+            yield from map(redis_shared_with_cache, caches_sharing(app))
+        elif driver == "sqs":
+            tasks = _loaded_tasks(app)
+            names = [
+                n for n, task in tasks.items() if _is_consumer(task) and not _gets_deliveries(task)
+            ]
+            if names:
+                yield repeated_on_sqs(min(names), len(names) - 1)
+
+
+def _apps() -> list[Any]:
+    """Return the project's Celery apps, each once."""
+    found = [outbox_app(), *(each.app for each in _publishers())]
+    with suppress(ImportError):  # The check of the publishers reports that Celery is missing.
+        found.append(_current_app())
+    distinct: list[Any] = []
+    for app in found:
+        if app is not None and app not in distinct:
+            distinct.append(app)
+    return distinct
+
+
+def pattern_never_used(alias: str, pattern: str, task: str, earlier: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern {pattern!r} in TASKS of the publisher {alias!r} never sends an event to {task!r},"
+        f" because only the first matching pattern is used, and {earlier!r} comes before it.",
+        hint=f"If only {task!r} should get these events, move its pattern up. If both tasks should, {_CURE}",
+        id="django_outbox.W191",
+    )
+
+
+def unknown_task(alias: str, task: str, guesses: list[str]) -> checks.Warning:
+    guess = f"Did you mean {guesses[0]!r}? " if guesses else ""
+    return checks.Warning(
+        f"TASKS of the publisher {alias!r} names {task!r}, but this project has no such task, so its"
+        " workers would reject the events.",
+        hint=f"{guess}Correct the name, or make Celery import the task's module. If another project's"
+        " workers run the task, silence this warning.",
+        id="django_outbox.W192",
+    )
+
+
+def not_a_consumer_task(alias: str, task: str) -> checks.Warning:
+    return checks.Warning(
+        f"The publisher {alias!r} sends events to the task {task!r}, which does not use ConsumerMixin."
+        " An event is lost if the task fails, and duplicates are not skipped.",
+        hint="Declare the task with base=ConsumerTask, from django_outbox.consumers.celery.",
+        id="django_outbox.W193",
+    )
+
+
+def consumer_never_called(name: str) -> checks.Warning:
+    return checks.Warning(
+        f"Nothing calls the consumer {name!r}, because its topics are published only to Celery tasks.",
+        hint=f"Make it a consumer task and name it in TASKS. Or, to let Celery's workers run it, {_CURE}",
+        id="django_outbox.W194",
+    )
+
+
+def eager_mode_ignored(alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"task_always_eager does not apply to the publisher {alias!r}. Its events go to the broker,"
+        " and wait there for a worker.",
+        hint=f"Run a worker. Or, to run consumer tasks right after the commit in eager mode, {_CURE}",
+        id="django_outbox.W195",
+    )
+
+
+def own_task_unknown(task: str) -> checks.Warning:
+    return checks.Warning(
+        f"Celery beat starts {task!r}, but the workers have no such task and discard its calls.",
+        hint="Check the name, and call app.autodiscover_tasks() without arguments, or add"
+        " 'django_outbox.tasks' to Celery's setting imports.",
+        id="django_outbox.W196",
+    )
+
+
+def only_copy_on_redis(alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"The publisher {alias!r} sends events to this project's own tasks through Redis. If Redis"
+        " restarts, fails over or is flushed, the waiting events are lost without any report.",
+        hint=f"To keep each event in the database until it is handled, {_CURE}",
+        id="django_outbox.W197",
+    )
+
+
+def redis_evicts(policy: str) -> checks.Warning:
+    return checks.Warning(
+        f"Celery's Redis has the maxmemory-policy {policy}, so it deletes whole queues when it is full.",
+        hint="Set maxmemory-policy to noeviction, or give Celery a Redis server of its own.",
+        id="django_outbox.W198",
+    )
+
+
+def redis_shared_with_cache(alias: str) -> checks.Warning:
+    return checks.Warning(
+        f"CACHES[{alias!r}] uses the same Redis database as Celery's broker, so cache.clear() deletes"
+        " all waiting events and task calls.",
+        hint="Give the cache another database number, as in redis://host:6379/1.",
+        id="django_outbox.W199",
+    )
+
+
+def repeated_on_sqs(task: str, others: int) -> checks.Warning:
+    more = f" and {others} more" if others else ""
+    return checks.Warning(
+        f"On SQS, max_attempts cannot stop the consumer task {task!r}{more}. A message that crashes its"
+        " worker, reaches the hard time limit or fails its last attempt is repeated until SQS deletes it.",
+        hint=f"Give the queue a redrive policy with a dead-letter queue, and silence this warning. Or {_CURE}",
+        id="django_outbox.W200",
+    )
