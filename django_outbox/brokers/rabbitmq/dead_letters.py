@@ -20,7 +20,7 @@ from time import monotonic, sleep
 from typing import Any, Final, cast
 from uuid import UUID
 
-from pika.spec import ACCESS_REFUSED, NOT_FOUND, RESOURCE_LOCKED
+from pika import spec
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.frames import Outgoing, parse_properties
@@ -329,12 +329,12 @@ def _count(broker: AskingConnection, queue: str) -> int:
 
 
 def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
-    if reason.code == NOT_FOUND:
+    if reason.code == spec.NOT_FOUND:
         return DeadLettersUnavailable(
             f"RabbitMQ has no queue {queue!r}. Run outbox_topology to create the queues in"
             " OUTBOX['TOPOLOGY']."
         )
-    if reason.code == ACCESS_REFUSED:
+    if reason.code == spec.ACCESS_REFUSED:
         return DeadLettersUnavailable(
             f"The RabbitMQ user of OUTBOX['TOPOLOGY'] may not read {queue!r}. It needs the"
             " permissions to configure and to read all queues whose names begin with that name."
@@ -361,7 +361,7 @@ def _lock_queue(broker: AskingConnection, queue: str) -> None:
 
 def _try_lock(broker: AskingConnection, queue: str) -> bool:
     answer = broker.ask_for_queue(f"{queue}.visit", exclusive=True)
-    if isinstance(answer, CloseReason) and answer.code != RESOURCE_LOCKED:
+    if isinstance(answer, CloseReason) and answer.code != spec.RESOURCE_LOCKED:
         raise _refused(queue, answer)
     return not isinstance(answer, CloseReason)
 

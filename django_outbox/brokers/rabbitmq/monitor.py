@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import replace
 
-from pika.spec import NOT_FOUND
+from pika import spec
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
@@ -57,7 +57,7 @@ class RabbitMQMonitor:
         queue = self._topology.queue_of(depth.name)
         counts = _counts(connection, queue.names if queue else [depth.name])
         if isinstance(counts, CloseReason):
-            if counts.code == NOT_FOUND:
+            if counts.code == spec.NOT_FOUND:
                 return replace(depth, problem="the queue does not exist", is_missing=True)
             return replace(depth, problem=counts.text)
         waits = [name for _, name in queue.wait_queues] if queue else []

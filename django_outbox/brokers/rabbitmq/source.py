@@ -13,7 +13,7 @@ from datetime import UTC, datetime, timedelta
 from time import monotonic
 from typing import Final
 
-from pika.spec import ACCESS_REFUSED
+from pika import spec
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
@@ -387,7 +387,7 @@ def may_be_poison(delivery: Delivery) -> bool:
 
 
 def _advice(at: str, obstacle: CloseReason) -> str:
-    if obstacle.code == ACCESS_REFUSED:
+    if obstacle.code == spec.ACCESS_REFUSED:
         return (
             f"RabbitMQ at {at} does not let outbox_consume read its queue: {obstacle.text}. Give"
             " this user the permission to read the queue."
