@@ -8,7 +8,10 @@ x-celery: &celery
 
 services:
   migrate: *celery
-  topology: *celery
+  # The broker carries only wake-ups, so no queues have to be created.
+  topology:
+    <<: *celery
+    command: ["check"]
   web: *celery
 
   # A service with a profile does not start unless you ask for that profile.
@@ -28,7 +31,7 @@ services:
     depends_on:
       topology: { condition: service_completed_successfully }
 
-  # Run exactly one beat. It starts the relay and the pruning as tasks.
+  # Run exactly one beat. It finds retries and lost wake-ups, and starts the pruning.
   celery-beat:
     <<: *celery
     extends: { file: compose.yaml, service: topology }

@@ -1,5 +1,5 @@
-# The Celery workers run your tasks, the consumer tasks and the relay task. If you add -Q, list the
-# consumer tasks' queue there too.
+# The Celery workers run your tasks, the relay and the consumers. If you add -Q, list the default
+# queue there too.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

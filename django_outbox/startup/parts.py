@@ -58,8 +58,9 @@ def outbox_mailers() -> list[str]:
 
 
 def uses_celery() -> bool:
-    """Return whether the project has loaded Celery, or means to send its calls through the outbox."""
+    """Return whether the project has loaded Celery, or means to send events or calls to it."""
     is_configured = bool(getattr(settings, "OUTBOX", {}).get("CELERY"))
+    is_configured |= any("TASKS" in each.options for each in outbox_settings().publishers.values())
     return "celery" in sys.modules or is_configured or any(unloaded_celery_apps())
 
 

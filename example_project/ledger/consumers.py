@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-from decimal import Decimal
-
 from django_outbox import Message
 from django_outbox.consumers import consumer
-from example_project.ledger.models import Entry
-
-Account = Entry.Account
+from example_project.ledger.booking import Account, book
 
 
 @consumer("invoice.issued", name="ledger.invoices")
@@ -21,20 +17,3 @@ def book_invoice(message: Message) -> None:
 def book_payment(message: Message) -> None:
     """Move the invoice's total from the receivables to the bank account."""
     book(message, debit=Account.BANK, credit=Account.RECEIVABLE)
-
-
-def book(message: Message, *, debit: Account, credit: Account) -> None:
-    """Write both sides of a booking. They commit together in the inbox's transaction."""
-    total = Decimal(message.payload["total"])
-    # The consumer receives the decrypted value, and the ledger's own column encrypts it again.
-    customer = message.payload.get("customer", {}).get("name", "")
-    Entry.objects.bulk_create(
-        Entry(
-            account=account,
-            reference=message.payload["number"],
-            amount=amount,
-            currency=message.payload["currency"],
-            customer=customer,
-        )
-        for account, amount in ((debit, total), (credit, -total))
-    )

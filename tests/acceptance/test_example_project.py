@@ -195,8 +195,6 @@ def test_beat_and_a_celery_worker_book_the_examples_invoice(
         "OUTBOX_PUBLISH_ON_COMMIT": "false",
     }
     manage_well("migrate", "-v0", **variables)
-    if broker == "example_broker":
-        manage_well("outbox_topology", **variables)
     assert "no issues" in manage_well("check", "--fail-level=WARNING", **variables)
     manage_well("shell", "-v0", "-c", ISSUE, **variables)
     with (

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from contextlib import ExitStack, closing
+from functools import partial
 
 import pytest
 
@@ -21,7 +22,25 @@ MAIL_WORKER = f"{WORKER} -n mail@here -Q mail -c 1"
 QUEUES = ("celery", "mail", "ledger", "ledger.dead")
 RETRY_QUEUES = tuple(f"ledger.retry.{seconds}s" for seconds in (1, 10, 60, 300))
 ENTRIES = "SELECT number FROM ledger_entry"
+OPEN_DELIVERIES = "SELECT id FROM django_outbox_delivery WHERE status <> 'done'"
+FRESH_RELAY = "SELECT 1 FROM django_outbox_relayprocess WHERE seen_at > now() - interval '1 minute'"
 TAX_NUMBER = "123-45-6789"
+APP = '    "CELERY": {"APP": "shop.celery:app"},\n'
+NAME = 'name="ledger.book_invoice"'
+TOPICS = f'{NAME}, topics=["invoice.*"]'
+RELEASED_SETTINGS = """    "PUBLISHERS": {"default": {
+        "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
+        "APP": "shop.celery:app", "QUEUE": "ledger", "TASKS": {"invoice.*": "ledger.book_invoice"},
+    }},
+    "CONSUMERS": {"DEAD_LETTERS_IN": "table"},
+"""
+RELEASED_TOPOLOGY = (
+    '    "TOPOLOGY": {"URL": CELERY_BROKER_URL, "QUEUES": {"ledger": {"TYPE": "classic"}}},\n'
+)
+RELEASED_RELAY = (
+    'app.add_periodic_task(5, app.signature("django_outbox.tasks.relay", [4]), expires=30)'
+)
+RELEASED_SCHEDULE = f'add_consumer_queue(app, "ledger")\n{RELEASED_RELAY}'
 ADMIN = """
 from django.contrib.auth.models import User
 from django.test import Client
@@ -73,24 +92,41 @@ def delete_queues(broker):
 def follow_the_page(project, edit=lambda text: text):
     """Do what the page says before it starts the workers, and return the rest of the page."""
     text = edit(PAGE.replace('$ python -m pip install "path/to/clone[celery]"\n', ""))
-    if not project.is_on_rabbitmq:
-        text = re.sub(r"\*\*On RabbitMQ only\*\*.*?^```$", "", text, flags=re.DOTALL | re.MULTILINE)
     before, _, after = text.partition(f"```console\n$ {WORKER}\n$ {BEAT}\n```")
     project.reader.do(before)
     return after
+
+
+def as_released(project, text):
+    """Return the page with the set-up of 0.3.0, in which the events are sent through the broker."""
+    settings = RELEASED_SETTINGS + RELEASED_TOPOLOGY * project.is_on_rabbitmq
+    migrate = "$ python manage.py migrate\n"
+    return (
+        text.replace(APP, settings)
+        .replace("import add_periodic_tasks", "import add_consumer_queue, add_periodic_tasks")
+        .replace("add_periodic_tasks(app)", RELEASED_SCHEDULE)
+        .replace(TOPICS, NAME)
+        .replace(migrate, migrate + "$ python manage.py outbox_topology\n" * project.is_on_rabbitmq)
+    )
+
+
+def replace_in(project, path, old, new):
+    text = (project.directory / path).read_text()
+    assert old in text
+    (project.directory / path).write_text(text.replace(old, new))
 
 
 def call_tasks(batch, tomorrow=10):
     return f"from reports.tasks import call_all; call_all({batch!r}, {tomorrow})\n"
 
 
-def enqueue(*numbers):
+def enqueue(*numbers, aggregate=None):
     return f"""
 from django.db import transaction
 from django_outbox import enqueue
 for number in {numbers!r}:
     with transaction.atomic():
-        enqueue("invoice.issued", {{"number": number, "tax_number": "555"}})
+        enqueue("invoice.issued", {{"number": number, "tax_number": "555"}}, aggregate={aggregate!r})
 """
 
 
@@ -104,9 +140,13 @@ def outbox_stats(project, *, fails=False):
 
 @pytest.mark.parametrize(
     ("project", "page", "consumers"),
-    [("redis", "relay-from-beat.md", CONSUMER), ("rabbitmq", "celery.md", "")],
+    [
+        ("redis", "relay-from-beat.md", CONSUMER),
+        ("redis", "celery.md", ""),
+        ("rabbitmq", "celery-publisher.md", ""),
+    ],
     indirect=["project"],
-    ids=["beat", "mixin"],
+    ids=["beat", "tasks", "publisher"],
 )
 def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
     project.run("python manage.py startapp ledger")
@@ -140,7 +180,7 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.start("worker", f"{WORKER} -l info")
     project.start("mail", MAIL_WORKER)
     project.start("beat", BEAT)
-    enqueuing, separator, searching = rest.partition("About five seconds later")
+    enqueuing, separator, searching = rest.partition("A moment later")
     assert separator
     project.reader.do(enqueuing)
     wait_for_entries(project, ["A-1"])
@@ -155,40 +195,102 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
 
     # One kill hits a task before its commit, a task after it, and a relay that has just published.
     project.append("hold", "")
-    held = ["B uncommitted", "B unacknowledged"]
-    project.python(enqueue("B-1", *held))
+    held = ["B uncommitted", "B committed"]
     is_held = lambda number: (project.directory / f"held {number}").exists()  # noqa: E731 - short
-    project.wait_until(lambda: all(map(is_held, held)), "two tasks are held")
+    for number in held:
+        project.python(enqueue(number, f"{number[:7]} again", aggregate=("invoice", number)))
+        project.wait_until(partial(is_held, number), "a task is held")
     project.python(enqueue("B unsettled") + call_tasks("running"))
     project.wait_until(lambda: is_held("B unsettled"), "the relay is held")
     project.kill("beat")
-    wait_for_entries(project, ["B-1", "B unsettled"])
     assert project.finished("running") == usual
     project.kill("worker", "mail")
-    assert "B uncommitted" not in project.query(ENTRIES)
+    assert not {"B uncommitted", "B uncom again"} & set(project.query(ENTRIES))
     (project.directory / "hold").unlink()
 
     later = [f"C-{number}" for number in range(20)]
-    project.python(enqueue(*later) + call_tasks("after the kill"))
-    # Skip the waits for the dead relay's lease, and for the report that beat is down.
+    project.python(enqueue(*later, aggregate=("invoice", "C")))
+    project.run("celery -A shop purge --force")
+    project.python(call_tasks("after the kill"))
+    # Skip the waits for the leases of the dead processes, and for the report that they are gone.
     project.query(
         "UPDATE django_outbox_outboxmessage SET available_at = now() WHERE status = 'pending'"
     )
-    project.query("UPDATE django_outbox_relayprocess SET seen_at = now() - interval '5 minutes'")
-    assert "The relay task has stopped" in project.run("python manage.py outbox_stats")
+    project.query(
+        "UPDATE django_outbox_delivery SET lease_expires_at = now() WHERE lease_token IS NOT NULL"
+    )
+    for table in ("relayprocess", "consumerprocess"):
+        project.query(f"UPDATE django_outbox_{table} SET seen_at = now() - interval '5 minutes'")
+    assert "No Celery worker reads the queue 'celery'" in project.run(
+        "python manage.py outbox_stats"
+    )
     project.start("worker", f"{WORKER} -l info", VISIBILITY="1")
     project.start("mail", MAIL_WORKER)
     project.start("beat", BEAT)
-    numbers = ["A-1", "B-1", "B unsettled", *held, *later]
+    pairs = [[number, f"{number[:7]} again"] for number in held]
+    numbers = ["A-1", "B unsettled", *pairs[0], *pairs[1], *later]
     wait_for_entries(project, numbers)
-    project.wait_until(lambda: project.log("worker").count("'duplicate'") >= 2, "both came again")
     # The project acknowledges late, so Celery may repeat a task that had just finished at the kill.
     assert set(project.finished("after the kill")) == set(project.notes("running")) == set(usual)
-    assert sorted(project.query(ENTRIES)) == sorted(numbers)
+    entries = project.query(f"{ENTRIES} ORDER BY id")
+    assert sorted(entries) == sorted(numbers)
+    for ordered in (*pairs, later):
+        assert [each for each in entries if each in ordered] == ordered
+    project.wait_until(lambda: project.query(FRESH_RELAY), "beat has called the relay task")
     stats = outbox_stats(project)
     assert [(each["name"], each["is_alive"]) for each in stats["relays"]] == [("Celery beat", True)]
-    assert not project.query("SELECT id FROM django_outbox_storeddeadletter")
+    assert [(each["name"], each["attached"]) for each in stats["flow"]] == [
+        ("ledger.book_invoice", 1)
+    ]
     assert project.query("SELECT 1 FROM django_outbox_historyinterval WHERE is_measured")
+
+
+@pytest.mark.parametrize(
+    "project", ["rabbitmq", pytest.param("redis", marks=pytest.mark.deep)], indirect=True
+)
+def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
+    follow_the_page(project, partial(as_released, project))
+    relay_once = (
+        "from django.core.management import call_command; call_command('outbox_relay', '--once')"
+    )
+    project.python(enqueue("in the broker") + relay_once)
+
+    steps = section("howto/celery.md", "Move from `CeleryPublisher`")
+    assert re.findall(r"^(\d)\. ", steps, re.MULTILINE) == list("12345")
+    replace_in(project, "shop/celery.py", RELEASED_RELAY, "add_periodic_tasks(app)")
+    replace_in(project, "ledger/tasks.py", NAME, TOPICS)
+    replace_in(project, "shop/settings.py", '    "SOURCE"', f'{APP}    "SOURCE"')
+    project.python(enqueue("also in the broker") + relay_once)
+    without_publisher = 'del OUTBOX["PUBLISHERS"]\n'
+    project.append("shop/settings.py", without_publisher)
+    project.run("python manage.py migrate")
+    assert "no issues" in project.run("python manage.py check")
+    # A relay that crashed after sending an event publishes it again, now to the database.
+    project.query("UPDATE django_outbox_outboxmessage SET status = 'pending', published_at = NULL")
+    project.python(enqueue("in the database"))
+    project.start("worker", WORKER)
+    numbers = ["in the broker", "also in the broker", "in the database"]
+    wait_for_entries(project, numbers)
+    project.wait_until(lambda: not project.query(OPEN_DELIVERIES), "no delivery is left")
+    project.stop("worker")
+
+    project.python(enqueue("left in the database") + relay_once)
+    replace_in(project, "shop/settings.py", without_publisher, "")
+    project.python(enqueue("back in the broker") + relay_once)
+    project.start("worker", WORKER)
+    numbers += ["left in the database", "back in the broker"]
+    wait_for_entries(project, numbers)
+    project.stop("worker")
+    assert not project.query(OPEN_DELIVERIES)
+
+    replace_in(project, "shop/settings.py", APP, "")
+    replace_in(project, "shop/celery.py", "\nadd_periodic_tasks(app)", f"\n{RELEASED_RELAY}")
+    project.python(enqueue("as before"))
+    project.start("worker", WORKER)
+    project.start("beat", BEAT)
+    wait_for_entries(project, ["as before"])
+    assert sorted(project.query(ENTRIES)) == sorted([*numbers, "as before"])
+    assert not project.query("SELECT id FROM django_outbox_storeddeadletter")
 
 
 @pytest.mark.parametrize("project", ["rabbitmq"], indirect=True)
@@ -198,7 +300,8 @@ def test_a_project_moves_from_use_topology_queues_while_tasks_wait(project, rabb
     follow_the_page(
         project,
         lambda text: (
-            text.replace("import add_consumer_queue", "import *")
+            as_released(project, text)
+            .replace("import add_consumer_queue, add_periodic_tasks", "import *")
             .replace(new, old)
             .replace('{"TYPE": "classic"}', "{}")
         ),
@@ -208,7 +311,7 @@ def test_a_project_moves_from_use_topology_queues_while_tasks_wait(project, rabb
     tick = "from django_outbox.tasks import relay; relay.apply_async(expires=0.01); relay()\n"
     project.python(call_tasks("old", tomorrow=4) + enqueue("A-1") + tick)
 
-    steps = section("howto/celery.md", "Move from `use_topology_queues`")
+    steps = section("howto/celery-publisher.md", "Move from `use_topology_queues`")
     assert new in steps
     path = project.directory / "shop/celery.py"
     path.write_text(path.read_text().replace(old, new))

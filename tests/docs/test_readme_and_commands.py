@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
 import re
 import shlex
 from collections.abc import Iterator
@@ -20,7 +19,6 @@ from django.test.utils import isolate_apps
 from django_outbox.conf import settings_problems
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import Database
-from django_outbox.tasks import relay
 from django_outbox.testing import Outbox
 from tests.support.messages import received
 from tests.testapp.models import Invoice, LedgerEntry
@@ -95,20 +93,17 @@ def readme_block(word: str) -> str:
     return code
 
 
-def test_the_celery_task_and_the_beat_entry_in_the_readme_work(
+def test_the_celery_task_in_the_readme_works(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     app = Celery(set_as_current=False, fixups=[])
     # A shared task would stay registered for the other tests.
     monkeypatch.setattr("celery.shared_task", partial(app.task, shared=False))
     shown: dict[str, Any] = {"Entry": LedgerEntry, "__name__": "readme"}
-    exec(readme_block("ConsumerMixin"), shown)
+    exec(readme_block("ConsumerTask"), shown)
     message = received(body='{"invoice_id": 1, "total": "120"}')
     assert [shown["book_invoice"](message) for _ in range(2)] == ["handled", "duplicate"]
     assert LedgerEntry.objects.get().amount == 120
-    (entry,) = shown["CELERY_BEAT_SCHEDULE"].values()
-    assert entry["task"] == relay.name
-    inspect.signature(relay.run).bind(**entry["kwargs"])
 
 
 @isolate_apps("tests.testapp")

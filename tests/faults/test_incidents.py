@@ -48,6 +48,7 @@ from tests.support.history import recorded
 from tests.support.plants import Plant, plant
 from tests.support.registries import forget_event_type
 from tests.support.threads import PATIENCE, elsewhere, wait_until
+from tests.support.woken import woken
 from tests.support.workers import Process, Workers, workers
 from tests.transports.events import InvoiceSent
 
@@ -56,7 +57,7 @@ try:
 except ImportError:
     kafka = pytest.fixture(lambda: pytest.skip("there is no Kafka broker to start"), name="kafka")
 
-__all__ = ["kafka", "plant", "workers"]
+__all__ = ["kafka", "plant", "woken", "workers"]
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -70,8 +71,11 @@ deep = partial(pytest.param, marks=pytest.mark.deep)
 
 
 def everywhere(*transports: Any) -> Any:
-    """Run the test on these transports, or on all. Celery uses Redis unless the name says otherwise."""
-    chosen = transports or ("database", "rabbitmq", "kafka", "celery")
+    """Run the test on these transports, or on all. Celery uses Redis unless the name says otherwise.
+
+    With ``"woken"``, Celery's workers run the deliveries.
+    """
+    chosen = transports or ("database", "rabbitmq", "kafka", "celery", "woken")
     return pytest.mark.parametrize("stage", chosen, indirect=True)
 
 
@@ -113,6 +117,17 @@ def stage(
     request: Any, workers: Workers, outbox_settings: Any, monkeypatch: Any
 ) -> Iterator[Stage]:
     transport = getattr(request, "param", "database")
+    if transport == "woken":
+        woken = request.getfixturevalue("woken")
+        del woken.outbox["LEASE"], woken.outbox["CONFIRM_TIMEOUT"]
+        woken.outbox["CONSUMERS"] = RETRIES
+        outbox_settings(CONSUMERS=RETRIES)
+
+        def worker(outbox: dict[str, Any], *more: str) -> Process:
+            return woken.worker(*more, **QUICKLY)
+
+        yield Stage(transport, woken.outbox, worker, "ledger")
+        return
     outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
     with ExitStack() as stack:
         if transport == "kafka":
@@ -199,7 +214,7 @@ def let_silence_pass(model: Any, silence: timedelta) -> None:
     model.objects.update(seen_at=F("seen_at") - silence)
 
 
-@everywhere("database", "rabbitmq", deep("kafka"), "celery")
+@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, outbox_settings):
     outbox_settings(ALERT_AGE=2)
     process, released = stage.running("--concurrency", "2"), workers.folder / "released"
@@ -224,7 +239,7 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
     wait_until(lambda: not problems(), "nothing is wrong any more", every=0.1)
 
 
-@everywhere("database", "rabbitmq", deep("kafka"), "celery")
+@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
     outbox_settings(ALERT_AGE=2)
     process = stage.running()
@@ -235,7 +250,7 @@ def test_a_message_is_postponed_without_end(stage: Stage, outbox_settings):
     assert_told_everywhere("postponed")
     assert not {"consumer_failing", "consumer_blocked"} & set(problems())
 
-    if stage.transport in ("database", "kafka"):  # These keep the order.
+    if stage.transport in ("database", "kafka", "woken"):  # These keep the order.
         stage.send({}, aggregate=INVOICE)
         assert diagnosed("consumer_blocked", "error").message == postponed
 
@@ -327,7 +342,7 @@ def test_a_celery_worker_whose_binding_is_refused_works_anyway(stage: Stage, wor
     assert ISSUED in diagnosed("queue_unknown", "info").summary
 
 
-@everywhere("database", "rabbitmq", deep("kafka"), "celery")
+@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_nothing_is_reported_for_healthy_work_during_a_deployment(
     stage: Stage, workers: Workers, outbox_settings
 ):
@@ -372,7 +387,7 @@ def test_a_slow_consumer_falls_behind_and_is_then_stopped(stage: Stage):
     assert ConsumerProcess.objects.get().handled > 0
 
 
-@everywhere("database", "rabbitmq", deep("kafka"), "celery")
+@everywhere("database", "rabbitmq", deep("kafka"), "celery", "woken")
 def test_the_history_has_the_attempts_of_a_worker_and_the_backlog_after_it(stage: Stage):
     process = stage.running()
     stage.send({}, {}, {"do": "raise"})
@@ -459,3 +474,31 @@ def test_the_broker_becomes_unreachable_while_nothing_is_sent(
         diagnosed("broker_unreachable", "error")
         proxy.accept()
         wait_until(is_all_well, "nothing is wrong again", every=0.1)
+
+
+def test_the_advice_tells_an_unread_queue_from_busy_workers_and_a_stopped_beat(woken, workers):
+    woken.worker("--concurrency", "1")
+    woken.send("routed.changed", {})
+    found = diagnosed("no_consumer", "error")
+    assert (found.subject, f"-Q {woken.queue}-apart" in found.advice) == ("routed", True)
+    rows = collect_status().flow
+    assert len({each.name for each in rows}) == len(rows)
+    assert {(each.kind, each.backlog is None, each.attached is None) for each in rows} == {
+        ("consumer", False, False)
+    }
+
+    def advice(code):
+        return next((each.advice for each in diagnose(collect_status()) if each.code == code), "")
+
+    ConsumerProcess.objects.update(started_at=F("started_at") - timedelta(minutes=2))
+    diagnosed("no_relay", "warning")
+    wait_until(lambda: "beat has stopped" in advice("no_relay"), "beat is blamed", every=0.1)
+    woken.tick()
+    wait_until(lambda: "no_relay" not in problems(), "the tick has arrived", every=0.1)
+
+    released = workers.folder / "released"
+    woken.send("order.changed", {"do": "wait", "file": str(released)}, {})
+    wait_until(lambda: "are busy" in advice("consumer_behind"), "the worker is blamed", every=0.1)
+    released.touch()
+    woken.handled(2)
+    assert states() == ["running"]

@@ -77,6 +77,16 @@ def test_rabbitmq_and_celery_keep_their_guarantees(tmp_path, server):
     assert result["effects"] > 0
 
 
+def test_celerys_workers_keep_the_guarantees_of_the_database_transport(tmp_path):
+    result = run(
+        tmp_path, "postgresql", "--seed=3 --seconds=8", **EVERYTHING, broker=True, woken=True
+    )
+
+    assert result["violations"] == {}
+    assert result["effects"] > 0
+    assert result["webhooks"] > 0
+
+
 def test_the_oracle_notices_deliberate_bugs(tmp_path):
     mutations = ["settle_before_handler", "wrong_owner"]
     options = {"broker": False, "combined": True, "webhooks": True, "mutations": mutations}

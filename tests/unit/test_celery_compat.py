@@ -2,6 +2,7 @@
 
 import inspect
 from types import SimpleNamespace
+from uuid import uuid4
 
 import celery
 import kombu
@@ -16,6 +17,7 @@ from celery.worker import state
 from celery.worker.consumer import Consumer, Tasks
 from celery.worker.request import Request
 from kombu.asynchronous.timer import Timer
+from kombu.utils.limits import TokenBucket
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.calls import encoded
@@ -142,3 +144,53 @@ def test_the_consumer_knows_its_tasks(consumer):
 def test_a_lost_process_asks_for_a_stored_success():
     source = inspect.getsource(Request)
     assert "self._success_was_stored()" in source, changed("Request._success_was_stored()")
+
+
+def test_an_emulated_broker_says_whether_a_queue_is_bound(app):
+    with app.connection_for_write() as connection:
+        channel, name = connection.default_channel, uuid4().hex
+        assert compat.reaches_no_queue(channel, name, "a.b"), changed("virtual exchanges")
+        kombu.Queue(name, kombu.Exchange(name, "topic"), "a.*")(channel).declare()
+        assert not compat.reaches_no_queue(channel, name, "a.b"), changed("virtual exchanges")
+        assert compat.reaches_no_queue(channel, name, "b.a"), changed("virtual exchanges")
+
+
+def test_a_redis_result_backend_subscribes_late(app):
+    app.conf.result_backend = "redis://127.0.0.1:1/0"
+    compat.for_every_backend(app, compat.subscribe_late)
+    consumer = app.backend.result_consumer
+    assert hasattr(consumer, "wanted"), changed("_get_backend() or ResultConsumer")
+    app.backend.on_task_call(None, "7")
+    assert consumer.wanted == {"7"}, changed("RedisBackend.on_task_call()")
+
+
+def test_the_current_app_is_no_proxy():
+    assert type(compat.current_app_itself()) is not type(celery.current_app), changed("its proxy")
+
+
+def test_task_modules_are_imported_without_running_the_checks(monkeypatch):
+    monkeypatch.setattr("django.core.checks.run_checks", lambda: pytest.fail("They have run."))
+    app = Celery(set_as_current=False)
+    app.autodiscover_tasks(["example_project.billing"], related_name="services")
+    imported = []
+    monkeypatch.setattr(app.loader, "autodiscover_tasks", lambda *args: imported.append(args))
+    compat.import_task_modules(app)
+    assert imported == [(["example_project.billing"], "services")], changed("import_modules")
+
+
+def test_a_task_can_be_made_current_with_a_request():
+    task = Celery(set_as_current=False, fixups=[]).task(name="task", shared=False)(changed)
+    with compat.as_current(task, SimpleNamespace(id="7")):
+        assert celery.current_task.request.id == "7", changed("the stack of tasks")
+    assert not celery.current_task
+
+
+def test_waiting_calls_can_be_dropped_from_a_token_bucket():
+    bucket, (ours, other) = TokenBucket(1), (SimpleNamespace(type=it) for it in ("ours", "other"))
+    for request in (ours, other):
+        bucket.add((request, 1))
+    consumer = SimpleNamespace(disable_rate_limits=False, task_buckets={"task": bucket})
+    assert compat.has_rate_limit(consumer, "task")
+    compat.drop_rate_limited(consumer, "task", "ours")
+    assert bucket.pop() == (other, 1), changed("TokenBucket")
+    assert "bucket.add((request, tokens))" in inspect.getsource(Consumer), changed("Consumer")

@@ -19,8 +19,9 @@ from django.core import checks
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK, RELAY_TASK, TICK
-from django_outbox.conf import celery_app_path
+from django_outbox.conf import celery_app_path, settings_problems
 from django_outbox.startup.installation import check_app_is_installed
+from django_outbox.startup.lazy import on_use
 
 #: For each task, the seconds between its runs, and for how many seconds a run may work.
 _ENTRIES: Final = {RELAY_TASK: (TICK, TICK - 1), PRUNE_TASK: (PRUNE_INTERVAL, 20.0)}
@@ -45,10 +46,11 @@ def add_periodic_tasks(app: Celery) -> None:
     add = partial(_add_entries, app)
     add()
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.
-    signals.import_modules.connect(add, weak=False, dispatch_uid=f"{__name__} {id(app)}")
+    signals.import_modules.connect(add, sender=app, weak=False, dispatch_uid=__name__)
     signals.beat_init.connect(_slow_down_behind_long_queues)
     signals.worker_init.connect(_add_worker_steps)
     checks.register(_check_app_is_installed, "django_outbox")
+    checks.register(_check_app_is_named, "django_outbox")
 
 
 def has_periodic_tasks(app: Any) -> bool:
@@ -93,3 +95,10 @@ def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
 
 def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
     return check_app_is_installed("The Celery app calls add_periodic_tasks()")
+
+
+def _check_app_is_named(**kwargs: Any) -> list[checks.Warning]:
+    if not apps.is_installed("django_outbox") or celery_app_path() or settings_problems():
+        return []
+    check = on_use("brokers.celery.setup_checks.check_without_setting")
+    return [warning for app in _prepared for warning in check(app)]

@@ -46,6 +46,7 @@ class _Sender:
         self._due: dict[Job, float] = {}
         """The monotonic time at which each waiting wake-up became or becomes due."""
         self._is_running = self._is_sending = self._is_failing = self._is_held = False
+        self._app: Any = None
         self._connection: Any = None
         self._sent = 0
 
@@ -95,10 +96,12 @@ class _Sender:
         was_connected = self._connection is not None
         try:
             app = project_app()
-            self._connection = connection = self._connection or app.connection_for_write()
+            if self._connection is None or app is not self._app:  # A test may replace the app.
+                _drop(self._connection)
+                self._app, self._connection = app, app.connection_for_write()
             if self._is_held and self._measure(app, job):
                 return False
-            send_wake_up(app, job, connection=connection)
+            send_wake_up(app, job, connection=self._connection)
             self._is_failing, self._sent = False, self._sent + 1
         except Exception as error:  # Each kombu transport raises its own errors.
             _drop(self._connection)

@@ -68,7 +68,12 @@ class Deployment:
         if options.processes:
             consume.append(f"--processes={options.processes}")
             recycling = []
+        celery = ["celery", "-A", f"{_SHOP}.celery"]
+        worker = [*celery, "worker", "-c2", "-lINFO", "--without-gossip", "--without-mingle"]
         for _ in range(2):
+            if options.woken:
+                self._add(["celery"], worker)
+                continue
             if options.combined:
                 self._add(["consumer", "relay", "sender"], [*consume, "--relay"], recycling)
                 continue
@@ -77,8 +82,9 @@ class Deployment:
             if options.webhooks:
                 self._add(["sender"], ["django", "outbox_webhooks"])
         if options.celery:
-            worker = "worker -c 2 -l INFO --without-gossip --without-mingle".split()  # noqa: SIM905 - a command line
-            self._add(["celery"], ["celery", "-A", f"{_SHOP}.celery", *worker])
+            self._add(["celery"], worker)
+        if options.woken:
+            self._add(["beat"], [*celery, "beat", f"--schedule={self.folder / 'beat'}"])
         self._add(["producer"], [f"{_SHOP}.produce"], [-signal.SIGTERM])
         calls = self.folder / "calls"
         wait_until(lambda: calls.exists() or self.violations, "a handler runs", 0.1, patience=120)

@@ -31,7 +31,7 @@ TOPICS = {
     "order.changed": 75,
     "order.flagged": 25,
     "void.changed": 0.5,
-    "charge.due": 30 * SHOP.celery,
+    "charge.due": 30 * (SHOP.celery or SHOP.woken),
 }
 
 

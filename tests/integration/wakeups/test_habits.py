@@ -1,0 +1,189 @@
+"""What Celery does for each call, it does for each event of a consumer task."""
+
+import pytest
+from celery import Task, current_task
+from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, WorkerLostError
+from django.db import close_old_connections, connection
+from django.utils import translation
+
+from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.models import Delivery
+from tests.support.deliveries import book, booked, make_due, send, states
+
+NAME = "Jeannette Doe"
+
+
+class CardDeclined(Exception):
+    pass
+
+
+def run_retries(shop, times):
+    shop.work()
+    for _ in range(times):
+        make_due()
+        shop.tick()
+
+
+def test_the_request_describes_the_event(shop):
+    seen = []
+
+    @shop.task(bind=True)
+    def ledger(self, message):
+        seen.append((self.request.id, self.request.retries, current_task.name))
+        if not self.request.retries:
+            raise self.retry(countdown=3600)
+
+    [row] = send(1)
+    shop.work()
+    delivery = Delivery.objects.get()
+    assert 3590 < (delivery.available_at - delivery.last_attempted_at).total_seconds() < 3700
+    assert shop.take() == []
+    run_retries(shop, 1)
+    assert seen == [(str(row.message_id), retries, "ledger") for retries in (0, 1)]
+    assert states() == [("done", 2)]
+
+
+@pytest.mark.parametrize(
+    ("options", "attempts"),
+    [({"max_retries": 1}, 2), ({"max_attempts": 2, "retry_kwargs": {"max_retries": 3}}, 4)],
+)
+def test_autoretry_ends_in_a_dead_letter(shop, options, attempts):
+    @shop.task(autoretry_for=[CardDeclined], fail_on=[CardDeclined], **options)
+    def ledger(message):
+        book(message)
+        raise CardDeclined
+
+    send(1)
+    run_retries(shop, 5)
+    assert (states(), booked()) == ([("dead", attempts)], [])
+    assert Delivery.objects.get().last_error.endswith("CardDeclined, no retries are left")
+
+
+def test_a_task_can_catch_the_end_of_its_retries(shop):
+    @shop.task(bind=True, max_retries=0)
+    def ledger(self, message):
+        try:
+            self.retry()
+        except MaxRetriesExceededError:
+            book(message)
+
+    send(1)
+    shop.work()
+    assert booked() == [1]
+
+
+@pytest.mark.parametrize(
+    ("error", "state"),
+    [
+        (Ignore(), ("done", 1)),
+        (Reject("no", requeue=False), ("dead", 1)),
+        (Reject("later", requeue=True), ("pending", 0)),
+    ],
+)
+def test_ignore_and_reject_roll_the_attempt_back(shop, error, state):
+    @shop.task()
+    def ledger(message):
+        book(message)
+        raise error
+
+    send(1)
+    shop.work()
+    assert (states(), booked()) == ([state], [])
+
+
+class ShopTask(Task):
+    def __call__(self, *args, **kwargs):
+        close_old_connections()
+        with translation.override("de"):
+            return super().__call__(*args, **kwargs)
+
+
+class CallsRunItself(Task):
+    def __call__(self, *args, **kwargs):
+        with translation.override("de"):
+            result = self.run(*args, **kwargs)
+        assert not connection.in_atomic_block
+        return result
+
+
+@pytest.mark.parametrize(
+    "bases", [(ConsumerMixin, ShopTask), (ShopTask, ConsumerTask), (ConsumerMixin, CallsRunItself)]
+)
+def test_the_call_of_the_own_class_surrounds_the_transaction_of_each_event(shop, bases):
+    seen = []
+
+    @shop.task(base=type("EventTask", bases, {}))
+    def ledger(message):
+        seen.append((translation.get_language(), connection.in_atomic_block))
+
+    send(1, 2)
+    shop.work()
+    assert seen == [("de", True)] * 2
+    assert states() == [("done", 1)] * 2
+
+
+def test_an_error_that_the_own_class_swallows_still_fails_the_attempt(shop):
+    class Quiet(ConsumerTask):
+        def __call__(self, *args):
+            try:
+                return super().__call__(*args)
+            except CardDeclined:
+                return None
+
+    @shop.task(base=Quiet)
+    def ledger(message):
+        raise CardDeclined
+
+    send(1)
+    shop.work()
+    assert states() == [("pending", 1)]
+
+
+class Hooked(ConsumerTask):
+    calls = None
+
+    def before_start(self, task_id, args, kwargs):
+        self.calls.append(f"start {args[0].payload['n']}")
+
+    def on_success(self, retval, task_id, args, kwargs):
+        self.calls.append(f"{retval} {booked()}")
+        raise KeyError
+
+    def on_retry(self, exc, task_id, args, kwargs, einfo):
+        self.calls.append(f"retry {type(exc).__name__}")
+
+    def on_failure(self, exc, task_id, args, kwargs, einfo):
+        self.calls.append(f"failure {type(exc).__name__} {self.request.id == task_id}")
+
+    def after_return(self, status, retval, task_id, args, kwargs, einfo):
+        self.calls.append(status)
+
+
+def test_the_hooks_are_called_for_each_event_and_never_for_a_wake_up(shop, caplog):
+    @shop.task(base=Hooked, calls=(calls := []), max_attempts=2)
+    def ledger(message):
+        book(message)
+        if message.payload["n"] == 2:
+            raise CardDeclined(NAME)
+
+    send(1, 2, aggregate=7)
+    run_retries(shop, 2)
+    assert calls == [
+        *("start 1", "handled [1]", "SUCCESS"),
+        *("start 2", "retry CardDeclined"),
+        *("start 2", "failure CardDeclined True", "FAILURE"),
+    ]
+    assert states() == [("done", 1), ("dead", 2)]
+    assert "on_success" in caplog.text
+    assert NAME not in caplog.text
+
+
+def test_on_failure_is_called_after_a_crash_in_the_last_attempt(shop):
+    shop.task(base=Hooked, calls=(calls := []), max_attempts=1)(book)
+    send(1)
+    shop.work()
+    calls.clear()
+    Delivery.objects.update(status="pending", is_running=True, lease_expires_at=DatabaseNow())
+    shop.tick()
+    assert calls == [f"failure {WorkerLostError.__name__} True", "FAILURE"]
