@@ -47,4 +47,7 @@ class Board:
 
     def handlers(self) -> list[tuple[float, float]]:
         """Return the start and the deadline of each handler. Without a time limit, that is infinity."""
-        return [(self.values[n], self.values[n + 1]) for n in self._places if self.values[n]]
+        # A handler may end between two reads, so a pair counts only if its start is still there.
+        values = self.values
+        read = [(values[n], values[n + 1], values[n]) for n in self._places]
+        return [(began, deadline) for began, deadline, again in read if began and began == again]
