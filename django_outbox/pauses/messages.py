@@ -11,13 +11,13 @@ from datetime import datetime
 from typing import Any, Final, NamedTuple
 
 from django.db import connections
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, database_for, lifecycle
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.parking import SHIFT, is_parked_time
-from django_outbox.messages.routing import Ordering, TopicSelection
+from django_outbox.messages.routing import Ordering, TopicSelection, pattern_regex
 from django_outbox.models import OutboxMessage
 from django_outbox.pauses.state import is_movable, lock_matching
 
@@ -104,9 +104,27 @@ def restore(database: Database, rows: Sequence[Row], paused: TopicSelection) -> 
     stays parked. So do the later messages of its aggregate, which a claim would only park again.
     """
     free = {row.id for row in rows} - held_back(database.alias, rows, paused)
+    if heads := _not_yet_parked(database.alias, [row for row in rows if row.id in free], paused):
+        rows = [*rows, *heads]
+        free -= held_back(database.alias, rows, paused)
     if not free:
         return 0, False
     ours = lock_matching(OutboxMessage.objects.using(database.alias), free, is_movable(parks=False))
     if locked := free - set(ours.values_list("id", flat=True)):
         ours = ours.exclude(id__in=held_back(database.alias, rows, paused, locked))
     return lifecycle.unpark(ours), bool(locked)
+
+
+def _not_yet_parked(alias: str, rows: Sequence[Row], paused: TopicSelection) -> list[Row]:
+    """Return the due messages of paused topics in the aggregates of ``rows``.
+
+    Such a message cannot be parked while another transaction has locked it, but it still blocks.
+    """
+    aggregates = [row.aggregate for row in rows if row.aggregate[1]]
+    if not aggregates or paused.is_nothing:
+        return []
+    topics = Q(*(("topic__regex", pattern_regex(it)) for it, _ in paused.rules), _connector=Q.OR)
+    kinds, ids = map(set, zip(*aggregates, strict=True))
+    due = OutboxMessage.objects.using(alias).due()
+    due = due.filter(topics, aggregate_type__in=kinds, aggregate_id__in=ids)
+    return rows_of(due.order_by("available_at", "id")[:CHUNK])
