@@ -227,15 +227,16 @@ class RetryMessage(OutboxError):
     The handler's database changes are rolled back. If this was the last attempt, the message is
     dead-lettered. ``retry_on`` and ``fail_on`` do not apply to this exception.
 
-    :param delay: How long to wait before the next attempt, as a ``timedelta`` or in seconds. The
-        default is the delay after any other failure. More than five years are shortened to that.
+    :param delay: How long to wait before the next attempt, as a ``timedelta`` or in seconds, or
+        the ``datetime`` until which to wait. The default is the delay after any other failure. More
+        than five years are shortened to that.
     :param reason: Why the attempt failed. It is logged and stored, so do not include personal data.
         If you pass an exception, the name of its class is used.
     """
 
     def __init__(
         self,
-        delay: timedelta | float | None = None,
+        delay: timedelta | datetime | float | None = None,
         reason: str | BaseException = "the handler asked for a retry",
     ) -> None:
         super().__init__(delay, reason)
@@ -254,12 +255,12 @@ class PostponeMessage(OutboxError):
     otherwise.
 
     :param delay: How long to wait before the message is redelivered, as a ``timedelta`` or in
-        seconds. A delay of more than five years is shortened to that.
+        seconds, or the ``datetime`` until which to wait. More than five years are shortened to that.
     :param reason: Why it is too early. It is logged, so do not include personal data. If you pass
         an exception, the name of its class is used.
     """
 
-    def __init__(self, delay: timedelta | float, reason: str | BaseException) -> None:
+    def __init__(self, delay: timedelta | datetime | float, reason: str | BaseException) -> None:
         super().__init__(reason)
         self.delay = postponement(delay)
         self.reason = reason_text(reason)
@@ -445,9 +446,17 @@ def reason_text(reason: object) -> str:
     return type(reason).__name__ if isinstance(reason, BaseException) else str(reason)
 
 
-def postponement(delay: timedelta | float | None) -> timedelta:
+def postponement(delay: timedelta | datetime | float | None) -> timedelta:
     """Return a handler's delay as a ``timedelta`` that every transport can store."""
-    seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay or 0)
+    if isinstance(delay, datetime):
+        delay = delay.astimezone(UTC) - datetime.now(UTC)
+    try:
+        seconds = delay.total_seconds() if isinstance(delay, timedelta) else float(delay or 0)
+    except (TypeError, ValueError) as error:
+        raise type(error)(
+            "delay must be a number of seconds, a timedelta or a datetime, but its type is"
+            f" {type(delay).__name__}. The reason is the second argument."
+        ) from None
     return timedelta(seconds=min(max(seconds, 0), _LONGEST_POSTPONEMENT))
 
 
