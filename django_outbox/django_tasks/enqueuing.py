@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+import warnings
 from contextlib import nullcontext
-from datetime import timedelta
+from datetime import UTC, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from django_outbox.databases import database_for, outbox_alias
@@ -78,6 +79,13 @@ def enqueue_task(
         if expires := options.get("expires"):
             is_relative = isinstance(expires, timedelta)
             payload["expires"] = expires.total_seconds() if is_relative else expires.isoformat()
+            if not is_relative and task.run_after and expires <= task.run_after.astimezone(UTC):
+                warnings.warn(
+                    f"The task {task.module_path} will never run, because its deadline is not after"
+                    " run_after. Pass a later time or a duration to with_expiry().",
+                    RuntimeWarning,
+                    stacklevel=5,
+                )
         import_task(payload)  # Fail now if a worker would be unable to import the task.
         message = enqueue(
             topic,
