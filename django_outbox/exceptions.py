@@ -7,7 +7,7 @@ package never puts a value from a payload into it. The exceptions that your own 
 
 from __future__ import annotations
 
-from datetime import datetime, timedelta
+from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
 #: In seconds. Celery's delays on RabbitMQ end at about eight years.
