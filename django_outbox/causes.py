@@ -78,6 +78,8 @@ class Cause(StrEnum):
     """The provider of a keyring is down."""
     OUTAGE = auto()
     """A database that the handler needs is down."""
+    SERVICE_DOWN = auto()
+    """The message waits, because the handler has raised an exception that ``outage_on`` names."""
 
     # Publishing and handling.
     TENANT_RETIRED = auto()

@@ -59,6 +59,7 @@ class OutboxMessageAdmin(MessagesAdmin):
         ("deliveries/<slug:name>/", "delivery_actions.action_page", "deliveries"),
         ("selected/<slug:name>/", "consumer_pauses.selected_page", "selected"),
         ("stop/<int:pk>/", "stopping.page", "stop"),
+        ("try-now/<int:pk>/", "outages.try_now_page", "try_now"),
         ("id/<uuid:key>/", "search.by_id", "by_id"),
         ("search/", "search.search_page", "search"),
         ("act/<slug:name>/", "actions.action_page", "act"),

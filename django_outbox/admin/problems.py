@@ -55,6 +55,12 @@ def problems(
 
 def _links(admin: MessagesAdmin, links: Links, problem: Diagnosis) -> list[tuple[str, str]]:
     found = []
+    if (
+        (button := problem.button)
+        and button.view == "try_now"
+        and admin.may(links.request, "requeue")
+    ):
+        found.append((button.label, links.page(button.view, *button.args)))
     if problem.message:
         found.append((_("View the message"), links.message(problem.message)))
     if problem.task or problem.consumer:

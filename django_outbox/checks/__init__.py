@@ -55,6 +55,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.schedules.check_schedules",
     "brokers.kafka.checks.check_config",
     "checks.deliveries.check_routes",
+    "checks.deliveries.check_reactions",
     "checks.databases.check_database",
     "checks.databases.check_business_models",
 )

@@ -10,14 +10,16 @@ from django.core import checks
 from django.core.checks import CheckMessage
 from django.db import Error as DatabaseError
 
-from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings
-from django_outbox.consumers.registry import registry_problems
+from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backends
+from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
     delivering_publishers,
     has_deliveries,
+    is_only_on_database,
     unstored_patterns,
 )
+from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import DestinationKind
 
 if TYPE_CHECKING:
@@ -40,6 +42,24 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
         for name in route.publishers if route.other_publishers else ():
             if settings.publishers[name].backend == LOCAL_PUBLISHER:
                 yield local_among_several(route.pattern, name)
+
+
+def check_reactions(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about each consumer and imported task whose ``on_give_up`` cannot run for all its messages."""
+    topics = {
+        f"consumer {each.name!r}": each.patterns
+        for each in (() if registry_problems() else all_consumers())
+        if each.on_give_up and not each.has_outages_by_topic
+    }
+    if task_backends():
+        from django_outbox.django_tasks.options import tasks_with_reactions
+
+        for task in tasks_with_reactions():
+            topic = fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
+            topics[f"task {task.module_path!r}"] = (topic,)
+    for name, patterns in topics.items():
+        if elsewhere := [each for each in patterns if not is_only_on_database(each)]:
+            yield reaction_without_deliveries(name, elsewhere)
 
 
 def check_relays(
@@ -126,4 +146,13 @@ def local_among_several(pattern: str, alias: str) -> checks.Warning:
         " others. Its consumers run in the relay's thread, so a slow one delays all publishers.",
         hint="Use django_outbox.publishers.database.DatabasePublisher, and run outbox_consume.",
         id="django_outbox.W119",
+    )
+
+
+def reaction_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Warning:
+    return checks.Warning(
+        f"The {name} has on_give_up, which runs only on the database transport. It does not run for"
+        f" the messages of {', '.join(patterns)} that come from a broker or the local publisher.",
+        hint="Route these topics to django_outbox.publishers.database.DatabasePublisher, or remove on_give_up.",
+        id="django_outbox.W220",
     )

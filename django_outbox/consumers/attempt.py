@@ -39,6 +39,7 @@ from django_outbox.consumers.lost_connections import (
     CountingLosses,
     record_success,
 )
+from django_outbox.consumers.outages import LocalOutage, local_outages, waiting
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
     Ack,
@@ -91,6 +92,15 @@ class Lease(Protocol):
         :raises LeaseLost: Somebody already has.
         """
 
+    def note_outage(self, topic: str, error: str) -> timedelta | None:
+        """Store that the handler has raised an exception of ``outage_on``, whose class is ``error``.
+
+        Return for how long to postpone the message, or None if its attempt counts.
+        """
+
+    def note_success(self, topic: str) -> None:
+        """Note that a handler with ``outage_on`` has succeeded."""
+
 
 class LeaseLost(PostponeMessage):
     """Another worker has taken the message over, so this attempt must store nothing."""
@@ -101,6 +111,10 @@ class LeaseLost(PostponeMessage):
 
 class Attempt:
     """One attempt of one consumer to process one message. Create it with ``new_attempt()``."""
+
+    _weighed: Failed | None = None
+    _failures_before = 0
+    """How often the consumer's service had failed in this process when the attempt was created."""
 
     def __init__(
         self,
@@ -115,6 +129,17 @@ class Attempt:
         """
         self.consumer, self.message = consumer, message
         self.lease, self.before_commit = lease, before_commit
+        if local_outages and (known := local_outages.get(self._service)):
+            self._failures_before = known.failures
+
+    @property
+    def _service(self) -> tuple[str, str]:
+        return self.consumer.name, self.consumer.outage_topic(self.message)
+
+    @property
+    def has_reaction(self) -> bool:
+        """Whether ``on_give_up`` must run if the message becomes a dead letter."""
+        return self.consumer.on_give_up is not None
 
     @property
     def number(self) -> int:
@@ -168,6 +193,31 @@ class Attempt:
         """
         return nullcontext() if self.lease is None else self.lease.holding()
 
+    def weigh(self, result: Result) -> Result:
+        """Apply ``outage_on`` to the result, which may turn a failure into a postponement."""
+        options = self.consumer.options_for(self.message)
+        if not options.outage_on:
+            return result
+        if isinstance(result, Failed) and options.means_outage(result.exception):
+            self._weighed = self._weighed or self._note_outage(result)
+            return self._weighed
+        if result is Processed.HANDLED and self.lease:
+            self.lease.note_success(self._service[1])
+        elif result is Processed.HANDLED and (known := local_outages.get(self._service)):
+            known.note_success(self._failures_before)
+        return result
+
+    def _note_outage(self, failed: Failed) -> Failed:
+        error = failed.report.exception if failed.report else failed.reason
+        if self.lease:
+            pause = self.lease.note_outage(self._service[1], error)
+        else:
+            known = local_outages.setdefault(self._service, LocalOutage())
+            pause = known.note_failure(self.message)
+        if pause is None:  # Without its exception, the failure is retried whatever retry_on says.
+            return replace(failed, exception=None)
+        return waiting(error, pause, failed.report)
+
     def decide(self, result: Result) -> Disposition:
         """Return what happens to the message after this result, without storing or logging it."""
         policy = retry_policy(self.consumer, self.message)
@@ -178,7 +228,7 @@ class Attempt:
 
         A failure is also stored for the admin, and a retry is logged. The caller must apply the decision.
         """
-        consumer, message = self.consumer, self.message
+        consumer, message, result = self.consumer, self.message, self.weigh(result)
         if isinstance(result, Processed):
             if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
                 logger.debug(

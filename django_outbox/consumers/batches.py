@@ -31,6 +31,7 @@ from django_outbox.consumers.inbox import (
     inbox_alias,
     refuse_unrecordable,
 )
+from django_outbox.consumers.outages import IN_A_ROW, pause_by_age, waiting
 from django_outbox.consumers.policy import (
     Disposition,
     Failed,
@@ -46,6 +47,7 @@ from django_outbox.exceptions import (
     MessageInProgress,
     is_interrupt,
 )
+from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.observers import Consuming, consuming
 from django_outbox.tenants import (
@@ -154,7 +156,9 @@ class _Batch:
     is_over: bool = False
     """Whether processing has stopped, because later messages must wait for a failed one."""
     outage: Failed | None = None
-    """The result of all remaining messages, once a database or a key provider is down."""
+    """The result of all remaining messages, once a database, a key provider or a service is down."""
+    in_a_row: int = 0
+    """How many single messages have raised an exception of ``outage_on`` since the last success."""
 
     def process_in_tenant(self, group: _Group) -> None:
         """Activate the messages' tenant, validate and decrypt them, and process those that are valid."""
@@ -193,9 +197,13 @@ class _Batch:
                 return
             self.results[position] = failed = failure_of(error, inbox_alias(self.declared))
             self.on_failure(message, error, failed)
+            is_outage = self.declared.options_for(message).means_outage(failed.exception)
+            self.in_a_row += is_outage
             if self.in_order:
                 disposition = decide(failed, message.attempt, retry_policy(self.declared))
-                self.is_over = self.stop_at_dead or not isinstance(disposition, GiveUp)
+                self.is_over = self.stop_at_dead or is_outage or not isinstance(disposition, GiveUp)
+            elif is_outage and self.in_a_row >= IN_A_ROW:
+                self.outage = waiting(class_name(error), pause_by_age(message))
 
     def _process_all(self, group: _Group) -> None:
         size = self.declared.batch or 1
@@ -225,6 +233,7 @@ class _Batch:
                 )
                 work.processed = list(outcomes)
             self.results |= zip(positions, outcomes, strict=True)
+            self.in_a_row = 0
         except BaseException as error:
             if is_interrupt(error):
                 raise

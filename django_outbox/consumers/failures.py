@@ -115,7 +115,7 @@ def _store(consumer: str, message: Message, failed: Failed, then: Disposition | 
     if isinstance(then, GiveUp):
         values["lost_connections"] = None  # A requeued message starts again.
     # A postponement is not an error, so the exception of an earlier attempt stays.
-    if failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
+    if failed.report or failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE):
         report = failed.report
         values["exception"] = shortened(report.exception, 255) if report else ""
         values["location"] = shortened(report.location, 255) if report else ""

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import inspect
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
-from typing import Final, Self, TypeAlias
+from itertools import combinations
+from typing import Any, Final, Self, TypeAlias
 
 from django.utils.module_loading import import_string
 
+from django_outbox.causes import Cause
 from django_outbox.consumers.retry_schedules import read_schedule
 from django_outbox.exceptions import HandlerInterrupted
 from django_outbox.messages.policies import RetryPolicy
@@ -17,6 +20,8 @@ MAX_ATTEMPTS: Final = 32_000
 
 #: One exception class or a list of them. Each can also be given by its import path.
 Exceptions: TypeAlias = type[BaseException] | str | Sequence[type[BaseException] | str]
+#: The value of ``on_give_up``. It is called with a message or a task's result, and with the cause.
+Reaction: TypeAlias = Callable[[Any, Cause], object]
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,6 +36,8 @@ class AttemptOptions:
     timeout: timedelta | None = None
     retry_on: tuple[type[BaseException], ...] = ()
     fail_on: tuple[type[BaseException], ...] = ()
+    outage_on: tuple[type[BaseException], ...] = ()
+    on_give_up: Reaction | None = None
 
     @classmethod
     def read(
@@ -40,17 +47,21 @@ class AttemptOptions:
         timeout: object = None,
         retry_on: object = None,
         fail_on: object = None,
+        outage_on: object = None,
+        on_give_up: object = None,
     ) -> Self:
         """Validate the options as a user has written them.
 
         :raises ValueError: An option is invalid. The error names it.
         """
         delays = () if retry is None else read_schedule(retry, "retry")
-        retried, failing = _exceptions(retry_on, "retry_on"), _exceptions(fail_on, "fail_on")
-        for kind in set(retried) & set(failing):
-            raise ValueError(f"{kind.__name__} is in retry_on and in fail_on. Remove it from one.")
+        written = {"retry_on": retry_on, "fail_on": fail_on, "outage_on": outage_on}
+        named = {option: _exceptions(value, option) for option, value in written.items()}
+        for one, other in combinations(named, 2):
+            for kind in set(named[one]) & set(named[other]):
+                raise ValueError(f"{kind.__name__} is in {one} and in {other}. Remove it from one.")
         attempts = _attempts(max_attempts, len(delays))
-        return cls(attempts, delays, _timeout(timeout), retried, failing)
+        return cls(attempts, delays, _timeout(timeout), on_give_up=_reaction(on_give_up), **named)
 
     @property
     def attempts(self) -> int | None:
@@ -65,7 +76,17 @@ class AttemptOptions:
             self.timeout or other.timeout,
             self.retry_on or other.retry_on,
             self.fail_on or tuple(kind for kind in other.fail_on if kind not in self.retry_on),
+            self.outage_on
+            or tuple(it for it in other.outage_on if it not in (*self.retry_on, *self.fail_on)),
+            self.on_give_up or other.on_give_up,
         )
+
+    def means_outage(self, exception: type[BaseException] | None) -> bool:
+        """Return whether ``outage_on`` names a nearer base class than ``retry_on`` and ``fail_on`` do."""
+        for kind in exception.__mro__ if exception and self.outage_on else ():
+            if kind in (*self.outage_on, *self.retry_on, *self.fail_on):
+                return kind in self.outage_on
+        return False
 
     def applied_to(self, default: RetryPolicy) -> RetryPolicy:
         """Return the retry policy ``default`` with these attempts, delays and exceptions."""
@@ -123,6 +144,36 @@ def _exception(value: object, option: str) -> type[BaseException]:
             f"{option} must be an exception class or a list of them, but it has {value!r}."
         )
     return found
+
+
+def _reaction(value: Any) -> Reaction | None:
+    if value is None:
+        return None
+    if isinstance(value, str):
+        try:
+            value = import_string(value)
+        except (ImportError, ValueError):
+            raise ValueError(
+                f"on_give_up names {value!r}, which cannot be imported. Pass the function itself, or"
+                " its import path."
+            ) from None
+    tests = (inspect.iscoroutinefunction, inspect.isasyncgenfunction, inspect.isgeneratorfunction)
+    if not takes_arguments(value, 2) or any(test(value) for test in tests):
+        raise ValueError(
+            "on_give_up must be a regular function with two arguments, as in"
+            " def mark_failed(message, cause). It cannot be async, a generator or a task."
+        )
+    reaction: Reaction = value
+    return reaction
+
+
+def takes_arguments(function: Any, number: int) -> bool:
+    """Return whether the object can be called with this many positional arguments."""
+    try:
+        inspect.signature(function).bind(*[None] * number)
+    except (TypeError, ValueError):
+        return False
+    return True
 
 
 def _timeout(value: object) -> timedelta | None:

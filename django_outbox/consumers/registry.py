@@ -9,12 +9,12 @@ name would share their inbox rows and skip each other's messages.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
 from enum import StrEnum
-from functools import partial
+from functools import lru_cache, partial
 from importlib.util import find_spec
 from typing import Any, TypeAlias, TypeVar, overload
 
@@ -22,7 +22,7 @@ from django.apps import apps
 from django.db import connections
 
 from django_outbox.conf import celery_app_path
-from django_outbox.consumers.options import AttemptOptions, Exceptions
+from django_outbox.consumers.options import AttemptOptions, Exceptions, Reaction
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.event_types.adapters import instance_reader
 from django_outbox.event_types.instances import typed_message
@@ -41,6 +41,8 @@ R = TypeVar("R")
 
 #: The size of the column ``ProcessedMessage.consumer``.
 MAX_NAME = 100
+#: The consumer that runs ``on_give_up`` has the name of its consumer, followed by this. It is stored.
+REACTION_SUFFIX = ".on_give_up"
 _ASYNC = (
     "the handler is async, but a Django transaction cannot span an await. Write a regular"
     " function, and use asgiref.sync.async_to_sync to call async code from it."
@@ -122,6 +124,12 @@ class Consumer:
     is_celery_task: bool = False
     """Whether this stands for a Celery task, which ``outbox_consume`` runs only if it is named."""
     _options: AttemptOptions = field(init=False, repr=False)
+    outage_on: Exceptions | None = None
+    """The exceptions of the handler which mean that the service that it calls is down."""
+    has_outages_by_topic: bool = field(default=False, repr=False)
+    """Whether an outage concerns only the messages of one topic, as it does for Django tasks."""
+    on_give_up: Reaction | str | None = field(default=None, repr=False)
+    """The function that reacts to each dead letter of the database transport, exactly once."""
     event_classes: tuple[type[Any], ...] = ()
     """The event classes that the consumer subscribes to, or nothing if it subscribes to topics.
 
@@ -131,8 +139,9 @@ class Consumer:
 
     def __post_init__(self) -> None:
         retry = None if self.retry == () else self.retry
+        exceptions = self.retry_on, self.fail_on, self.outage_on
         options = _options(
-            self.name, self.max_attempts, retry, self.timeout, self.retry_on, self.fail_on
+            self.name, self.max_attempts, retry, self.timeout, *exceptions, self.on_give_up
         )
         object.__setattr__(self, "retry", options.retry)
         object.__setattr__(self, "timeout", options.timeout)
@@ -160,6 +169,10 @@ class Consumer:
         if self.options_of is None or message is None:
             return self._options
         return self.options_of(message)
+
+    def outage_topic(self, message: Message) -> str:
+        """Return the topic that an outage of this message concerns, or "" for all of the consumer's."""
+        return message.topic if self.has_outages_by_topic else ""
 
     def takes(self, topic: str) -> bool:
         """Return whether any of the consumer's patterns matches the topic."""
@@ -193,6 +206,8 @@ def consumer(
     timeout: float | timedelta | None = ...,
     retry_on: Exceptions | None = ...,
     fail_on: Exceptions | None = ...,
+    outage_on: Exceptions | None = ...,
+    on_give_up: Reaction | str | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -212,6 +227,8 @@ def consumer(
     timeout: float | timedelta | None = ...,
     retry_on: Exceptions | None = ...,
     fail_on: Exceptions | None = ...,
+    outage_on: Exceptions | None = ...,
+    on_give_up: Reaction | str | None = ...,
 ) -> Callable[[Callable[[TypedMessage[E]], R]], Callable[[TypedMessage[E]], R]]: ...
 
 
@@ -231,6 +248,8 @@ def consumer(
     timeout: float | timedelta | None = ...,
     retry_on: Exceptions | None = ...,
     fail_on: Exceptions | None = ...,
+    outage_on: Exceptions | None = ...,
+    on_give_up: Reaction | str | None = ...,
 ) -> Callable[[Callable[[list[TypedMessage[E]]], R]], Callable[[list[TypedMessage[E]]], R]]: ...
 
 
@@ -251,6 +270,8 @@ def consumer(
     timeout: float | timedelta | None = ...,
     retry_on: Exceptions | None = ...,
     fail_on: Exceptions | None = ...,
+    outage_on: Exceptions | None = ...,
+    on_give_up: Reaction | str | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -267,6 +288,8 @@ def consumer(
     timeout: float | timedelta | None = None,
     retry_on: Exceptions | None = None,
     fail_on: Exceptions | None = None,
+    outage_on: Exceptions | None = None,
+    on_give_up: Reaction | str | None = None,
 ) -> Callable[[Any], Any]:
     """Register the decorated function as a consumer of the given topics.
 
@@ -304,6 +327,11 @@ def consumer(
         function dead-letters the message at once. Outages, crashes and time limits are still retried.
     :param fail_on: The exceptions that dead-letter the message at once. If both options name a base
         class of an exception, the nearer one decides.
+    :param outage_on: The exceptions which mean that the service that the function calls is down. They
+        count no attempt unless other messages succeed meanwhile. On the database transport, the
+        consumer waits after three of them in a row, and tries one message now and then.
+    :param on_give_up: A function that is called with the message and its ``Cause`` each time a message
+        becomes a dead letter. Its database changes happen exactly once. It needs the database transport.
     :returns: A decorator that registers the function.
     :raises ImproperlyConfiguredOutbox: An option is invalid, or the function is async, is a
         generator, or cannot be called with one argument.
@@ -341,6 +369,8 @@ def consumer(
                 timeout=options.timeout,
                 retry_on=retry_on,
                 fail_on=fail_on,
+                outage_on=outage_on,
+                on_give_up=on_give_up,
             )
         )
         return handler
@@ -363,14 +393,48 @@ def consumer_named(name: str) -> Consumer:
     several.
     """
     found = _declared().get(name)
-    if not found:
-        raise UnknownConsumer(name, sorted(_declared()))
-    return _the_only(found)
+    if found:
+        return _the_only(found)
+    if reaction := _reaction_named(name):
+        return reaction
+    raise UnknownConsumer(name, sorted(_declared()))
 
 
 def is_registered(name: str) -> bool:
     """Return whether a consumer with this name has been declared."""
-    return name in _registered or name in _declared()
+    return name in _registered or name in _declared() or _reaction_named(name) is not None
+
+
+def with_reactions(consumers: Iterable[Consumer]) -> list[Consumer]:
+    """Return the consumers, followed by those that run their ``on_give_up`` functions."""
+    found = {each.name: each for each in consumers}
+    for reaction in [_reaction_of(each) for each in found.values() if each.on_give_up]:
+        found.setdefault(reaction.name, reaction)
+    return list(found.values())
+
+
+def _reaction_named(name: str) -> Consumer | None:
+    found = name.endswith(REACTION_SUFFIX) and _declared().get(name.removesuffix(REACTION_SUFFIX))
+    return _reaction_of(found[0]) if found and found[0].on_give_up else None
+
+
+@lru_cache(maxsize=1024)
+def _reaction_of(declared: Consumer) -> Consumer:
+    """Return the consumer that runs ``on_give_up``. It is not registered, so it gets no events."""
+    on_give_up: Any = declared._options.on_give_up
+
+    def react(message: Message, cause: str = "") -> None:
+        on_give_up(message, cause)  # The attempt passes the cause.
+
+    return Consumer(
+        name=declared.name + REACTION_SUFFIX,
+        patterns=declared.patterns,
+        event_classes=declared.event_classes,
+        handler=react,
+        database=declared.database,
+        open=declared.open,
+        attempt_class=on_use("deliveries.reactions.ReactionAttempt"),
+    )
 
 
 def all_consumers() -> list[Consumer]:
@@ -466,6 +530,8 @@ def _options(name: str, *options: object) -> AttemptOptions:
 def _problems(declared: Consumer) -> Iterator[str]:
     if not declared.name or len(declared.name) > MAX_NAME or not declared.name.isprintable():
         yield f"the name must have 1 to {MAX_NAME} printable characters."
+    elif declared.on_give_up and len(declared.name) > (most := MAX_NAME - len(REACTION_SUFFIX)):
+        yield f"with on_give_up, the name must have at most {most} characters."
     for pattern in declared.patterns:
         try:
             pattern_regex(pattern)

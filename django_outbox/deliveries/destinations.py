@@ -20,7 +20,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import covers, may_subscribe, overlap
+from django_outbox.messages.routing import EVENT_KINDS, Kind, covers, may_subscribe, overlap
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
 
 
@@ -83,6 +83,14 @@ def routed_consumers() -> list[Consumer]:
         for consumer in all_consumers()
         if any(_is_selected(pattern, rules) for pattern in consumer.patterns)
     ]
+
+
+def is_only_on_database(pattern: str) -> bool:
+    """Return whether the pattern's topics are routed to the database publisher, and none only elsewhere."""
+    routes = outbox_settings().routes.of_kind(*EVENT_KINDS, Kind.INCOMING_WEBHOOK)
+    rules = routes.topics_of(database_publishers()).rules
+    elsewhere = [(routed, not is_selected) for routed, is_selected in rules]
+    return _is_selected(pattern, rules) and not _is_selected(pattern, elsewhere)
 
 
 def _is_selected(pattern: str, rules: Sequence[tuple[str, bool]]) -> bool:

@@ -23,6 +23,7 @@ from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import LaneFinder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.messages.policies import listening_interval
 from django_outbox.pauses.state import INTERVAL, PauseWatch
@@ -89,6 +90,7 @@ class Claim:
     began: float
     """The monotonic time just before the claim."""
     lane: Lane
+    services: Services
     is_full: bool = False
     """Whether the claim has taken as many deliveries as it wanted, so that more may be due."""
 
@@ -385,7 +387,8 @@ class Claimer:
         # While a topic is paused, some of the claimed deliveries may have to be given back.
         is_batch = consumer.batch and self.starts_batches and self.pauses.paused.topics.is_nothing
         claim = self.store.claim_batch if is_batch else self.store.claim
-        claimed = self.gate.admit(lane, claim(lane, rows, size, lease))
+        services = Services(self.store, consumer, lane.destination_id)
+        claimed = services.admit(self.gate, self.gate.admit(lane, claim(lane, rows, size, lease)))
         if not claimed:
             return None
         self._interval, self._misses, self._dozes_until = self._shortest, 0, 0.0
@@ -397,7 +400,12 @@ class Claimer:
         is_full = len(claimed) >= rows
         heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
         # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
-        if heads and len(claimed) < rows and lane.name != TASK_CONSUMER:
+        if (
+            heads
+            and len(claimed) < rows
+            and lane.name != TASK_CONSUMER
+            and not services.is_down("")
+        ):
             size -= sum(len(each.message.body) for each in claimed if each.message)
             if size > 0:
                 more = self.store.claim_successors(lane, heads, rows - len(claimed), size, lease)
@@ -405,4 +413,4 @@ class Claimer:
         # Deliveries that were running during a crash may cause another one, so they are handled
         # last. The one with the most failures is the last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
-        return Claim(consumer, claimed, began, lane, is_full)
+        return Claim(consumer, claimed, began, lane, services, is_full)

@@ -38,13 +38,14 @@ from datetime import datetime, timedelta
 from enum import StrEnum, auto
 from functools import partial
 from typing import Any, Final, NamedTuple
-from uuid import UUID
+from uuid import UUID, uuid4
 
 from django.db import Error as DatabaseError
 from django.db.backends.utils import CursorWrapper
 from django.db.models import (
     Case,
     CharField,
+    F,
     OuterRef,
     Q,
     QuerySet,
@@ -66,7 +67,7 @@ from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs.text import storable_text
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
-from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Status
 from django_outbox.pauses.state import is_movable, lock_matching, locked_pauses
 
 # The states.
@@ -78,6 +79,8 @@ _FREE: Final = Q(lease_expires_at=None) | Q(lease_expires_at__lte=DatabaseNow())
 _NEVER_STARTED: Final = _OPEN & Q(started_at=None)
 _NOT_RUNNING: Final = _OPEN & (Q(is_running=False) | _FREE)
 _TO_STOP: Final = Q(stop_requested_at__isnull=False)
+_MOVABLE: Final = Q(_FREE, ~is_parked(), status=DeliveryStatus.PENDING)
+_HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
 
 # A message that the application has cancelled or replaced, and its deliveries, have one of these at
@@ -146,6 +149,12 @@ def is_discardable() -> Q:
 def is_waiting_for_retry() -> Q:
     """Return a filter for the deliveries that ``Lifecycle.retry_now()`` changes."""
     return State.RETRYING.condition | State.POSTPONED.condition
+
+
+def concerned_by(outage: Outage) -> Q:
+    """Return a filter for the deliveries that need the service of this outage."""
+    of_topic = Q(topic=outage.topic) if outage.topic else Q()
+    return Q(of_topic, destination_id=outage.destination_id)
 
 
 def may_be_pruned() -> Q:
@@ -217,6 +226,8 @@ UNBLOCK_ROWS: Final = 1000
 #: The longest retry delay. A longer one is shortened, so that the due time fits every database's
 #: column.
 _LONGEST_DELAY: Final = timedelta(days=36_500)
+#: For how long a delivery is held back during an outage. The end of the outage makes it due sooner.
+HOLD = timedelta(minutes=10)
 #: A row that is still marked as running was left by a worker that died. This assignment must come
 #: before that of ``is_running``, because MySQL lets later assignments see earlier ones.
 _NOTE_INTERRUPTION: Final = "was_interrupted = (was_interrupted OR is_running)"
@@ -317,6 +328,7 @@ _REOPENED: Final = {
     "was_interrupted": False,
     "finished_at": None,
     "stop_requested_at": None,
+    "outage_failure": None,
 }
 
 
@@ -526,6 +538,34 @@ class Lifecycle(DeliveryTable):
             _END, delivery, attempts, storable_text(reason), str(cause), status.value
         )
 
+    def add_reaction(self, dead: ClaimedDelivery, destination_id: int, cause: str) -> None:
+        """Give the destination a due delivery that owes one more call of ``on_give_up``.
+
+        Call this in the transaction that marks ``dead`` as dead. If an earlier call is running, its
+        worker loses the lease, so that it cannot finish the delivery without the new call.
+        """
+        message_id, topic, size = self._rows.values_list("message_id", "topic", "size").get(
+            pk=dead.id
+        )
+        key: dict[str, Any] = {"message_id": message_id, "destination_id": destination_id}
+        rows, owed = self._rows.filter(**key), [[uuid4().hex, str(cause)]]
+        # A locking read of a missing row would lock a gap on MySQL.
+        if earlier := rows.exists() and rows.select_for_update().first():
+            if earlier.status not in (DeliveryStatus.DONE, DeliveryStatus.DISCARDED):
+                owed = [*(earlier.give_ups or ()), *owed]
+            rows.update(**_REOPENED, give_ups=owed)
+        else:
+            self._rows.create(**key, topic=topic, size=size, give_ups=owed)
+        self.wake()
+
+    def owed_reactions(self, delivery: ClaimedDelivery) -> list[list[str]]:
+        """Return the id and the cause of each call of ``on_give_up`` that the delivery owes."""
+        return self._rows.filter(pk=delivery.id).values_list("give_ups", flat=True).first() or []
+
+    def keep_reactions(self, delivery: ClaimedDelivery, owed: list[list[str]]) -> None:
+        """Store which calls are still owed, unless the lease was lost."""
+        self._rows.filter(pk=delivery.id, lease_token=delivery.token).update(give_ups=owed)
+
     def expire(self, delivery: ClaimedDelivery, reason: str) -> None:
         """Discard a started delivery whose task was not run, because it had missed its deadline.
 
@@ -664,6 +704,56 @@ class Lifecycle(DeliveryTable):
         # The time of a pause does not count towards UNROUTABLE_TIMEOUT.
         return rows.update(available_at=shifted(rows.db, parks=parks), unroutable_since=None)
 
+    # Outages. While a service is down, deliveries are *held back*: they are postponed with the cause
+    # ``service_down``. ``which`` is a filter for the deliveries that need the service.
+
+    def hold_back(self, which: Q, probe_in: timedelta) -> int:
+        """Hold back up to 1,000 due deliveries, and return their number. A transaction must be open.
+
+        One of them becomes due after ``probe_in``, in case no other delivery has been lined up.
+        """
+        due = self._rows.filter(which, State.DUE.condition)
+        ids = list(
+            due.order_by("queue", "niceness", "available_at").values_list("id", flat=True)[
+                :ROWS_PER_STATEMENT
+            ]
+        )
+        count = self._move(ids, State.DUE.condition, HOLD)
+        self._move(ids[:1], _HELD_BACK, probe_in)
+        return count
+
+    def line_up(self, which: Q, delays: Sequence[timedelta]) -> None:
+        """Choose the held deliveries to try next, one after each delay. A transaction must be open.
+
+        Those that have never failed come first, and then those that failed longest ago.
+        """
+        held = self._rows.filter(which, _HELD_BACK).values_list("id", flat=True)
+        soon = held.filter(available_at__lt=DatabaseNow() + HOLD / 2)
+        self._move(list(soon[:ROWS_PER_STATEMENT]), _HELD_BACK, HOLD)
+        ids = list(held.order_by(F("outage_failure").asc(nulls_first=True), "id")[: len(delays)])
+        for pk, delay in zip(ids, delays, strict=False):
+            self._move([pk], _HELD_BACK, delay)
+        if ids:
+            self.wake(ids)
+
+    def end_hold(self, which: Q) -> None:
+        """Make the held deliveries due now, except for locked ones."""
+
+        def move(ids: list[int]) -> None:
+            with self.database.transaction():
+                self._move(ids, _HELD_BACK, timedelta(0))
+                self.wake(ids)
+
+        held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
+        for ids in chunks(list(held)):
+            self.database.retrying(partial(move, list(ids)))
+
+    def _move(self, ids: Collection[int], applies: Q, delay: timedelta) -> int:
+        if not ids:
+            return 0
+        values = {"available_at": DatabaseNow() + delay, "last_cause": Cause.SERVICE_DOWN.value}
+        return lock_matching(self._rows, ids, applies).update(**values)
+
     # What applications do.
 
     def is_untouched(self, message_id: UUID, published_at: datetime, *, lock: bool) -> bool:
@@ -717,7 +807,15 @@ class Lifecycle(DeliveryTable):
         return self._update(deliveries, ~_OPEN & ~is_cancelled(), _REOPENED)
 
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
-        """Make retrying and postponed deliveries due now. They keep their attempts."""
+        """Make retrying and postponed deliveries due now. They keep their attempts.
+
+        If their consumer waits for a service that is down, it tries one of them at once.
+        """
+        waiting = deliveries.using(self.database.alias).filter(is_waiting_for_retry())
+        outages = Outage.objects.using(self.database.alias)
+        for each in outages.exclude(since=None):
+            if waiting.filter(concerned_by(each)).exists():
+                outages.filter(pk=each.pk).update(probe_at=DatabaseNow())
         return self._update(deliveries, is_waiting_for_retry(), _DUE_NOW)
 
     def discard(self, deliveries: QuerySet[Delivery], note: str = "") -> int:

@@ -20,19 +20,23 @@ from django.db import connections
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempt import LeaseLost, retry_policy
+from django_outbox.consumers.attempt import LeaseLost, new_attempt, retry_policy
+from django_outbox.consumers.outages import SHORTEST_PAUSE
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
+from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases import compat
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
+from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
 from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
+from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
-from django_outbox.models import DeliveryStatus
+from django_outbox.models import DeliveryStatus, DestinationKind
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.threads import start_thread
@@ -53,6 +57,8 @@ LONGEST_HOLD: Final = 0.5
 _KEEPER_INTERVAL: Final = 0.25
 #: The seconds between two looks for a request to stop a handler. Faster handlers cause no query.
 _STOP_INTERVAL = 1.0
+#: After these causes, ``on_give_up`` does not run. There is no dead letter, or no tenant to run it in.
+_WITHOUT_REACTION: Final = (Cause.STOPPED, Cause.TENANT_RETIRED, Cause.OTHER_TENANT)
 
 
 class _State(Enum):
@@ -76,6 +82,7 @@ class HeldDelivery:
 
     delivery: ClaimedDelivery
     store: DeliveryStore
+    services: Services
     state: _State = _State.CLAIMED
     result: Statement | None = None
     """A statement that stores the handler's result just before its transaction commits.
@@ -99,6 +106,17 @@ class HeldDelivery:
             if not is_finished and not self.store.held([self.delivery], lock=True):
                 raise LeaseLost
             yield
+
+    def note_outage(self, topic: str, error: str) -> timedelta | None:
+        """Store a failure of the service. Return the delay, or None if the attempt counts."""
+        try:
+            return self.services.note_failure(self.delivery, topic, error)
+        except DatabaseError:  # Storing the delivery's result reports the outage of the database.
+            return SHORTEST_PAUSE
+
+    def note_success(self, topic: str) -> None:
+        """Note that the service works."""
+        self.services.note_success(topic)
 
 
 class DatabaseSource(Source):
@@ -206,7 +224,12 @@ class DatabaseSource(Source):
             overdue = self._store.overdue(interrupted) if interrupted else ()
         self._database.prepare_inbox(is_on=True)
         held = [
-            HeldDelivery(each, self._store, _State.STARTED if each.is_started else _State.CLAIMED)
+            HeldDelivery(
+                each,
+                self._store,
+                claim.services,
+                _State.STARTED if each.is_started else _State.CLAIMED,
+            )
             for each in claim.deliveries
         ]
         with self._lock:
@@ -245,7 +268,7 @@ class DatabaseSource(Source):
                 delivery, DeliveryStatus.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
             )
         held.state = _State.LOST
-        self._settled(held, is_stored=is_stored, blocks=False)
+        self._settled(held, is_stored=is_stored, blocks=False, has_failed=False)
 
     def decode(self, item: Incoming) -> Message:
         """Return the delivery's message, which was loaded from the outbox when it was claimed.
@@ -402,7 +425,7 @@ class DatabaseSource(Source):
         if held.state is not _State.DONE:
             with self._errors_as_outages():
                 is_held, _ = self._database.retrying(lambda: self._store.finish([held.delivery]))
-        self._settled(held, is_stored=is_held, blocks=False)
+        self._settled(held, is_stored=is_held, blocks=False, has_failed=False)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
@@ -427,9 +450,30 @@ class DatabaseSource(Source):
         attempts = delivery.failures + (is_attempt and item.cause not in UNKNOWN_CAUSES)
         error = _last_error(item, reason)
         status = DeliveryStatus.DISCARDED if item.cause == Cause.STOPPED else DeliveryStatus.DEAD
+        end = partial(self._store.end, delivery, status, attempts, error, item.cause)
+
+        def end_and_react(destination_id: int) -> bool:
+            with self._database.transaction():
+                if is_ended := end():
+                    self._store.add_reaction(delivery, destination_id, item.cause)
+                return is_ended
+
         with self._errors_as_outages():
-            is_stored = self._store.end(delivery, status, attempts, error, item.cause)
+            reaction = self._reaction_to(item)
+            is_stored = (
+                self._database.retrying(partial(end_and_react, reaction)) if reaction else end()
+            )
         self._settled(item.handle, is_stored=is_stored, blocks=delivery.blocks_when_dead)
+
+    def _reaction_to(self, item: Incoming) -> int | None:
+        """Return the id of the destination that runs ``on_give_up`` for this dead letter, if there is one."""
+        consumer, message = self._claimer.consumers[item.queue], item.message
+        if not consumer.on_give_up or message is None or item.cause in _WITHOUT_REACTION:
+            return None
+        if not consumer.takes(message.topic) or not new_attempt(consumer, message).has_reaction:
+            return None
+        name, alias = consumer.name + REACTION_SUFFIX, self._database.alias
+        return store_destinations(DestinationKind.CONSUMER, {name: ()}, using=alias)[0].id
 
     def release(self, items: Sequence[Incoming]) -> None:
         """Give the deliveries back without counting an attempt."""
@@ -465,13 +509,22 @@ class DatabaseSource(Source):
             self._has_suspect_turn = False
             self._claimer.suspect_turn.release()
 
-    def _settled(self, held: HeldDelivery, *, is_stored: bool, blocks: bool) -> None:
+    def _settled(
+        self, held: HeldDelivery, *, is_stored: bool, blocks: bool, has_failed: bool = True
+    ) -> None:
         with self._lock:
             self._held.pop(held, None)
             if not is_stored:  # It may have been locked.
                 self._gate.give_up([held.delivery])
             if blocks or not is_stored:
                 self._lose(self._successors([held]))
+        try:
+            is_down = held.services.settled(held.delivery, has_failed=has_failed)
+        except DatabaseError:  # The next claim reports it, and a later probe makes up for this.
+            return
+        if is_down:  # The next claim holds them back.
+            with self._lock:
+                self._lose([each for each in self._held if each.state is _State.CLAIMED])
 
     def _successors(self, held: Sequence[HeldDelivery]) -> list[HeldDelivery]:
         first: dict[int | None, int] = {}

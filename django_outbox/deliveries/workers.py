@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Final
 
 from django.db import Error as DatabaseError
 
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.registry import Consumer, with_reactions
 from django_outbox.databases import serving
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.deliveries.source import DatabaseSource
@@ -120,14 +120,15 @@ class DeliveryWorkers(Workers):
         :param quota: The limits at which the process stops.
         :param on_turn: Called between messages and regularly while idle, by every thread.
         """
-        self._alias = alias
+        self._alias, has_several = alias, len(consumers) > 1
+        consumers = with_reactions(consumers)
         self._claimer = Claimer(store_for(alias), consumers, task_queues)
         turns = Turns() if concurrency > 1 else None
         self._sources = [DatabaseSource(self._claimer, turns=turns) for _ in range(concurrency)]
         workers = [Worker(each, consumers, on_turn=on_turn) for each in self._sources]
         super().__init__(workers, quota)
         self._spare: list[Worker] = []
-        if concurrency > 1 and len(consumers) > 1:
+        if concurrency > 1 and has_several:
             source = DatabaseSource(self._claimer, skipping=self._not_for_spare, turns=turns)
             self._spare.append(Worker(source, consumers))
 

@@ -74,8 +74,12 @@ def enqueue_task(
             "run_after": task.run_after and task.run_after.isoformat(),
             "arguments": arguments,
         }
-        if attempts := options_for(task, task.module_path, backend.alias).attempts:
-            payload["max_attempts"] = attempts
+        # A worker that has not imported the task needs these after the task has crashed another.
+        own = options_for(task, task.module_path, backend.alias)
+        if own.attempts:
+            payload["max_attempts"] = own.attempts
+        if own.on_give_up:
+            payload["on_give_up"] = True
         if expires := options.get("expires"):
             is_relative = isinstance(expires, timedelta)
             payload["expires"] = expires.total_seconds() if is_relative else expires.isoformat()

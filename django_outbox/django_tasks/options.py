@@ -19,7 +19,7 @@ from django.dispatch import receiver
 from django.utils.module_loading import import_string
 
 from django_outbox.conf import OPTIONS_BY_TASK, task_backends
-from django_outbox.consumers.options import AttemptOptions, Exceptions
+from django_outbox.consumers.options import AttemptOptions, Exceptions, Reaction
 from django_outbox.consumers.retry_schedules import Schedule
 from django_outbox.django_tasks.compat import is_task
 from django_outbox.django_tasks.locks import Lock, check_lock
@@ -30,11 +30,22 @@ T = TypeVar("T")
 
 _ATTRIBUTE: Final = "django_outbox_options"
 _START_NAMES: Final = ("lock", "expires")
-_NAMES: Final = ("max_attempts", "retry", "timeout", "retry_on", "fail_on", *_START_NAMES)
+_NAMES: Final = (
+    "max_attempts",
+    "retry",
+    "timeout",
+    "retry_on",
+    "fail_on",
+    "outage_on",
+    "on_give_up",
+    *_START_NAMES,
+)
 _START_ATTRIBUTE: Final = "django_outbox_start_options"
 _NONE: Final = AttemptOptions()
 #: The time limits of the tasks that have been imported.
 _timeouts: set[timedelta] = set()
+#: The imported task functions whose decorator has ``on_give_up``.
+_reacting: set[str] = set()
 _EXAMPLE: Final = 'For example: {"shop.tasks.charge": {"max_attempts": 3, "timeout": 30}}.'
 
 
@@ -45,6 +56,8 @@ def task_options(
     timeout: float | timedelta | None = None,
     retry_on: Exceptions | None = None,
     fail_on: Exceptions | None = None,
+    outage_on: Exceptions | None = None,
+    on_give_up: Reaction | str | None = None,
     lock: Lock | None = None,
     expires: float | timedelta | None = None,
 ) -> Callable[[T], T]:
@@ -63,6 +76,10 @@ def task_options(
         the task fail at once. Outages, crashes and time limits are still retried.
     :param fail_on: The exceptions that make the task fail at once. If both options name a base class
         of an exception, the nearer one decides.
+    :param outage_on: The exceptions which mean that the service that the task calls is down. Only this
+        task waits for the service.
+    :param on_give_up: A function that is called with the ``TaskResult`` and the ``Cause`` each time the
+        task becomes a dead letter. It needs the database transport.
     :param lock: A name. Tasks whose locks have the same name run one at a time, even if they are
         different functions. The name can contain parameters of the task, as in
         ``"account:{account_id}"``. You can also pass a function that takes the task's arguments, and
@@ -73,7 +90,9 @@ def task_options(
     :raises ImproperlyConfiguredOutbox: An option is invalid.
     """
     try:
-        options = AttemptOptions.read(max_attempts, retry, timeout, retry_on, fail_on)
+        options = AttemptOptions.read(
+            max_attempts, retry, timeout, retry_on, fail_on, outage_on, on_give_up
+        )
         start = _read_start({"lock": lock, "expires": expires})
     except ValueError as error:
         raise ImproperlyConfiguredOutbox(f"@task_options: {error}") from None
@@ -87,6 +106,9 @@ def task_options(
         marks[_START_ATTRIBUTE] = marks.get(_START_ATTRIBUTE, {}) | start
         if problem := _lock_problem(lock, function):
             raise ImproperlyConfiguredOutbox(f"@task_options: {problem}")
+        if options.on_give_up:
+            plain: Any = getattr(function, "func", function)
+            _reacting.add(f"{plain.__module__}.{plain.__qualname__}")
         return function
 
     return decorate
@@ -200,6 +222,15 @@ def longest_timeout() -> float:
     """Return the longest time limit that the settings or an imported module give a task, or 0."""
     timeouts = {*_timeouts, *(options.timeout for options, _ in _configured().values())}
     return max((each.total_seconds() for each in timeouts if each), default=0.0)
+
+
+def tasks_with_reactions() -> Iterator[Any]:
+    """Yield the imported tasks that have ``on_give_up``, in their decorator or in the settings."""
+    configured = {path for (_, path), (options, _) in _configured().items() if options.on_give_up}
+    for path in sorted(_reacting | configured):
+        module, _, name = path.rpartition(".")
+        if is_task(task := getattr(sys.modules.get(module), name, None)):
+            yield task
 
 
 def _overridden(declared: AttemptOptions, path: str, backend: str) -> AttemptOptions:

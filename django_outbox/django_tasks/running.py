@@ -22,6 +22,7 @@ from django.db import IntegrityError
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import (
     Attempt,
@@ -115,6 +116,8 @@ def register_consumer() -> None:
                 attempt_class=TaskAttempt,
                 prepare=_decode_ahead,
                 options_of=options_of_message,
+                has_outages_by_topic=True,
+                on_give_up=_react,
             )
         )
 
@@ -131,10 +134,28 @@ def run_task(message: Message) -> Processed:
     return TaskAttempt(_EFFECTS, message).apply(message)
 
 
+def _react(message: Message, cause: Cause) -> None:
+    """Call the ``on_give_up`` function of a task that has become a dead letter, with its result."""
+    __traceback_hide__ = True
+    run = TaskRun.objects.using(runs_alias()).filter(message_id=message.id).first()
+    result = _result_of(message, run, FAILED)  # This imports the task.
+    if react := options_of_message(message).on_give_up:
+        react(result, cause)
+
+
 class TaskAttempt(Attempt):
     """An attempt to run a Django task. It changes the ``TaskRun`` only while it holds its lease."""
 
     lease: HeldDelivery | None
+    is_called = False
+    """Whether the task's function has been called."""
+
+    @property
+    def has_reaction(self) -> bool:
+        """Whether the task has ``on_give_up``, or had it when it was enqueued."""
+        payload = self.message.payload
+        is_marked = isinstance(payload, dict) and payload.get("on_give_up")
+        return bool(is_marked or options_of_message(self.message).on_give_up)
 
     def apply(self, message: Message) -> Processed:
         """Run the task, as ``run_task()`` describes."""
@@ -236,7 +257,7 @@ class TaskAttempt(Attempt):
         self, message: Message, run: TaskRun | None, error: BaseException
     ) -> TaskRun | None:
         """Store the error of an attempt. Return the task's ``TaskRun`` if there will be no retry."""
-        failed = failure_of(error, runs_alias())
+        failed = self._classify(error)
         is_final = is_about_erased(error) or (not self.lease and _is_given_up(message, failed))
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
             run = self._note_error(message, run, error, is_final=is_final)
@@ -246,12 +267,20 @@ class TaskAttempt(Attempt):
         self, message: Message, run: TaskRun | None, error: BaseException, *, is_final: bool
     ) -> TaskRun | None:
         """Add the error to the task's result and return it, unless the lease was lost."""
-        failed = failure_of(error, runs_alias())
+        failed = self._classify(error)
+        is_waiting = failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE)
         with suppress(LeaseLost), self.writing():
             if run := run or _stored_run(message, _worker_id()):
+                # The worker ids count the attempts, and waiting for a worker or a service is none.
+                if is_waiting and (not self.is_called or failed.cause is Cause.SERVICE_DOWN):
+                    run.worker_ids = run.worker_ids[:-1]
                 _add_error(run, error, failed, is_final=is_final, has_lease=bool(self.lease))
             return run
         return None
+
+    def _classify(self, error: BaseException) -> Failed:
+        failed = failure_of(error, runs_alias())
+        return weighed if isinstance(weighed := self.weigh(failed), Failed) else failed
 
 
 #: The consumer whose inbox row and options apply to a task's call. Its handler is not used.
@@ -281,7 +310,7 @@ class _Call(Effect):
 
     def start(self, attempt: TaskAttempt) -> None:
         """Begin the attempt, and send ``task_started``."""
-        self._lease = attempt.lease
+        self._attempt, self._lease = attempt, attempt.lease
         self.on_abandon = partial(attempt.note_abandoned, self._message)
         if self._run is None:
             now, worker = timezone.now(), _worker_id()
@@ -294,6 +323,7 @@ class _Call(Effect):
 
     @contextmanager
     def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
+        self._attempt.is_called = True
         yield partial(self._framework.call, self._result)
 
     def store(self, returned: object) -> None:
@@ -517,6 +547,7 @@ def _add_error(
         status=FAILED if is_final else READY,
         finished_at=now if is_final else None,
         errors=run.errors,
+        worker_ids=run.worker_ids,
     )
     run.refresh_from_db(using=runs.db)
 
@@ -544,9 +575,9 @@ def _send_task_finished(message: Message, run: TaskRun) -> None:
         notify(signals.task_finished, type(result.task.get_backend()), task_result=result)
 
 
-def _result_of(message: Message, run: TaskRun | None) -> TaskResult[..., Any]:
+def _result_of(message: Message, run: TaskRun | None, status: str = "") -> TaskResult[..., Any]:
     """Return the result that ``run`` describes. Without one, its status is ``RUNNING``."""
     __traceback_hide__ = True
     enqueued_at = message.created_at and as_model_value(message.created_at)
-    status = run.status if run else RUNNING
+    status = status or (run.status if run else RUNNING)
     return build_result(message.id, message.topic, message.payload, enqueued_at, run, status)

@@ -7,6 +7,7 @@ from django_outbox.models.deliveries import (
     DeliveryStatus,
     Destination,
     DestinationKind,
+    Outage,
 )
 from django_outbox.models.features import DATABASE_FEATURES
 from django_outbox.models.inbox import (
@@ -85,6 +86,7 @@ __all__ = [
     "IsBlocked",
     "MessageKey",
     "MessageKeyQuerySet",
+    "Outage",
     "OutboxMessage",
     "OutboxMessageQuerySet",
     "Pause",

@@ -175,6 +175,11 @@ class Delivery(models.Model):
         _("unroutable since"), null=True, blank=True, editable=False
     )
 
+    # The number of its last failure in ``Outage.failures``, or NULL if it has had none.
+    outage_failure = models.BigIntegerField(null=True, blank=True, editable=False)
+    # For the delivery of an ``on_give_up`` function: an id and a cause for each call that is owed.
+    give_ups = models.JSONField(null=True, blank=True, editable=False)
+
     objects = DeliveryQuerySet.as_manager()
 
     class Meta:
@@ -226,3 +231,42 @@ class Delivery(models.Model):
 
     def __str__(self) -> str:
         return f"{self.topic} {self.message_id}"
+
+
+class Outage(models.Model):
+    """The failures of the service that a consumer or a Django task with ``outage_on`` calls.
+
+    The row is created by the first failure, and stays after the service is back.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    destination = models.ForeignKey(
+        Destination, on_delete=models.CASCADE, db_constraint=False, db_index=False, related_name="+"
+    )
+    # The topic of a Django task, or empty for all messages of the consumer.
+    topic = ExactCharField(max_length=255, blank=True)
+    # The number of all failures, and how many had happened when the latest successful attempt began.
+    failures = models.BigIntegerField(default=0)
+    cleared = models.BigIntegerField(default=0)
+    # The number of messages that have failed for the first time since the last success.
+    in_a_row = models.PositiveIntegerField(default=0)
+    # The first failure since the last success, or NULL if there was none.
+    since = models.DateTimeField(null=True)
+    # No message is tried before this time while the consumer waits.
+    probe_at = models.DateTimeField(db_default=DatabaseNow())
+    # The class of the last exception.
+    error = ExactCharField(max_length=255, blank=True)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("outage")
+        verbose_name_plural = _("outages")
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_outage_once", fields=["destination", "topic"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.destination_id} {self.topic}"

@@ -114,6 +114,10 @@ _ADVICE: dict[str, Promise] = {
         "A service that the handler needs is down. No attempts are counted, and the messages are handled"
         " when the service is back."
     ),
+    Cause.SERVICE_DOWN: _(
+        "The service that the handler calls seems to be down. No attempts are counted, and the messages"
+        " are handled when the service is back."
+    ),
     Cause.TENANT_RETIRED: _(
         "The message's tenant was deleted. The message is not handled, even if you requeue it or a new"
         " tenant has the same name. Discard it."

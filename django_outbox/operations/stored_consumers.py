@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import with_reactions
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import routed_consumers, uses_deliveries
 from django_outbox.exceptions import OutboxError
@@ -65,7 +66,8 @@ def compared(destination: Destination) -> Stored:
     """
     if destination.kind == DestinationKind.PUBLISHER:
         return Stored(destination, destination.name in outbox_settings().routes.publishers, ())
-    declared = next((each for each in routed_consumers() if each.name == destination.name), None)
+    consumers = with_reactions(routed_consumers())
+    declared = next((each for each in consumers if each.name == destination.name), None)
     wanted = declared.patterns if declared else ()
     undeclared = tuple(each for each in destination.patterns if each not in wanted)
     return Stored(destination, declared is not None, undeclared)

@@ -126,7 +126,8 @@ class LocalPublisher(ConsumersPublisher):
         previous = self._slow_outages.get(key)
         if previous is not None and began < previous[1]:
             return previous[0]
-        result = new_attempt(consumer, message).run()
+        attempt = new_attempt(consumer, message)
+        result = attempt.weigh(attempt.run())
         seconds = monotonic() - began
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)

@@ -12,7 +12,7 @@ from django_outbox.conf import OutboxSettings
 from django_outbox.consumers.attempt import retry_policy
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
-from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.messages import Message
@@ -48,7 +48,9 @@ class DrainedDeliveries:
     """
 
     def __init__(self, failures: list[str]) -> None:
-        consumers = [_retrying_after(each, _NOT_IN_A_TEST) for each in all_consumers()]
+        consumers = [
+            _retrying_after(each, _NOT_IN_A_TEST) for each in with_reactions(all_consumers())
+        ]
         self._workers = DeliveryWorkers(outbox_alias(), consumers)
         self._failures = failures
 

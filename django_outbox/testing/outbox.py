@@ -31,6 +31,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import (
     database_publishers,
+    has_deliveries,
     routed_consumers,
     store_consumers,
 )
@@ -42,7 +43,7 @@ from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
-from django_outbox.models import Delivery, MessageKey, OutboxMessage, OutboxMessageQuerySet
+from django_outbox.models import Delivery, MessageKey, Outage, OutboxMessage, OutboxMessageQuerySet
 from django_outbox.producer.cancelling import was_cancelled
 from django_outbox.producer.validation import topic_of_class
 from django_outbox.publishers import locmem
@@ -308,6 +309,8 @@ class Outbox:
 
         :returns: The number of messages and deliveries that were changed.
         """
+        if has_deliveries(self._rows().db):
+            Outage.objects.using(outbox_alias()).update(probe_at=DatabaseNow())
         return sum(
             lifecycle.make_due(rows.filter(~is_parked(), available_at__gt=DatabaseNow()))
             for rows in (self._rows().pending(), Delivery.objects.using(outbox_alias()).open())
@@ -319,6 +322,7 @@ class Outbox:
         """
         self._rows().delete()
         Delivery.objects.using(outbox_alias()).delete()
+        Outage.objects.using(outbox_alias()).delete()
         MessageKey.objects.using(outbox_alias()).delete()
         forget_captured()
 

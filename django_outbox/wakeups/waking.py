@@ -14,7 +14,7 @@ from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.sender import log_failure, wake_in_background
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import all_consumers
+from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases import serving
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.features import uses_sql
@@ -87,7 +87,9 @@ class Waker:
 
     def waits(self, names: Collection[str] | None = None) -> dict[Job, float]:
         """Return the seconds until the first delivery is due, for each consumer job that has one."""
-        wanted = {each.name for each in all_consumers()} if names is None else set(names)
+        wanted = (
+            {it.name for it in with_reactions(all_consumers())} if names is None else set(names)
+        )
         if not wanted or not self._has_deliveries:
             return {}
         with claiming():

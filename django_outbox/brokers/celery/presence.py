@@ -25,7 +25,7 @@ from django_outbox.brokers.celery.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
 from django_outbox.consumers.heartbeat import heartbeat
-from django_outbox.consumers.registry import all_consumers
+from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.logs.safety import get_logger
@@ -54,7 +54,7 @@ def _send(counts: list[Any] | None) -> None:
 def _jobs() -> Iterator[Job]:
     yield Job(Work.RELAY)
     yield from (Job(Work.RUNNER, name=name) for name in needed_runners())
-    for consumer in all_consumers():
+    for consumer in with_reactions(all_consumers()):
         yield from jobs_of(consumer.name)
 
 
@@ -153,7 +153,7 @@ class ResumesJobs(bootsteps.StartStopStep):
 def _warn_of_weak_limits(pool_class: Any, jobs: dict[Job, str]) -> None:
     """Log the consumers with a time limit that this kind of pool cannot enforce."""
     pool = pool_class.__module__.rpartition(".")[2]
-    consumers = {each.name: each for each in all_consumers()}
+    consumers = {each.name: each for each in with_reactions(all_consumers())}
     weak = set()
     for job in jobs if pool != "prefork" else ():
         if job.work is Work.CONSUMER:

@@ -36,8 +36,8 @@ from django_outbox.brokers.celery.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.state import count_repeats, resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause
-from django_outbox.conf import outbox_settings
-from django_outbox.consumers.options import AttemptOptions, Exceptions
+from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_arguments
 from django_outbox.consumers.policy import (
     Ack,
     Failed,
@@ -342,6 +342,12 @@ class ConsumerMixin:
     #: options of ``@consumer``. An exception that ``autoretry_for`` names is always retried.
     retry_on: Exceptions | None = None
     fail_on: Exceptions | None = None
+    #: The exceptions which mean that the service that the task calls is down, like the option of
+    #: ``@consumer``. It comes before ``autoretry_for`` and ``self.retry(exc=…)``.
+    outage_on: Exceptions | None = None
+    #: A function or method that is called with the message and its ``Cause`` each time a message
+    #: becomes a dead letter. It needs ``topics`` and ``OUTBOX["CELERY"]["APP"]``.
+    on_give_up: Any = None
     #: The database alias for the inbox row and the transaction. If None, the routers choose it.
     database: str | None = None
 
@@ -421,6 +427,11 @@ class ConsumerMixin:
                     f" for a consumer, because {danger}. Remove the option."
                 )
         cls._retries()  # An invalid option is reported at startup.
+        if cls.on_give_up is not None and not (cls.topics and celery_app_path()):
+            raise ImproperlyConfiguredOutbox(
+                f"Task {getattr(cls, 'name', cls.__name__)!r}: on_give_up needs the database"
+                " transport. Give the task topics and set OUTBOX['CELERY']['APP'], or remove it."
+            )
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
         guard_hooks(cls, ConsumerMixin)
         send_heartbeats()
@@ -441,6 +452,9 @@ class ConsumerMixin:
             max_attempts=self.max_attempts,
             retry=self._retries().retry,
             database=self.database,
+            retry_on=self.retry_on,
+            fail_on=self.fail_on,
+            outage_on=self.outage_on,
             attempt_class=partial(EventAttempt, self),
         )
 
@@ -451,8 +465,16 @@ class ConsumerMixin:
             raise ImproperlyConfiguredOutbox(f"topics must be a list: topics=[{self.topics!r}].")
         timeout = timedelta(seconds=self.time_limit) if self.time_limit else None
         options = replace(self._retries(), max_attempts=self._max_attempts, timeout=timeout)
+        # A function that was passed to the decorator must not become a method.
+        given = type(self).on_give_up
         return replace(
-            self.declared, timeout=timeout, options_of=lambda _: options, is_celery_task=True
+            self.declared,
+            timeout=timeout,
+            options_of=lambda _: options,
+            is_celery_task=True,
+            on_give_up=self.on_give_up
+            if takes_arguments(self.on_give_up, 2) and not takes_arguments(given, 2)
+            else given,
         )
 
     @classmethod
@@ -460,7 +482,9 @@ class ConsumerMixin:
         schedule = cls.retry_schedule
         try:
             delays = None if schedule is None else read_schedule(schedule, "retry_schedule")
-            return AttemptOptions.read(retry=delays, retry_on=cls.retry_on, fail_on=cls.fail_on)
+            return AttemptOptions.read(
+                retry=delays, retry_on=cls.retry_on, fail_on=cls.fail_on, outage_on=cls.outage_on
+            )
         except ValueError as error:
             name = getattr(cls, "name", cls.__name__)
             raise ImproperlyConfiguredOutbox(f"Task {name!r}: {error}") from None
@@ -504,7 +528,8 @@ class ConsumerMixin:
         such as ``RejectMessage`` or a lost database connection, that error is raised instead of
         ``Retry``.
         """
-        if _is_not_for_celery_to_retry(kwargs.get("exc")):
+        exc: Any = kwargs.get("exc")
+        if _is_not_for_celery_to_retry(exc) or self._retries().means_outage(type(exc)):
             raise kwargs["exc"]
         parent: Any = super()
         wait: Any = countdown
@@ -570,8 +595,8 @@ class ConsumerMixin:
             if early := error_before_start(self.request):
                 raise early
             if may_be_poison(self.request):
-                return self._process_recorded(attempt), None, message
-            return self._process(attempt), None, message
+                return attempt.weigh(self._process_recorded(attempt)), None, message
+            return attempt.weigh(self._process(attempt)), None, message
         # Celery logs these exceptions with their causes, whose texts may contain personal data.
         except Retry as error:
             self._store_retry(message, error)
@@ -582,7 +607,7 @@ class ConsumerMixin:
         except Ignore as error:
             raise error from None
         except Exception as error:
-            return attempt.fail(error), error, message
+            return attempt.weigh(attempt.fail(error)), error, message
 
     def _new_attempt(self, message: Message) -> CeleryAttempt:
         from django_outbox.brokers.celery.attempt import CeleryAttempt

@@ -86,6 +86,15 @@ def _of_outbox(stats: Stats, publishers: Iterable[str]) -> Iterator[Gauge]:
             for each in stats.pauses
         },
     )
+    yield Gauge(
+        "outage_seconds",
+        "How long each consumer or task has waited for a service, by the class of its error.",
+        ("kind", "name", "error"),
+        {
+            (each.kind, each.name, each.error): (stats.taken_at - each.since).total_seconds()
+            for each in stats.outages
+        },
+    )
     yield _single(
         "oldest_due_seconds",
         "How long the oldest due message has been due, or 0 if none is due.",

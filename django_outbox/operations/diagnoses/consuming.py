@@ -9,6 +9,7 @@ from typing import Any, Final
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
+from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -240,7 +241,7 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.name in reported or (row.kind == QUEUE and f"queue {row.name}" in reported):
             continue
         is_pending = row.streak and _waiting(queues.get(row.queue, row)).number
-        if not (row.recently_failed or is_pending):
+        if not (row.recently_failed or is_pending) or row.cause == Cause.SERVICE_DOWN:
             continue
         ratio = (row.failure_ratio or 0.0) if row.recently_failed >= _FAILURES else 0.0
         code, level, words = "consumer_failing", Level.ERROR, {"name": row.name}
@@ -311,7 +312,8 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if _is_unserved(row, stats, limits):
             continue
         oldest = row.oldest or none
-        stuck_for = none if row.attached == 0 else row.without_progress or none
+        is_explained = row.attached == 0 or row.cause == Cause.SERVICE_DOWN
+        stuck_for = none if is_explained else row.without_progress or none
         if oldest > limits.lag:
             summary = _("'%(name)s' is falling behind: its messages wait for %(time)s.")
             summary %= {"name": row.name, "time": in_words(oldest)}

@@ -129,7 +129,8 @@ def worker_killed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 def _has_failed(cohort: Cohort) -> bool:
     """Return whether the last attempt of these unfinished deliveries has failed."""
-    if cohort.is_unknown or cohort.cause == Cause.HANDLER_POSTPONED or _is_killer(cohort):
+    is_waiting = cohort.cause in (Cause.HANDLER_POSTPONED, Cause.SERVICE_DOWN)
+    if cohort.is_unknown or is_waiting or _is_killer(cohort):
         return False
     if cohort.state is State.STARTED:  # A requeued delivery keeps its cause, but not its attempts.
         return bool(cohort.cause) and cohort.attempts > 1

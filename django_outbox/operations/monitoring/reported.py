@@ -113,7 +113,8 @@ def _unfinished(reports: _Reports, now: datetime, *, is_waited_for: bool) -> Ite
         # Nothing is known about the time after its next attempt became due.
         seconds = min(last.due_at, 0) - min(each.first_at for each, _ in known)
         has_crashed = all(each.cause == Cause.CRASHED for each, _ in known)
-        state = State.POSTPONED if last.cause == Cause.HANDLER_POSTPONED else State.RETRYING
+        is_postponed = last.cause in (Cause.HANDLER_POSTPONED, Cause.SERVICE_DOWN)
+        state = State.POSTPONED if is_postponed else State.RETRYING
         message = Attempted(last.id, last.topic, last.attempt - (state is State.POSTPONED))
         cohort = replace(
             _cohort(state, seconds, _example(message, worker, last.error)),

@@ -342,6 +342,26 @@ class PauseSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class OutageSeen:
+    """A consumer or task whose messages wait, because it has raised an exception of ``outage_on``."""
+
+    kind: str
+    name: str
+    since: datetime
+    error: str
+    """The class of the last exception."""
+    holds_back: bool = False
+    """Whether all of its messages wait, and not only those that have failed."""
+    id: int | None = None
+    """The id of the ``Outage`` row, or None on a broker."""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the outage as a JSON-serialisable dictionary."""
+        names = ("kind", "name", "error", "holds_back")
+        return {**{each: getattr(self, each) for each in names}, "since": self.since.isoformat()}
+
+
+@dataclass(frozen=True, slots=True)
 class Stats:
     """A snapshot of the statistics of one outbox. Times are by the database's clock."""
 
@@ -388,6 +408,8 @@ class Stats:
     """The stored deliveries of each consumer, task and publisher by state. The keys are ``(kind, name)``."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
+    outages: tuple[OutageSeen, ...] = field(default=(), kw_only=True)
+    """The consumers and tasks that wait for a service."""
     connector: ConnectorState | None = field(default=None, kw_only=True)
     """The state of the Debezium connector, or None if no route uses Debezium."""
     refusing_mailers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
@@ -492,6 +514,7 @@ class Stats:
                 "oldest_seconds": in_seconds(self.calls.oldest),
             },
             "pauses": [each.as_json() for each in self.pauses],
+            "outages": [each.as_json() for each in self.outages],
             "dead_letters": dict(self.dead_letters),
             "brokers": self.broker_problems,
             "flow": [row.as_json() for row in self.flow],

@@ -24,6 +24,7 @@ from django_outbox.operations.monitoring.flow import (
     with_reports,
 )
 from django_outbox.operations.monitoring.mail import refusing_mailers
+from django_outbox.operations.monitoring.outages import outages
 from django_outbox.operations.monitoring.queues import with_configured_queues
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
@@ -57,7 +58,8 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)
-    return replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
+    stats = replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
+    return replace(stats, outages=tuple(outages(stats, alias)))
 
 
 def with_flow(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:

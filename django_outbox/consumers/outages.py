@@ -1,0 +1,70 @@
+"""The rules for an outage of the service that a consumer calls, which its ``outage_on`` describes.
+
+Failures are numbered, and a success *clears* those that had happened before it began. If a message fails
+again after its last failure was cleared, the service works for other messages, so that attempt counts.
+
+The database transport stores these numbers (deliveries/outages.py). On other transports, each process
+keeps its own. See docs/decisions/outages-and-reactions.md.
+"""
+
+from __future__ import annotations
+
+import threading
+from dataclasses import dataclass, field
+from datetime import UTC, datetime, timedelta
+from typing import Final
+
+from django_outbox.causes import Cause
+from django_outbox.consumers.policy import ErrorReport, Failed, Failure
+from django_outbox.messages import Message
+
+#: A service counts as down once this many different messages have failed in a row.
+IN_A_ROW: Final = 3
+SHORTEST_PAUSE, LONGEST_PAUSE = timedelta(seconds=1), timedelta(minutes=1)
+#: The number of failed messages that a process remembers for each consumer.
+_REMEMBERED: Final = 1_000
+
+
+def pause_after(waited: timedelta) -> timedelta:
+    """Return the pause before the next try, if an outage has lasted this long. The pauses double."""
+    return min(max(waited, SHORTEST_PAUSE), LONGEST_PAUSE)
+
+
+def pause_by_age(message: Message) -> timedelta:
+    """Return a pause that grows with the message's age, because a broker counts no postponements."""
+    created_at = message.created_at
+    return pause_after(datetime.now(UTC) - created_at) if created_at else LONGEST_PAUSE
+
+
+def waiting(error: str, pause: timedelta, report: ErrorReport | None = None) -> Failed:
+    """Return the result of a message that waits for the service. ``error`` names the exception's class."""
+    return Failed(Failure.POSTPONED, error, pause, specific_cause=Cause.SERVICE_DOWN, report=report)
+
+
+@dataclass(slots=True)
+class LocalOutage:
+    """What this process has seen of one consumer's service."""
+
+    failures: int = 0
+    cleared: int = 0
+    _last: dict[object, int] = field(default_factory=dict)
+    """The number of each message's last failure, oldest first."""
+    _lock: threading.Lock = field(default_factory=threading.Lock)
+
+    def note_success(self, seen: int) -> None:
+        """Note the success of an attempt that began after ``seen`` failures."""
+        self.cleared = max(self.cleared, seen)
+
+    def note_failure(self, message: Message) -> timedelta | None:
+        """Return for how long to postpone the message, or None if its attempt counts."""
+        with self._lock:
+            previous = self._last.pop(message.id, None)
+            self._last[message.id] = self.failures = self.failures + 1
+            if len(self._last) > _REMEMBERED:
+                del self._last[next(iter(self._last))]
+        return None if previous and previous <= self.cleared else pause_by_age(message)
+
+
+#: The services that have failed in this process, by consumer name and topic. The topic is empty unless
+#: the consumer has outages by topic.
+local_outages: dict[tuple[str, str], LocalOutage] = {}

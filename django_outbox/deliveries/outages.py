@@ -1,0 +1,210 @@
+"""Hold back the deliveries of a consumer or a Django task while the service that it calls is down.
+
+All workers share one ``Outage`` row, and lock it for every change. While it says that the service is down,
+a claim keeps at most one delivery, the *probe*, and only when a probe is due. The others are postponed
+without being started. consumers/outages.py has the rules.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from functools import partial
+from typing import Any, Final, TypeVar
+
+from django.db import connections
+from django.db.models import QuerySet
+
+from django_outbox.consumers import outages as rules
+from django_outbox.consumers.registry import Consumer
+from django_outbox.databases.clock import as_moment, as_parameter, read_clock
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery, concerned_by
+from django_outbox.deliveries.store import DeliveryStore
+from django_outbox.logs.safety import get_logger
+from django_outbox.models import Delivery, Outage
+
+logger = get_logger("django_outbox.consumers")
+
+T = TypeVar("T")
+
+#: How many probes are lined up. The later ones take over if the first is cancelled, or its worker dies.
+_LINED_UP: Final = 3
+#: A failure begins a new outage if nothing was tried for this long.
+_FORGOTTEN: Final = timedelta(hours=1)
+
+
+def is_down(outage: Outage) -> bool:
+    """Return whether so many messages have failed in a row that the others are held back."""
+    return outage.in_a_row >= rules.IN_A_ROW
+
+
+class Services:
+    """Applies ``outage_on`` to the deliveries of one claim. Each method takes ``Consumer.outage_topic()``."""
+
+    def __init__(self, store: DeliveryStore, consumer: Consumer, destination_id: int) -> None:
+        self._store, self._consumer, self._destination_id = store, consumer, destination_id
+        self._seen: dict[str, Outage | None] = {}
+        """The row of each service as it was before the current attempt, or None if it has none."""
+        self._succeeded: set[str] = set()
+
+    def admit(self, gate: DeliveryGate, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
+        """Return the claimed deliveries that may be tried, and hold back the others.
+
+        Unless one of them has ``outage_on``, this makes no query.
+        """
+        consumer = self._consumer
+        if not consumer.outage_on and not consumer.has_outages_by_topic:
+            return claimed
+        by_topic = defaultdict[str, list[ClaimedDelivery]](list)
+        for each in claimed:
+            if each.message:
+                by_topic[consumer.outage_topic(each.message)].append(each)
+        for topic, own in by_topic.items():
+            if not consumer.options_for(own[0].message).outage_on:
+                continue
+            self._seen[topic] = outage = self._rows(topic).first()
+            if outage and is_down(outage):
+                held = own[1:] if self._change(topic, self._take_probe) else own
+                gate.release(held)
+                gate.has_parked |= self._change(topic, self._hold_back) > 0
+                claimed = [each for each in claimed if each not in held]
+        return claimed
+
+    def is_down(self, topic: str) -> bool:
+        """Return whether the service was down when this claim last looked."""
+        return bool((outage := self._seen.get(topic)) and is_down(outage))
+
+    def note_failure(self, delivery: ClaimedDelivery, topic: str, error: str) -> timedelta | None:
+        """Store a failure. Return for how long to postpone the delivery, or None if its attempt counts."""
+        database = self._store.database
+        own = Delivery.objects.using(database.alias).filter(
+            pk=delivery.id, lease_token=delivery.token
+        )
+
+        def note(outage: Outage, now: datetime) -> timedelta | None:
+            if not (found := list(own.values_list("outage_failure", flat=True))):
+                return rules.SHORTEST_PAUSE  # The lease was lost.
+            [previous] = found
+            outage.failures += 1
+            own.update(outage_failure=outage.failures)
+            if previous and previous <= outage.cleared and not is_down(outage):
+                return None
+            if outage.since is None or now > self._moment(outage.probe_at) + _FORGOTTEN:
+                outage.since = self._stored(now)
+            outage.in_a_row += previous is None
+            outage.error = error[:255]
+            return self._pause(outage, now)
+
+        self._note_successes()
+        if not self._rows(topic).exists():
+            with database.transaction():
+                database.insert_missing([Outage(destination_id=self._destination_id, topic=topic)])
+        return self._change(topic, note)
+
+    def note_success(self, topic: str) -> None:
+        """Note that a handler has succeeded. ``settled()`` stores that."""
+        self._succeeded.add(topic)
+
+    def settled(self, delivery: ClaimedDelivery, *, has_failed: bool) -> bool:
+        """End the outage or line up the next probe, after the result of a delivery was stored.
+
+        A probe that has neither failed nor succeeded, such as a duplicate, is followed by the next one
+        at once. Return whether the service is down.
+        """
+        if not (self._seen or self._succeeded):
+            return False
+        self._note_successes()
+        topic = self._consumer.outage_topic(delivery.message) if delivery.message else ""
+        if self.is_down(topic):
+            self._change(topic, partial(self._line_up, at_once=not has_failed))
+        return self.is_down(topic)
+
+    def _note_successes(self) -> None:
+        while self._succeeded:
+            topic = self._succeeded.pop()
+            if topic not in self._seen:  # The task had not been imported when it was claimed.
+                self._seen[topic] = self._rows(topic).first()
+            seen = self._seen[topic]
+            is_news = seen and (seen.since or seen.failures > seen.cleared)
+            if seen and is_news and self._change(topic, partial(_clear, seen.failures)):
+                self._store.end_hold(concerned_by(seen))
+
+    def _take_probe(self, outage: Outage, now: datetime) -> bool:
+        if is_due := now >= self._moment(outage.probe_at):
+            outage.probe_at = self._stored(now + rules.LONGEST_PAUSE)
+        return is_due
+
+    def _hold_back(self, outage: Outage, now: datetime) -> int:
+        if not is_down(outage):  # Another worker has just ended the outage.
+            return 0
+        return self._store.hold_back(concerned_by(outage), self._moment(outage.probe_at) - now)
+
+    def _line_up(self, outage: Outage, now: datetime, *, at_once: bool) -> None:
+        if is_down(outage):
+            pause = timedelta(0) if at_once else self._pause(outage, now)
+            outage.probe_at = self._stored(now + pause)
+            self._hold_back(outage, now)
+            delays = [pause + n * rules.LONGEST_PAUSE for n in range(_LINED_UP)]
+            self._store.line_up(concerned_by(outage), delays)
+
+    def _pause(self, outage: Outage, now: datetime) -> timedelta:
+        """Set the time of the next probe, and return the pause until then."""
+        pause = rules.pause_after(
+            now - self._moment(outage.since) if outage.since else timedelta(0)
+        )
+        outage.probe_at = self._stored(now + pause)
+        return pause
+
+    def _change(self, topic: str, change: Callable[[Outage, datetime], T]) -> T:
+        """Lock the service's row, call ``change`` with it and the database's time, and save it."""
+        database = self._store.database
+
+        def locked() -> tuple[bool, Outage, T]:
+            with database.transaction():
+                outage = self._rows(topic).select_for_update().get()
+                before, was_down = dict(vars(outage)), is_down(outage)
+                result = change(outage, read_clock(database.alias))
+                if vars(outage) != before:
+                    outage.save(using=database.alias)
+            return was_down, outage, result
+
+        was_down, outage, result = database.retrying(locked)
+        self._seen[topic] = outage
+        if was_down != is_down(outage):
+            _log(topic or self._consumer.name, self._consumer.name, outage)
+        return result
+
+    def _rows(self, topic: str) -> QuerySet[Outage]:
+        rows = Outage.objects.using(self._store.database.alias)
+        return rows.filter(destination_id=self._destination_id, topic=topic)
+
+    def _moment(self, stored: datetime) -> datetime:
+        return as_moment(stored, connections[self._store.database.alias])
+
+    def _stored(self, time: datetime) -> Any:
+        return as_parameter(time, connections[self._store.database.alias])
+
+
+def _clear(seen: int, outage: Outage, _now: datetime) -> bool:
+    """Note the success of an attempt that began after ``seen`` failures. Return whether it ends a hold."""
+    was_down = is_down(outage)
+    outage.cleared, outage.in_a_row, outage.since = max(outage.cleared, seen), 0, None
+    return was_down
+
+
+def _log(name: str, consumer: str, outage: Outage) -> None:
+    if is_down(outage):
+        logger.warning(
+            "%s waits, because several messages in a row have raised %s. It tries one now and then.",
+            name,
+            outage.error,
+            extra={"event": "service_down", "consumer": consumer, "error": outage.error},
+        )
+    else:
+        logger.warning(
+            "%s continues, because a message has succeeded.",
+            name,
+            extra={"event": "service_back", "consumer": consumer},
+        )

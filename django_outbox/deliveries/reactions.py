@@ -1,0 +1,59 @@
+"""Run a consumer's ``on_give_up`` function exactly once each time a message becomes a dead letter.
+
+The function is a consumer of its own. It gets a delivery of the same outbox message, in the transaction
+that marks the first delivery as dead. See docs/decisions/outages-and-reactions.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import replace
+from typing import Any
+from uuid import UUID
+
+from django_outbox.causes import Cause
+from django_outbox.consumers.attempt import Attempt, Effect, apply_once
+from django_outbox.consumers.policy import Processed
+from django_outbox.consumers.registry import Consumer
+from django_outbox.deliveries.source import HeldDelivery
+from django_outbox.messages import Message
+
+
+class ReactionAttempt(Attempt):
+    """An attempt to make the calls of ``on_give_up`` that a delivery owes, which is usually one."""
+
+    lease: HeldDelivery | None
+
+    def apply(self, message: Message) -> Processed:
+        """Make each call in a transaction, which records the call's own id in the inbox."""
+        __traceback_hide__ = True
+        processed = Processed.DUPLICATE
+        if self.lease is None:
+            return processed
+        store, delivery = self.lease.store, self.lease.delivery
+        owed = store.owed_reactions(delivery)
+        while owed:
+            (call_id, cause), *owed = owed
+            recorded = replace(message, id=UUID(call_id), event_id=call_id)
+            effect, ack = _Call(message, cause), None if owed else self.before_commit
+            [processed] = apply_once(self.consumer, [recorded], effect, before_commit=ack)
+            if owed:  # The inbox may be pruned before the next call succeeds.
+                store.keep_reactions(delivery, owed)
+        return processed
+
+
+class _Call(Effect):
+    def __init__(self, message: Message, cause: str) -> None:
+        super().__init__()
+        self._message = message
+        self._cause = (
+            Cause(cause) if cause in list(Cause) else cause
+        )  # Newer code may have stored it.
+
+    @contextmanager
+    def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
+        react: Any = consumer.handler
+        with_cause = replace(consumer, handler=lambda message: react(message, self._cause))
+        with super().prepared(with_cause, [self._message]) as call:
+            yield call

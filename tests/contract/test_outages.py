@@ -1,0 +1,247 @@
+"""``outage_on`` and ``on_give_up`` on the database transport."""
+
+from datetime import timedelta
+from io import StringIO
+from uuid import uuid4
+
+import pytest
+from django.core.management import call_command
+from django.db.models import F
+
+from django_outbox.causes import Cause
+from django_outbox.consumers import consumer, outages
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.prometheus.gauges import gauges
+from django_outbox.databases.claims import Lease
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.lifecycle import Lifecycle
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import RejectMessage, TimeLimitExceeded
+from django_outbox.models import Delivery, Outage, OutboxMessage
+from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.operations.stored_consumers import stored_destinations
+from django_outbox.relay.loop import Relay
+from django_outbox.testing import Outbox
+from tests.conftest import EVERY_DATABASE
+from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
+
+on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+REACTION = "ledger.on_give_up"
+
+
+@pytest.fixture(autouse=True)
+def transport(database, outbox_settings, monkeypatch):
+    outbox_settings(**SETTINGS)
+    # Nothing becomes due unless the test says so.
+    monkeypatch.setattr(outages, "SHORTEST_PAUSE", timedelta(minutes=2))
+    monkeypatch.setattr(outages, "LONGEST_PAUSE", timedelta(minutes=2))
+    with isolated_registry():
+        yield
+
+
+class Service:
+    """The consumer "ledger", and the service that it calls."""
+
+    def __init__(self, **options):
+        self.is_down, self.refused, self.calls = True, set(), []
+        consumer("order.#", name="ledger", outage_on=ConnectionError, **options)(self.handle)
+
+    def handle(self, given):
+        messages = given if isinstance(given, list) else [given]
+        numbers = [each.payload["n"] for each in messages]
+        self.calls.append(numbers[0])
+        if self.is_down or self.refused.intersection(numbers):
+            raise ConnectionRefusedError("Jane Doe")
+        for each in messages:
+            book(each)
+
+
+def after(minutes):
+    """Let the minutes pass, and run what is due then."""
+    time = timedelta(minutes=minutes)
+    Delivery.objects.update(available_at=F("available_at") - time)
+    Outage.objects.update(since=F("since") - time, probe_at=F("probe_at") - time)
+    consume()
+
+
+def problems():
+    found = diagnose(collect_status(with_brokers=False))
+    return [each for each in found if each.code not in ("no_relay", "no_consumer")]
+
+
+@on_every_database
+def test_an_outage_causes_only_the_first_calls_and_the_probes_and_keeps_the_order():
+    service = Service(max_attempts=1)
+    consumer("order.#", name="audit")(lambda message: book(message, "audit"))
+    for number in range(12):
+        send(number, aggregate=str(number % 6))
+    consume()
+    assert (len(service.calls), len(booked("audit"))) == (3, 12)
+    send(12)
+    consume()
+    for _ in range(4):
+        after(2)
+    assert sorted(service.calls) == [0, 1, 2, 3, 4, 5, 12]
+    assert {attempts for _, attempts in states()} == {0}
+    service.is_down = False
+    after(2)
+    assert states() == [("done", 1)] * 13
+    assert all(booked().index(n) < booked().index(n + 6) for n in range(6))
+    assert problems() == []
+
+
+@pytest.mark.slow
+def test_a_large_backlog_is_held_back_without_being_started():
+    service = Service()
+    store_consumers()
+    OutboxMessage.objects.bulk_create(
+        OutboxMessage(message_id=uuid4(), topic="order.placed", payload={"n": n})
+        for n in range(5000)
+    )
+    consume()
+    after(2), after(30)
+    assert len(service.calls) == 5
+    assert Delivery.objects.filter(started_at=None, attempts=0).count() == 4995
+
+
+@on_every_database
+def test_the_failures_of_one_message_count_only_while_others_succeed():
+    service = Service(max_attempts=2, retry_on=KeyError)
+    service.is_down, service.refused = False, {0}
+    send(0)
+    consume()
+    for _ in range(4):
+        after(2)
+    assert (service.calls, states()) == ([0] * 5, [("pending", 0)])
+    assert [(each.code, each.level) for each in problems()] == [("service_down", "error")]
+    for number in (1, 2):
+        send(number)
+        consume()
+        after(2)
+    assert (booked(), states()[0]) == ([1, 2], ("dead", 2))
+    assert [each.code for each in problems() if each.code == "service_down"] == []
+
+
+@pytest.mark.slow
+def test_a_batch_is_not_split_to_the_end_during_an_outage():
+    service = Service(batch=64, max_attempts=1)
+    send(*range(64))
+    consume()
+    assert len(service.calls) < 12
+    assert states() == [("pending", 0)] * 64
+    service.is_down, service.refused = False, {1}
+    after(2)
+    assert sorted(booked()) == [0, *range(2, 64)]
+    assert states()[1] == ("dead", 1)
+
+
+def test_a_probe_that_is_discarded_is_replaced():
+    service = Service()
+    send(*range(6))
+    consume()
+    store_for().discard(Delivery.objects.filter(pk=Delivery.objects.earliest("available_at").pk))
+    service.is_down = False
+    after(4)
+    assert len(booked()) == 5
+
+
+def test_the_status_names_the_outage_and_a_command_tries_now():
+    service = Service()
+    send(*range(5))
+    consume()
+    [problem], stats = problems(), collect_status(with_brokers=False)
+    assert (problem.code, problem.level, problem.subject) == ("service_down", "warning", "ledger")
+    assert "ConnectionRefusedError" in problem.details
+    [shown] = stats.as_json()["outages"]
+    assert (shown["name"], shown["error"]) == ("ledger", "ConnectionRefusedError")
+    [gauge] = [each for each in gauges(stats) if each.name == "outage_seconds"]
+    assert list(gauge.values) == [("consumer", "ledger", "ConnectionRefusedError")]
+    service.is_down = False
+    call_command(*problem.advice.partition("manage.py ")[2].rstrip(".").split(), stdout=StringIO())
+    consume()
+    assert len(booked()) == 5
+
+
+def failing(error, react=None, **options):
+    """Declare a consumer that always fails, and return the causes that its reaction has been given."""
+    causes = []
+
+    def mark_failed(message, cause):
+        book(message, "failed")
+        if react:
+            react()
+        causes.append(cause)
+
+    @consumer("order.#", name="ledger", max_attempts=1, on_give_up=mark_failed, **options)
+    def handle(message):
+        raise error
+
+    return causes
+
+
+def requeue(name):
+    store_for().requeue(Delivery.objects.filter(destination__name=name))
+
+
+@pytest.mark.parametrize(
+    ("error", "cause", "options"),
+    [
+        (ValueError(), Cause.RAISED, {"batch": 5}),
+        (RejectMessage("no"), Cause.HANDLER_REJECTED, {"mode": "seen"}),
+        (TimeLimitExceeded("too long"), Cause.TIMED_OUT, {}),
+    ],
+)
+def test_the_test_helper_runs_the_reaction_with_the_message_and_the_cause(error, cause, options):
+    causes = failing(error, **options)
+    send(7)
+    Outbox().drain(allow_failures=True)
+    assert (causes, booked("failed"), states()) == ([cause], [7], [("dead", 1)])
+    assert OutboxMessage.objects.count() == 1
+    assert all(each.is_in_use for each in stored_destinations())
+
+
+@on_every_database
+def test_each_dead_letter_has_one_reaction_even_if_an_earlier_one_has_failed(outbox_settings):
+    outbox_settings(CONSUMERS={"MAX_ATTEMPTS": 1})
+    divisors = [1, 0, 1, 0, 1]
+    failing(ValueError(), lambda: 1 / divisors.pop(0))
+    send(7)
+    for _ in range(3):
+        consume()
+        requeue("ledger")
+    assert (booked("failed"), states(REACTION)) == ([7, 7], [("dead", 1)])
+    assert REACTION in [each.subject for each in problems() if each.code == "dead_letters"]
+    store_for().discard(Delivery.objects.filter(destination__name="ledger"))
+    requeue(REACTION)
+    consume()
+    assert (booked("failed"), states(REACTION)) == ([7, 7, 7], [("done", 1)])
+    assert Delivery.objects.count() == 2
+
+
+@on_every_database
+def test_a_dead_letter_and_its_reaction_commit_together(monkeypatch):
+    def interrupt(*arguments):
+        raise KeyboardInterrupt
+
+    causes = failing(ValueError())
+    send(7)
+    with monkeypatch.context() as patch:
+        patch.setattr(Lifecycle, "add_reaction", interrupt)
+        with pytest.raises(KeyboardInterrupt):
+            consume()
+    assert Delivery.objects.get().status == "pending"
+    consume()
+    assert (len(causes), booked("failed")) == (1, [7])
+
+
+def test_a_crash_in_the_last_attempt_has_a_reaction():
+    causes = failing(ValueError())
+    store_consumers()
+    send(7)
+    Relay().drain()
+    store = store_for()
+    [lane] = store.survey("consumer", ["ledger"]).lanes
+    store.start(store.claim(lane, 1, 10_000, Lease.new(timedelta(0), "killed")))
+    consume()
+    assert causes == [Cause.CRASHED]

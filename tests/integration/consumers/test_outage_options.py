@@ -1,0 +1,143 @@
+"""Declaring ``outage_on`` and ``on_give_up``, and what they do without the database transport."""
+
+from dataclasses import replace
+from datetime import UTC, datetime, timedelta
+
+import pytest
+from celery import Celery
+from django.core import checks
+
+from django_outbox.causes import Cause
+from django_outbox.consumers import Consumer, consumer
+from django_outbox.consumers.attempt import deliver
+from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.consumers.outages import local_outages
+from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, PostponeMessage, RetryMessage
+from django_outbox.models import OutboxMessage
+from django_outbox.testing import Outbox
+from tests.support.deliveries import send
+from tests.support.messages import received
+
+
+@pytest.fixture(autouse=True)
+def fresh_process():
+    with isolated_registry():
+        yield
+    local_outages.clear()
+
+
+def raising(error, **options):
+    def handle(message):
+        if message.topic != "fine":
+            raise error
+
+    return Consumer(name="ledger", handler=handle, **options)
+
+
+def react(message, cause):
+    return cause
+
+
+async def react_later(message, cause):
+    return cause
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"outage_on": "requests.Nothing"},
+        {"outage_on": OSError, "fail_on": OSError},
+        {"outage_on": OSError, "retry_on": OSError},
+        {"on_give_up": lambda message: None},
+        {"on_give_up": react_later},
+        {"on_give_up": "shop.nothing"},
+        {"on_give_up": react, "name": "n" * 95},
+    ],
+)
+def test_a_bad_option_is_named(options):
+    with pytest.raises(ImproperlyConfiguredOutbox, match=next(iter(options))):
+        consumer("order.#", **{"name": "ledger", **options})(print)
+
+
+@pytest.mark.parametrize(
+    ("options", "expected"),
+    [
+        ({"outage_on": ConnectionError, "fail_on": OSError}, Postpone),
+        ({"outage_on": ConnectionError, "retry_on": KeyError}, Postpone),
+        ({"outage_on": OSError, "fail_on": ConnectionError}, GiveUp),
+        ({"outage_on": OSError, "retry_on": ConnectionError}, RetryLater),
+    ],
+)
+def test_the_nearest_base_class_decides(database, options, expected):
+    assert isinstance(deliver(raising(ConnectionResetError(), **options), received()), expected)
+
+
+def test_on_a_broker_the_delays_grow_and_a_failure_counts_after_another_message_has_succeeded(
+    database,
+):
+    ledger, now = raising(ConnectionError(), outage_on=ConnectionError), datetime.now(UTC)
+    message = received(created_at=now + timedelta(hours=1))
+    young = deliver(ledger, message)
+    old = deliver(ledger, replace(message, created_at=now - timedelta(hours=1)))
+    assert (young.delay, old.delay) == (timedelta(seconds=1), timedelta(minutes=1))
+    assert (type(old), old.cause) == (Postpone, Cause.SERVICE_DOWN)
+    assert isinstance(deliver(ledger, received(topic="fine")), Ack)
+    assert [type(deliver(ledger, message)) for _ in range(2)] == [RetryLater, Postpone]
+
+
+def test_the_local_publisher_counts_no_attempt(database):
+    @consumer("order.#", name="ledger", outage_on=ConnectionError)
+    def handle(message):
+        raise ConnectionError
+
+    send(1)
+    Outbox().drain(allow_failures=True)
+    assert list(OutboxMessage.objects.values_list("status", "attempts")) == [("pending", 0)]
+
+
+def celery_task(**options):
+    app = Celery("project", broker="memory://", set_as_current=False)
+
+    @app.task(base=ConsumerTask, name="ledger.book", shared=False, **options)
+    def book(message):
+        raise ConnectionError
+
+    return app.tasks["ledger.book"]
+
+
+def test_an_outage_comes_before_celerys_automatic_retries(database):
+    task = celery_task(outage_on=ConnectionError, autoretry_for=(Exception,), max_retries=0)
+    disposition = deliver(task.for_deliveries, received())
+    assert (type(disposition), disposition.cause) == (Postpone, Cause.SERVICE_DOWN)
+
+
+@pytest.mark.parametrize("given", [react, lambda self, message, cause: cause])
+def test_a_celery_task_takes_a_function_or_a_method_and_needs_deliveries(outbox_settings, given):
+    with pytest.raises(ImproperlyConfiguredOutbox, match="on_give_up"):
+        celery_task(on_give_up=given, topics=["order.#"])
+    outbox_settings(CELERY={"APP": "celery:current_app"})
+    task = celery_task(on_give_up=given, topics=["order.#"])
+    assert task.for_deliveries.on_give_up(received(), Cause.RAISED) is Cause.RAISED
+
+
+@pytest.mark.parametrize(("pattern", "warns"), [("order.#", False), ("stock.#", True), ("#", True)])
+def test_a_check_warns_of_a_reaction_that_cannot_run(outbox_settings, pattern, warns):
+    local = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
+    outbox_settings(
+        PUBLISHERS={"default": local, "database": {"BACKEND": DATABASE_PUBLISHER}},
+        ROUTES=[("order.#", {"publisher": "database"}), ("#", {})],
+    )
+    consumer(pattern, name="ledger", on_give_up=react)(print)
+    found = [each.id for each in checks.run_checks(tags=["django_outbox"])]
+    assert ("django_outbox.W220" in found) is warns
+
+
+@pytest.mark.parametrize("kind", [RetryMessage, PostponeMessage])
+def test_a_delay_can_be_a_datetime_and_other_types_are_explained(kind):
+    assert kind(datetime(2001, 1, 1, tzinfo=UTC), "early").delay == timedelta(0)
+    assert kind(datetime(2999, 1, 1, tzinfo=UTC), "early").delay == kind(1e12, "early").delay
+    with pytest.raises(TypeError, match="delay must be"):
+        kind(ValueError(), "early")
