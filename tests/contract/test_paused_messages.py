@@ -7,6 +7,7 @@ from django.core.management import call_command
 from django.db import connection, transaction
 
 from django_outbox import cancel, enqueue
+from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
 from django_outbox.messages.batches import Retry
@@ -14,9 +15,11 @@ from django_outbox.messages.routing import NO_TOPIC
 from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages import changes
 from django_outbox.operations.pauses import pause, resume
+from django_outbox.relay.gate import PauseGate
 from tests.conftest import EVERY_DATABASE
 from tests.contract.test_pauses import WHO, drain, project, put
 from tests.support.rows import LIMITS
+from tests.support.threads import elsewhere
 
 __all__ = ["project"]
 
@@ -114,3 +117,21 @@ def test_aggregates_are_not_searched_for_parked_messages_if_there_are_none(datab
         before = index_scans()
         assert database.first_parked(ids, NO_TOPIC) == set()
         assert 0 < index_scans() - before < 10
+
+
+@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+def test_the_messages_behind_a_locked_paused_message_stay_parked():
+    put("invoice.issued a", "shipped a", "shipped a")
+    pause(topic="invoice.#", **WHO)
+
+    def claim_twice():
+        gate = PauseGate(database_for("default"))
+        gate.claim(LIMITS, "relay")
+        gate.look_again()
+        return gate.claim(LIMITS, "relay"), gate.has_more, messages.paused().count()
+
+    first = messages.first().pk
+    with transaction.atomic():
+        messages.select_for_update().get(pk=first)
+        assert elsewhere(claim_twice).result() == (None, False, 2)
+    assert after_the_pause() == [0, 1, 2]
