@@ -1,4 +1,4 @@
-"""Faults that the random sequences must catch. ``plant.py`` plants each of them in turn.
+"""Faults that the sequences must catch. ``plant.py`` plants each of them in turn.
 
 A fault replaces a short text that occurs exactly once in the package, in whichever file.
 """
@@ -137,6 +137,34 @@ FAULTS = {
     ),
     "released-deliveries-forget-their-start": Fault(
         "forwarder", "delivery.was_attempted or delivery.may_have_run", "delivery.may_have_run"
+    ),
+    "retrying-now-takes-leases": Fault(
+        "operator",
+        "(deliveries, is_waiting_for_retry(), _DUE_NOW)",
+        "(deliveries, _OPEN, _DUE_NOW)",
+    ),
+    "requeue-revives-cancelled-deliveries": Fault("operator", "ended & ~is_cancelled()", "ended"),
+    "replay-resets-open-deliveries": Fault(
+        "operator", "~_OPEN & ~is_cancelled()", "~is_cancelled()"
+    ),
+    "ended-deliveries-are-marked-as-dead": Fault(
+        "operator",
+        "(deliveries, _OPEN, {**_ENDED, **values})",
+        "(deliveries, Q(), {**_ENDED, **values})",
+    ),
+    "open-deliveries-stop-blocking": Fault(
+        "operator", "(deliveries, _BLOCKING, {", "(deliveries, Q(), {"
+    ),
+    # Outages and reactions.
+    "every-claim-is-a-probe": Fault(
+        "worker", "own[1:] if self._change(topic, self._take_probe) else own", "own[1:]"
+    ),
+    "outages-never-count": Fault("worker", "previous <= outage.cleared and", "False and"),
+    "deliveries-stay-held-back": Fault(
+        "worker", "self._store.end_hold(concerned_by(seen))", "pass"
+    ),
+    "second-death-replaces-a-reaction": Fault(
+        "worker", "[*(earlier.give_ups or ()), *owed]", "owed"
     ),
     # Retries and dead letters.
     "relay-retries-once-too-often": Fault(

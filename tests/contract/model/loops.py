@@ -13,7 +13,7 @@ from types import SimpleNamespace
 
 import django
 
-from django_outbox.consumers.registry import all_consumers
+from django_outbox.consumers.registry import REACTION_SUFFIX, all_consumers, with_reactions
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
@@ -57,10 +57,20 @@ _running = []
 def handle(destination, number):
     loop = _running[-1]
     assert loop.answered is None
-    loop.answered = answer = loop.answer().replace(OUTAGE, FAIL)
+    loop.answered = answer = loop.answer()
     LedgerEntry.objects.create(account=destination, amount=number)
     if answer != SUCCEED:
-        raise RejectMessage("refused") if answer == REJECT else ValueError
+        raise {REJECT: RejectMessage("refused"), OUTAGE: ConnectionError}.get(answer, ValueError)
+
+
+def react(place, number):
+    LedgerEntry.objects.create(account=place + REACTION_SUFFIX, amount=number)
+    if _running[-1].answer() != SUCCEED:
+        raise ValueError
+
+
+def ledger_gave_up(message, cause):
+    react(CONSUMER, message.payload["n"])
 
 
 def ledger(message):
@@ -73,7 +83,11 @@ if django.VERSION >= (6, 0):
     from django_outbox.django_tasks import task_options
 
     @task
-    @task_options(lock=lambda number, lock: lock)
+    @task_options(
+        lock=lambda number, lock: lock,
+        outage_on=ConnectionError,
+        on_give_up=lambda result, cause: react(TASKS, result.args[0]),
+    )
     def work(number, lock):
         handle(TASKS, number)
 
@@ -222,6 +236,28 @@ class WorkerLoop(Loop):
                 yield True
 
 
+class ReactorLoop(Loop):
+    """A worker for the reactions to dead letters. The reference predicts only their effects."""
+
+    def steps(self):
+        reactions = with_reactions(all_consumers())[len(all_consumers()) :]
+        dispatcher = Claimer(store_for(), reactions)
+        source = DatabaseSource(dispatcher)
+        source._start_keeper = lambda: None
+        worker = Worker(source, reactions)
+        while True:
+            dispatcher.pauses.forget()
+            items = source.fetch(3, 0)
+            yield bool(items)
+            for item in items:
+                _running.append(self)
+                try:
+                    worker._handle([worker._handlers.read(item)])
+                finally:
+                    _running.pop()
+                yield True
+
+
 class SenderLoop(Loop):
     """It names no places, because it may be idle while an endpoint that has failed is left alone."""
 
@@ -268,5 +304,6 @@ LOOPS = {
     "relay": RelayLoop,
     "forwarder": ForwarderLoop,
     "worker": WorkerLoop,
+    "reactor": ReactorLoop,
     "sender": SenderLoop,
 }

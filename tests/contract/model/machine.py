@@ -17,8 +17,12 @@ from django.db.models import F
 from django.utils import timezone
 
 from django_outbox import Replace, cancel, enqueue, webhooks
+from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.deliveries.destinations import store_consumers, store_destinations
-from django_outbox.models import Delivery, Destination, OutboxMessage, Status
+from django_outbox.deliveries.replay import deliver_again
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages import Message as Sent
+from django_outbox.models import Delivery, Destination, Outage, OutboxMessage, Status
 from django_outbox.operations.messages import changes
 from django_outbox.operations.messages.deliveries import SelectedDeliveries
 from django_outbox.operations.messages.selection import Selection
@@ -34,6 +38,8 @@ from tests.contract.model.reference import (
     BROKER,
     CONSUMER,
     DEAD,
+    DISCARDED,
+    DONE,
     ENDPOINT,
     OPEN,
     OUTBOX,
@@ -190,6 +196,7 @@ class Outbox:
         if which not in self.processes:
             self.processes[which] = LOOPS[which[0]](self.reference, self.tables.numbers)
         process = self.processes[which]
+        self.reference.has_locks = self.open is not None
         has_worked = process.step(answer)
         self.seen[f"process: {which[0]} {'works' if has_worked else 'is idle'}"] += 1
         self.reference.compare(*self.tables.read(), process)
@@ -212,6 +219,7 @@ class Outbox:
             OutboxMessage: "available_at created_at published_at lease_expires_at",
             Delivery: "available_at created_at started_at finished_at lease_expires_at",
             Destination: "due_at not_before lease_expires_at",
+            Outage: "since probe_at",
         }
         for model, names in columns.items():
             model.objects.update(**{name: F(name) - HOUR for name in names.split()})
@@ -263,6 +271,29 @@ class Outbox:
         selected = SelectedDeliveries(action, selection, Destination.objects.filter(name=place))
         selected.apply("test", lambda changed: None)
 
+    def change(self, name, place, number):
+        """Call a method of ``Lifecycle`` itself. The front ends would filter the deliveries first."""
+        reference = self.reference
+        rule, *arguments = {
+            "retry_now": [reference.retried],
+            "requeue": [lambda entry: reference.reopened(entry, DEAD, DISCARDED)],
+            "reset": [lambda entry: reference.reopened(entry, DEAD, DISCARDED, DONE)],
+            "discard": [reference.discarded, "test"],
+            "mark_dead": [reference.killed, "test"],
+            "stop_blocking": [reference.stopped_blocking],
+            "delete": [reference.deleted],
+        }[name]
+        rows = Delivery.objects.filter(message_id=self.ids[number], destination__name=place)
+        getattr(store_for(), name)(rows, *arguments)
+        rule(reference.entries[place, number])
+
+    def replay_to(self, place, number):
+        row = OutboxMessage.objects.get(message_id=self.ids[number])
+        aggregate = {"aggregate_type": row.aggregate_type, "aggregate_id": row.aggregate_id}
+        message = Sent(id=row.message_id, topic=row.topic, body="{}", **aggregate)
+        deliver_again([message], Destination.objects.get(name=place).pk, "default")
+        self.reference.delivered_again(self.reference.entries[place, number])
+
     def stop(self, place, number):
         outcome = stop(self.ids[number], by="model", consumer=place, timeout=0)
         expected = self.reference.stopped(self.reference.entries[place, number])
@@ -289,15 +320,26 @@ class Outbox:
             entries = [each for each in reference.entries.values() if each.status == OPEN]
             return [str(each) for each in entries if not reference.earlier_than(each)]
 
-        for _ in range(10):
+        for _ in range(15):
             if unfinished():
                 self.pass_time()
                 running = sorted({*self.processes, *((name, 0) for name in LOOPS)})
                 for which in sorted(running, key=lambda which: which[0] != "relay"):
                     self.run(which)
         assert not unfinished(), f"{unfinished()} never ended"
+        owed = Delivery.objects.filter(destination__name__endswith=REACTION_SUFFIX)
+        for _ in range(3):
+            if owed.exclude(status=DONE).exists():
+                store_for().requeue(owed.dead())
+                self.pass_time()
+                self.run(("reactor", 0))
+        reactions = self.tables.read()[-1]
+        assert reactions == +reference.deaths, (
+            f"{reactions} are the reactions to {reference.deaths}"
+        )
         stats = collect_status(with_brokers=False)
         rows = [row for row in stats.flow if row.transport == "database"]
+        rows = [row for row in rows if not row.name.endswith(REACTION_SUFFIX)]
         rows.append(flow_row(ENDPOINT, "default", timedelta(0)))
         assert {row.name for row in rows} == {CONSUMER, BROKER, ENDPOINT, *[TASKS] * HAS_TASKS}
         for row in rows:

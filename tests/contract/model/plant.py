@@ -1,4 +1,4 @@
-"""Plant each fault of ``faults.py``, and show that the random sequences catch it at CI's size.
+"""Plant each fault of ``faults.py``, and show that the sequences catch it at CI's size.
 
     python -m tests.contract.model.plant [FAULT ...]
 
@@ -40,14 +40,18 @@ def run_sequences(name, database):
     connections["default"].settings_dict["NAME"] = database
     from tests.contract.model.project import project
     from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
+    from tests.contract.model.test_operators import STATES, apply_actions
 
     first = name in FAULTS and FAULTS[name].process
+    numbers = sorted(range(SEQUENCES), key=lambda n: THEMES[n % len(THEMES)][1] != first)
+    random = [(run_sequence, SEED, number) for number in numbers]
+    fixed = [(apply_actions, place, state) for place in STATES for state in STATES[place]]
     with project(pytest.MonkeyPatch()):
-        for number in sorted(range(SEQUENCES), key=lambda n: THEMES[n % len(THEMES)][1] != first):
+        for run, *which in fixed + random if first == "operator" else random + fixed:
             try:
-                run_sequence(SEED, number, Counter())
+                run(*which, Counter())
             except (AssertionError, IntegrityError) as error:
-                sys.stdout.write(f"in sequence {number}: {' '.join(str(error).split())[:100]}")
+                sys.stdout.write(f"in sequence {which}: {' '.join(str(error).split())[:100]}")
                 return CAUGHT
     return 0
 

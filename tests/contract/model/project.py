@@ -9,9 +9,9 @@ from django.conf import settings
 from django.db import connection
 from django.test import override_settings
 
-from django_outbox.consumers import consumer
+from django_outbox.consumers import consumer, outages
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.deliveries import gate, source
+from django_outbox.deliveries import gate, lifecycle, source
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.webhooks.outgoing import sender
@@ -69,6 +69,9 @@ def project(monkeypatch):
     monkeypatch.setattr(Pace, "record", lambda *arguments: None)
     monkeypatch.setattr(source, "LONGEST_HOLD", inf)
     monkeypatch.setattr(gate, "_SEARCH_INTERVAL", inf)
+    monkeypatch.setattr(outages, "SHORTEST_PAUSE", HOUR / 6)
+    monkeypatch.setattr(outages, "LONGEST_PAUSE", HOUR / 6)
+    monkeypatch.setattr(lifecycle, "HOLD", HOUR * 5 / 6)
     monkeypatch.setattr(sender, "_SWEEP", inf)
     # A loop that waits for the second connection fails instead of hanging.
     with connection.cursor() as cursor:
@@ -79,9 +82,14 @@ def project(monkeypatch):
     logging.disable(logging.CRITICAL)
     with _settings(), event_types(), isolated_registry():
         topics = [f"{family}.#" for family, places in DESTINATIONS.items() if CONSUMER in places]
-        consumer(*topics, name=CONSUMER, retry=[loops.RETRY_DELAY], max_attempts=MAX_ATTEMPTS)(
-            loops.ledger
-        )
+        consumer(
+            *topics,
+            name=CONSUMER,
+            retry=[loops.RETRY_DELAY],
+            max_attempts=MAX_ATTEMPTS,
+            outage_on=ConnectionError,
+            on_give_up=loops.ledger_gave_up,
+        )(loops.ledger)
         if HAS_TASKS:
             from django_outbox.django_tasks.running import register_consumer
 

@@ -21,6 +21,8 @@ SUCCEED, FAIL, REJECT, OUTAGE = "succeed", "fail", "reject", "outage"
 #: What a worker does instead with a task that has missed its deadline.
 EXPIRE = "expire"
 MAX_ATTEMPTS = 2
+#: A service is down once this many messages have failed in a row, each for the first time.
+IN_A_ROW = 3
 
 
 @dataclass
@@ -37,6 +39,22 @@ class Message:
     """Whether an attempt has had a result, after which the task must not expire."""
     may_have_run: bool = False
     """Whether an attempt may have been recorded, for example by a worker that had lost its lease."""
+
+
+@dataclass
+class Service:
+    """What a consumer or task with ``outage_on`` calls. Its failures are numbered."""
+
+    failures: int = 0
+    cleared: int = 0
+    """The number of failures before the latest attempt that has succeeded."""
+    in_a_row: int = 0
+    is_failing: bool = False
+    may_probe: bool = False
+
+    @property
+    def is_down(self):
+        return self.in_a_row >= IN_A_ROW
 
 
 @dataclass(eq=False)
@@ -67,6 +85,10 @@ class Entry:
     counted_at_start: int = 0
     must_stop: bool = False
     was_stopped: bool = False
+    last_outage: int = 0
+    """The number of the service's failure that this entry has had last."""
+    waits_for_service: bool = False
+    has_stopped_blocking: bool = False
     lets_pass: set = field(default_factory=set)
     """The later deliveries that already had their turn when this one was requeued."""
 
@@ -76,7 +98,7 @@ class Entry:
     def let_go(self, status=OPEN):
         self.status, self.token, self.holder = status, None, None
         self.is_leased = self.is_running = self.is_old = False
-        self.counted_at_start = 0
+        self.counted_at_start, self.waits_for_service = 0, False
 
     def take_away(self, status=OPEN):
         """End the claim against the will of its holder. An attempt counted at its start remains."""
@@ -95,6 +117,12 @@ class Reference:
         """The (place, number) pairs whose handler has committed."""
         self.answers = {}
         """The answers that the holder of a token has received, by (token, number)."""
+        self.services = {place: Service() for place in EXACTLY_ONCE}
+        self.known = {}
+        """What the holder of a token last saw of its service."""
+        self.deaths = Counter()
+        """How often a worker has made each (place, number) a dead letter."""
+        self.has_locks = False
         self.positions = count()
         self.seen: Counter[str] = seen
         """How often each situation has occurred."""
@@ -121,6 +149,7 @@ class Reference:
             if aggregate and each is not entry
             if (message := self.messages[each.number]).aggregate == aggregate
             if each.status in (blockers if message.blocks_when_dead else (OPEN,))
+            if each.status == OPEN or not each.has_stopped_blocking
         ]
 
     def ahead_of(self, entry):
@@ -135,6 +164,25 @@ class Reference:
             return (0, each.number) if each.place == OUTBOX and is_tried else (1, each.position)
 
         return [each for each in self._aggregate_of(entry) if rank(each) < rank(entry)]
+
+    def state_of(self, entry):
+        """Return what distinguishes the entry for an operator's action."""
+        is_open, is_outbox = entry.status == OPEN, entry.place == OUTBOX
+        states = {
+            "cancelled": self.messages[entry.number].is_cancelled,
+            "stopped": entry.status == DISCARDED and entry.was_stopped,
+            entry.status: not is_open,
+            "stopping": entry.must_stop,
+            "started": entry.is_leased and entry.is_running,
+            "claimed": entry.is_leased,
+            "abandoned": entry.token is not None,
+            "blocked": self.earlier_than(entry) if is_outbox else entry.is_blocked,
+            "paused": self.is_paused(entry),
+            "held back": entry.is_delayed and entry.waits_for_service and not entry.has_started,
+            "retrying": entry.is_delayed and entry.attempts,
+            "postponed": entry.is_delayed,
+        }
+        return next((name for name, applies in states.items() if applies), "due")
 
     def is_paused(self, entry):
         topic = self.messages[entry.number].topic
@@ -227,7 +275,9 @@ class Reference:
         """A worker has dealt with a delivery. ``answer`` is None if it has called no handler."""
         entry, is_duplicate = self.entries.get((place, number)), (place, number) in self.effects
         is_held = entry is not None and entry.token == token
-        message = self.messages[number]
+        message, service = self.messages[number], self.services[place]
+        if answer in (None, EXPIRE):  # The next probe need not wait.
+            service.may_probe = True
         if answer == EXPIRE:
             if is_held:
                 self._expired(entry)
@@ -246,7 +296,39 @@ class Reference:
             assert is_duplicate, f"{entry} was skipped"
             self.seen[f"{place}: duplicate"] += 1
             self.answers[token, number] = SUCCEED
+        known = self.known[token]
+        is_news = known.is_failing or known.failures > known.cleared
+        if is_held and answer == SUCCEED and is_news:
+            self._service_worked(place, known)
+        elif is_held and answer == OUTAGE and self._service_failed(entry):
+            self.answers[token, number] = FAIL
         self.settled(place, number, token)
+        if is_held and entry.status == DEAD:
+            self.deaths[place, number] += 1
+        if is_held and answer == OUTAGE and entry.status == OPEN and not entry.is_delayed:
+            entry.is_delayed = entry.waits_for_service = True
+        if answer == OUTAGE or known.is_down or (is_held and answer == SUCCEED and is_news):
+            self.known[token] = replace(service)
+
+    def _service_failed(self, entry):
+        """Return whether the attempt counts, because another one has succeeded since its last failure."""
+        service, previous = self.services[entry.place], entry.last_outage
+        entry.last_outage = service.failures = service.failures + 1
+        if previous and previous <= service.cleared and not service.is_down:
+            self.seen[f"{entry.place}: an outage counts"] += 1
+            return True
+        service.in_a_row += not previous
+        service.is_failing, service.may_probe = True, False
+        return False
+
+    def _service_worked(self, place, known):
+        service = self.services[place]
+        for each in self.at(place) if service.is_down else ():
+            if each.waits_for_service and each.is_delayed:
+                self.seen[f"{place}: due after an outage"] += 1
+                each.is_delayed = None if self.has_locks or each.is_blocked else False
+        service.cleared = max(service.cleared, known.failures)
+        service.in_a_row, service.is_failing = 0, False
 
     def _expired(self, entry):
         is_late = entry.started_late and not self.messages[entry.number].has_run
@@ -281,20 +363,59 @@ class Reference:
             message.is_overdue = message.has_deadline
         for entry in self.entries.values():
             entry.is_leased, entry.is_delayed, entry.is_old = False, False, True
+        for service in self.services.values():
+            service.may_probe = True
 
     # Operators.
 
     def requeued(self, entry):
         """A dead entry gets new attempts. One that waits for a retry is due now."""
         if entry.status == DEAD:
-            self.seen[f"{entry.place}: requeued"] += 1
-            entry.let_go()
-            entry.attempts, entry.must_stop, entry.was_interrupted = 0, False, False
-            if entry.place != OUTBOX:
-                others = self._aggregate_of(entry)
-                entry.lets_pass = {each for each in others if each.token or not each.is_blocked}
-        if entry.attempts or entry.place != OUTBOX:
+            self._reopen(entry)
+        if entry.place != OUTBOX:
+            self.retried(entry)
+        elif entry.attempts:
             entry.is_delayed = False
+
+    def _reopen(self, entry):
+        self.seen[f"{entry.place}: requeued"] += 1
+        entry.let_go()
+        entry.attempts, entry.must_stop, entry.was_interrupted = 0, False, False
+        entry.last_outage = 0
+        if entry.place != OUTBOX:
+            others = self._aggregate_of(entry)
+            entry.lets_pass = {each for each in others if each.token or not each.is_blocked}
+            entry.is_delayed = False
+
+    def retried(self, entry):
+        """A delivery that waits for its due time is due now, and may be tried during an outage."""
+        if entry.status == OPEN and entry.is_delayed and not (entry.is_blocked or entry.is_leased):
+            entry.take_away()
+            entry.is_delayed = False
+            self.services.get(entry.place, Service()).may_probe = True
+
+    def reopened(self, entry, *statuses):
+        if entry.status in statuses and not self.messages[entry.number].is_cancelled:
+            self._reopen(entry)
+
+    def killed(self, entry):
+        if entry.status == OPEN:
+            entry.take_away(DEAD)
+
+    def stopped_blocking(self, entry):
+        entry.has_stopped_blocking |= entry.status == DEAD
+
+    def deleted(self, entry):
+        if entry.status != OPEN:
+            del self.entries[entry.place, entry.number]
+
+    def delivered_again(self, entry):
+        """A replay to one consumer keeps the place of a dead delivery, and creates others again."""
+        if entry.status == DEAD:
+            self._reopen(entry)
+        elif entry.status != OPEN and not self.messages[entry.number].is_cancelled:
+            self.deleted(entry)
+            self._add(entry.place, entry.number)
 
     def discarded(self, entry):
         is_busy = entry.is_leased and (entry.place == OUTBOX or entry.is_running)
@@ -346,10 +467,17 @@ class Reference:
                 is_needed = any(each.status == OPEN and not each.has_started for each in others)
                 is_needed |= source in self.entries and self.entries[source].status in (OPEN, DEAD)
             assert not is_needed, f"{entry} was pruned, but is still needed"
+        for entry in self.entries.values():
+            # A reaction's delivery, which has no entry, may still need the others.
+            others = [self.entries.get((OUTBOX, entry.number)), *self.deliveries_of(entry.number)]
+            has_reaction = any(self.deaths[place, entry.number] for place in EXACTLY_ONCE)
+            if entry.place != OUTBOX and not has_reaction:
+                is_over = all(it.is_old and it.status in (DONE, DISCARDED) for it in others if it)
+                assert not is_over, f"{entry} was not pruned"
 
     # What holds after each step.
 
-    def compare(self, rows, effects, inbox, process=None):
+    def compare(self, rows, effects, inbox, reactions, process=None):
         """Compare the tables with the entries. ``process`` is the one that has made the step."""
         assert rows.keys() == self.entries.keys(), (
             f"lost or unexpected: {rows.keys() ^ self.entries.keys()}"
@@ -357,6 +485,8 @@ class Reference:
         pairs = [(self.entries[key], row) for key, row in rows.items()]
         if process is not None:
             self._learn_choices(pairs, process)
+            self._learn_holds(pairs)
+        assert not reactions - self.deaths, f"{reactions} has more than {self.deaths}"
         for entry, row in pairs:
             expected = replace(
                 row,
@@ -385,6 +515,18 @@ class Reference:
         assert effects == self.effects, f"the effects are {effects}, and not {self.effects}"
         assert sorted(inbox) == sorted(effects), f"the inbox has {inbox} for the effects {effects}"
 
+    def _learn_holds(self, pairs):
+        """While a service is down, the workers choose which due deliveries to hold back, and until when."""
+        for entry, row in pairs:
+            is_down = entry.place in self.services and self.services[entry.place].is_down
+            is_movable = entry.status == OPEN and not (entry.is_leased or row.is_blocked)
+            if entry.is_delayed is None:  # It may have been locked when the outage ended.
+                entry.is_delayed = row.is_delayed
+            elif is_down and is_movable and (entry.waits_for_service or not entry.is_delayed):
+                self.seen[f"{entry.place}: held back"] += row.is_delayed > entry.is_delayed
+                entry.is_delayed = row.is_delayed
+                entry.waits_for_service |= row.is_delayed
+
     def _learn_choices(self, pairs, process):
         changed = [(entry, row) for entry, row in pairs if row.token != entry.token]
         for entry, _ in changed:
@@ -395,9 +537,15 @@ class Reference:
             if entry.must_stop and (entry.status, row.status) == (OPEN, DISCARDED):
                 self.seen[f"{entry.place}: ended after a stop"] += 1
                 entry.take_away(DISCARDED)
-                entry.was_stopped = True
+                entry.was_stopped = self.services[entry.place].may_probe = True
         claimed = {entry: row.token for entry, row in changed if row.token}
         for entry, token in claimed.items():
+            if service := self.services.get(entry.place):
+                if service.is_down:
+                    assert service.may_probe, f"{entry} was claimed although its service is down"
+                    self.seen[f"{entry.place}: probed"] += 1
+                    service.may_probe = False
+                self.known[token] = replace(service)
             assert not (why := self._obstacle(entry)), f"{entry} was claimed although it is {why}"
             for each in self.ahead_of(entry):
                 assert token in (claimed.get(each), each.token), (

@@ -65,7 +65,7 @@ class Chooser:
         self.outbox, self.reference, self.do = outbox, outbox.reference, outbox.do
         self.random, self.pick = random, random.choice
         self.place, self.process, self.topics = place, process, topics
-        self.is_idle = False
+        self.is_idle = self.is_down = False
 
     def choose(self):
         entries = self.reference.at(self.place)
@@ -74,6 +74,8 @@ class Chooser:
         moves = {
             self.step: 10 if self.is_idle else 40,
             self.step_elsewhere: 3,
+            self.react: 3 * any(self.reference.deaths.values()),
+            self.change_weather: (self.place in EXACTLY_ONCE) * (1.5 if self.is_down else 1),
             self.crash: 2 * is_held,
             self.pause: 1.5,
             self.resume: 4 * len(self.outbox.pauses()),
@@ -92,11 +94,14 @@ class Chooser:
                 self.replay: 2,
                 self.stop: 3 * (self.place in EXACTLY_ONCE),
                 self.prune: 0.7,
+                self.single_out: self.place in EXACTLY_ONCE and not self.is_down,
             }
         self.random.choices(list(moves), list(moves.values()))[0]()
 
     def answer(self):
-        return self.random.choices([SUCCEED, FAIL, REJECT, OUTAGE], [8, 8, 2, 2])[0]
+        return self.random.choices(
+            [SUCCEED, FAIL, REJECT, OUTAGE], [1, 1, 0, 18] if self.is_down else [8, 8, 2, 2]
+        )[0]
 
     def _entry(self, places, *preferences):
         """Return the place and number of an entry, which often meets one of the preferences."""
@@ -122,6 +127,32 @@ class Chooser:
         others = ["forwarder", "sender"] if self.topics is ORDERS else []
         name = self.pick(["relay", "worker", *others])
         self.do(self.pick(["step", "run"]), (name, self.pick([0, 1])), self.answer)
+
+    def react(self):
+        which = "reactor", self.pick([0, 1])
+        for _ in range(self.pick([1, 2])):
+            self.do("step", which, self.answer)
+        if self.random.random() < 0.2:
+            self.do("crash", which)
+
+    def change_weather(self):
+        """Let the service of the consumer or task go down while several messages arrive, or come back."""
+        self.is_down = not self.is_down
+        if self.is_down and self.outbox.open is None:
+            for aggregate in (None, None, "b", None):
+                self.do("commit", "enqueue", self.pick(self.topics), aggregate)
+            self.do("run", ("relay", 0))
+            self.do("run", (self.process, 0), self.answer)
+
+    def single_out(self):
+        """Let a message raise the error of an outage before and after another one succeeds."""
+        which = self.process, self.pick([0, 1])
+        for answer in (OUTAGE, SUCCEED):
+            self.do("commit", "enqueue", self.pick(self.topics))
+            self.do("run", ("relay", 0))
+            self.do("run", which, lambda answer=answer: answer)
+        self.do("pass_time")
+        self.do("run", which, lambda: OUTAGE)
 
     def crash(self):
         self.do("crash", (self.process, self.pick([0, 1])))

@@ -1,11 +1,13 @@
 """Read the state that the reference predicts. It is read after every step, so this must be fast."""
 
+from collections import Counter
 from dataclasses import dataclass
 from uuid import UUID
 
 from django.db import connection
 from django.db.models import Case, Q, When
 
+from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import is_parked
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage
@@ -27,6 +29,10 @@ class Row:
     is_delayed: bool
     is_running: bool = False
     has_started: bool = False
+
+
+def _is_reaction(name):
+    return name.endswith(REACTION_SUFFIX)
 
 
 def _flag(*conditions, **lookups):
@@ -60,7 +66,7 @@ class Tables:
         ]
 
     def read(self):
-        """Return the rows by (place, number), and those pairs for the effects and for the inbox."""
+        """Return the rows by (place, number), and those pairs for the effects, the inbox and reactions."""
         with connection.cursor() as cursor:
             messages, deliveries, effects, inbox = (
                 (cursor.execute(*query), cursor.fetchall())[1] for query in self._queries
@@ -68,8 +74,14 @@ class Tables:
         rows = {(OUTBOX, self._number(id_)): _row(*rest) for id_, *rest in messages}
         for kind, name, id_, *rest in deliveries:
             place = name if kind in ("consumer", "publisher") else ENDPOINT
-            rows[place, self._number(id_)] = _row(*rest)
-        return rows, list(effects), [(name, self._number(id_)) for name, id_ in inbox]
+            if not _is_reaction(place):
+                rows[place, self._number(id_)] = _row(*rest)
+        return (
+            rows,
+            [each for each in effects if not _is_reaction(each[0])],
+            [(name, self._number(id_)) for name, id_ in inbox if not _is_reaction(name)],
+            Counter((it.removesuffix(REACTION_SUFFIX), n) for it, n in effects if _is_reaction(it)),
+        )
 
     def _number(self, message_id):
         return self.numbers[UUID(str(message_id))]

@@ -22,10 +22,11 @@ from tests.contract.model.machine import HAS_TASKS, HOUR, TASK, Outbox
 from tests.contract.model.project import project
 from tests.contract.model.reference import (
     CONSUMER,
+    EXACTLY_ONCE,
     FAIL,
     OUTBOX,
 )
-from tests.contract.model.sequences import SEED, SEQUENCES, run_sequence
+from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
 
 
 @pytest.fixture(autouse=True)
@@ -45,6 +46,9 @@ def test_the_features_keep_their_promises_together():
     for number in [int(only)] if only else range(SEQUENCES):
         run_sequence(SEED, number, seen)
     print(*(f"{times:6} {what}" for what, times in sorted(seen.items())), sep="\n")
+    if not only and len(THEMES) <= SEQUENCES:
+        situations = ("held back", "probed", "due after an outage", "an outage counts")
+        assert all(any(seen[f"{at}: {it}"] for at in EXACTLY_ONCE) for it in situations)
 
 
 def test_a_crash_counts_no_attempt_after_the_replay_of_a_message_that_was_published_alone():
