@@ -162,6 +162,14 @@ def test_a_process_that_only_enqueues_loads_no_broker() -> None:
 
 
 @pytest.mark.slow
+def test_a_projects_celery_py_can_import_the_integration_before_django_is_set_up() -> None:
+    script = (
+        "import django_outbox.consumers.celery, django_outbox.contrib.celery, django_outbox.tasks"
+    )
+    subprocess.run([sys.executable, "-c", script], check=True, cwd=ROOT)
+
+
+@pytest.mark.slow
 def test_every_import_contract_holds() -> None:
     pytest.importorskip("importlinter", reason="import-linter is in the dependency group 'lint'")
     ran = subprocess.run(

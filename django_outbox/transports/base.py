@@ -12,14 +12,16 @@ from collections.abc import Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from types import MappingProxyType
-from typing import Any, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Any, Protocol, runtime_checkable
 
-from django_outbox.consumers.attempt import Lease
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.wire import decode
+
+if TYPE_CHECKING:  # It needs the models, and a project's celery.py imports this module before them.
+    from django_outbox.consumers.attempt import Lease
 
 
 class SourceUnavailable(OutboxError):
