@@ -17,7 +17,10 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, PostponeMessage, RetryMessage
 from django_outbox.models import OutboxMessage
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.testing import Outbox
+from django_outbox.transports import Worker
+from django_outbox.transports.memory import InMemorySource
 from tests.support.deliveries import send
 from tests.support.messages import received
 
@@ -86,6 +89,15 @@ def test_on_a_broker_the_delays_grow_and_a_failure_counts_after_another_message_
     assert (type(old), old.cause) == (Postpone, Cause.SERVICE_DOWN)
     assert isinstance(deliver(ledger, received(topic="fine")), Ack)
     assert [type(deliver(ledger, message)) for _ in range(2)] == [RetryLater, Postpone]
+
+
+def test_the_status_shows_the_outage_that_a_brokers_worker_reports(database):
+    source = InMemorySource("orders")
+    source.send(received(created_at=datetime(2001, 1, 1, tzinfo=UTC)))
+    ledger = raising(ConnectionError(), patterns=("#",), outage_on=ConnectionError)
+    Worker(source, [ledger]).run(max_messages=1)
+    [outage] = collect_status(with_brokers=False).outages
+    assert (outage.name, outage.error, outage.holds_back) == ("ledger", "ConnectionError", False)
 
 
 def test_the_local_publisher_counts_no_attempt(database):
