@@ -509,7 +509,8 @@ class DatabaseSource(Source):
     def _start_keeper(self) -> None:
         # Another thread could not see the rows of an open transaction, such as that of a test.
         if not self._database.is_in_transaction:
-            self._keeper.start(start_thread)
+            # Many runs end sooner, and then need not activate the tenant in another thread.
+            self._keeper.start(partial(start_thread, after=min(0.05, self._lease / 20)))
 
     def _tend(self) -> None:
         try:

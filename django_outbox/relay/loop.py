@@ -186,6 +186,7 @@ class Relay:
         :returns: The number of messages for each outcome.
         """
         before = replace(self.totals)
+        self._forget_pauses()
         with self._batches_in_flight(None):
             self._breakers.probe(wait=True)
             # Asked first, so that an outage that begins during the batch is reported in the totals.
@@ -208,10 +209,14 @@ class Relay:
         :returns: The number of messages for each outcome.
         :raises DatabaseError: If a database query fails.
         """
+        self._forget_pauses()
         return self.publish_due(max_seconds, stop)
 
     def publish_due(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
-        """Do what ``drain()`` does, in a process that already summarises repeated log records."""
+        """Do what ``drain()`` does, for a process that calls this often.
+
+        It must summarise repeated log records itself. As in ``run()``, the pauses are cached.
+        """
         before = replace(self.totals)
         if self._scheduler is not None:
             self._scheduler.run_due(stop)
@@ -242,6 +247,7 @@ class Relay:
                 extra={"event": "relay_started", "relay": self._name},
             )
             self._breakers.probe_first(self._limits.topics)
+            self._forget_pauses()
             self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop, is_daemon=True)
         self._log_progress()
 
@@ -497,6 +503,10 @@ class Relay:
             unroutable_apart=self._unroutable.are_expected,
         )
 
+    def _forget_pauses(self) -> None:
+        self._gate.look_again()
+        self._forwarder.pauses.forget()
+
     @contextmanager
     def _batches_in_flight(self, stop: Stop | None) -> Iterator[None]:
         """Track batches in flight during the ``with`` block, and settle them when it ends.
@@ -506,10 +516,8 @@ class Relay:
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
         self._may_find_more = True
-        self._gate.look_again()
         self._forwarder.look_again()
         self._forwarder.is_exact = True
-        self._forwarder.pauses.forget()
         self._in_flight: InFlightBatches = InFlightBatches(
             self.settings,
             self._publishers,

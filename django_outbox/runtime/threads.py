@@ -66,7 +66,11 @@ def _join(threads: Sequence[threading.Thread], seconds: float) -> None:
 
 
 def start_thread(
-    work: Callable[[], object], name: str, wait: Callable[[float], bool] | None = None
+    work: Callable[[], object],
+    name: str,
+    wait: Callable[[float], bool] | None = None,
+    *,
+    after: float = 0.0,
 ) -> threading.Thread:
     """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
 
@@ -75,6 +79,7 @@ def start_thread(
 
     Activating a tenant may need the database. While that is down, the thread calls ``wait(seconds)``
     and tries again, until ``wait`` returns True. Without ``wait``, the error ends the thread.
+    With ``after``, it first waits for that many seconds, and does nothing if ``wait`` returns True.
     """
     hook = configured()
     tenant = None if hook is None else hook.current()
@@ -95,6 +100,8 @@ def start_thread(
         return True
 
     def run() -> None:
+        if after and wait and wait(after):
+            return
         try:
             with without_pools(), ExitStack() as stack:
                 if activate(stack):

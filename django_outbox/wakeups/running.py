@@ -21,8 +21,9 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections, router
 
-from django_outbox.brokers.celery.jobs import Job, Work, task_of
+from django_outbox.brokers.celery.jobs import Job, Work, task_of, travels_like_relay
 from django_outbox.brokers.celery.presence import report_attempts
+from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.sender import flush_wake_ups
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat, until_shutdown
 from django_outbox.brokers.celery.task import is_delivery, is_from_pool
@@ -60,6 +61,8 @@ SLICE: Final = 0.5
 #: The slice of a call that has long waited in its queue, and of the webhook sender, which keeps
 #: connections open.
 _LONG_SLICE: Final = 5.0
+#: The slice of a consumer that runs in the relay's call. Its handler must take less on average.
+_QUICK: Final = 0.05
 #: The seconds between two writes of the history, which happen only if there is a new minute to add.
 _HISTORY_INTERVAL: Final = 10.0
 
@@ -264,12 +267,23 @@ class _Outbox:
         with self._borrowed((self._relay, is_tick), create) as relay:
             totals: Totals = relay.publish_due(seconds)
         is_cut_short = monotonic() > began + seconds
+        quick = None
         if totals.published and not is_tick:
-            self.waker.wake_consumers()
+            due = [job for job, wait in self.waker.waits().items() if wait <= 0]
+            quick = None if is_cut_short else next(filter(self._is_quick, due), None)
+            for job in due:
+                if job != quick:
+                    self.waker.wake(job)
             self.waker.wake_runners()
         if totals.claimed and is_cut_short:
             self.waker.wake(self._relay)
+        if quick:
+            self.run(quick, _QUICK)
         return totals
+
+    def _is_quick(self, job: Job) -> bool:
+        """Return whether the relay's call may run this consumer itself, which saves a wake-up."""
+        return any(loop.is_quick for loop in self._idle.get(job, [])[-1:])
 
     def _send_mail(self, job: Job, seconds: float) -> None:
         create = partial(mail_relays, self._database, self.settings, is_task=True)
@@ -324,6 +338,14 @@ class _ConsumerLoop:
         [self._reported] = self._worker.activity.reports()
         # Celery's rate limit counts calls.
         self._most = 1 if getattr(task_of(job), "rate_limit", None) else None
+        self._pace = claimer.paces[job.name]
+        # One handler runs all Django tasks, so its pace says nothing about the next one.
+        self._suits_relay = not job.queue and travels_like_relay(project_app(), job)
+
+    @property
+    def is_quick(self) -> bool:
+        """Return whether the handler has been fast, and may run wherever the relay does."""
+        return self._suits_relay and self._pace.timed > 0 and self._pace.seconds < _QUICK
 
     def run(self, seconds: float) -> None:
         worker = self._worker

@@ -108,6 +108,16 @@ def queue_of(app: Any, job: Job) -> str:
     return str(getattr(routed.get("queue"), "name", ""))
 
 
+def travels_like_relay(app: Any, job: Job) -> bool:
+    """Return whether the job's wake-ups have the relay's queue, priority and limits."""
+    route, task, options = _routing(job)
+    if getattr(task, "rate_limit", None) or (task is None and _time_limits(app, job)):
+        return False
+    own = app.amqp.router.route(options, route, (), {}, task)
+    relay = app.amqp.router.route({}, RELAY_TASK, (), {}, None)
+    return bool(own == relay)
+
+
 def queue_names(consumer: str = "") -> list[str]:
     """Return the Celery queues that get the wake-ups of a consumer, or of the relay, if they are known."""
     try:

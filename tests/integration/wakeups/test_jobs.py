@@ -20,7 +20,7 @@ from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Delivery, Destination, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.tenants import current_tenant
 from django_outbox.testing import Outbox
-from django_outbox.wakeups import counting
+from django_outbox.wakeups import counting, running
 from django_outbox.wakeups.running import SLICE, slice_for
 from tests.support import tenants
 from tests.support.celery_apps import no_app_stays
@@ -275,3 +275,29 @@ def test_a_late_wake_up_still_does_its_work(shop):
 )
 def test_a_slice_grows_with_the_wait_and_leaves_most_of_the_time_limit(waited, limit, seconds):
     assert slice_for(waited, limit) == seconds
+
+
+@pytest.mark.parametrize(
+    ("options", "is_in_relay"),
+    [({}, True), ({"time_limit": 60}, False), ({"rate_limit": 9}, False)],
+)
+def test_the_relay_runs_a_quick_consumer_that_travels_like_itself(
+    shop, monkeypatch, options, is_in_relay
+):
+    monkeypatch.setattr(running, "_QUICK", 30)
+    shop.task(**options)(lambda message: None)
+    for has_been_timed in (False, True):
+        send(1)
+        assert ("ledger" not in shop.work()) is (has_been_timed and is_in_relay)
+    assert Delivery.objects.done().count() == 2
+
+
+def test_the_relay_leaves_a_quick_consumer_to_the_workers_of_its_own_queue(shop, monkeypatch):
+    monkeypatch.setattr(running, "_QUICK", 30)
+    shop.app.conf.task_routes = {"ledger": {"queue": (own := f"{shop.queue}-ledger")}}
+    shop.task()(book)
+    for number in (1, 2):
+        send(number)
+        shop.work()
+        assert number not in booked()
+        assert shop.work(own) and number in booked()
