@@ -166,7 +166,7 @@ def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
 
 
 @pytest.mark.parametrize("project", ["rabbitmq", "redis"], indirect=True)
-def test_events_take_effect_once_and_other_tasks_run_as_before(project, request):
+def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.start("worker", WORKER)
     project.start("mail", MAIL_WORKER)
     project.python(call_tasks("without"))
@@ -176,8 +176,7 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project, request)
 
     rest = follow_the_page(project)
     checked = project.run("python manage.py check --deploy --tag django_outbox")
-    is_on_redis = request.node.callspec.params["project"] == "redis"
-    assert re.findall(r"django_outbox\.(\w+)", checked) == ["W197"] * is_on_redis
+    assert "django_outbox" not in checked
     project.append("reports/tasks.py", HOLDS)
     project.start("worker", f"{WORKER} -l info")
     project.start("mail", MAIL_WORKER)

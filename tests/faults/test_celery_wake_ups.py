@@ -64,7 +64,7 @@ def test_the_workers_send_webhooks_beside_the_consumers(woken, pool, settings, o
     settings.OUTBOX_WEBHOOKS = LOOPBACK
     with closing(Receiver()) as receiver, event_types():
         receiver.answers["/"] = receiver.hang
-        create_endpoint(receiver.url(host="localhost"), owner="7", topics=["order.placed"])
+        create_endpoint(url=receiver.url(host="localhost"), owner="7", topics=["order.placed"])
         loopback = {**LOOPBACK, "ALLOWED_NETWORKS": ["127.0.0.1/32", "::1/128"]}
         more = {"CHILD_WEBHOOKS": "1", "CHILD_SETTINGS": json.dumps({"OUTBOX_WEBHOOKS": loopback})}
         woken.worker("--pool", pool, **more)

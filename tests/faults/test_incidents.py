@@ -44,6 +44,8 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
+from django_outbox.runtime.stop import Stop
+from django_outbox.wakeups.waking import consumer_wakers
 from tests.support.history import recorded
 from tests.support.plants import Plant, plant
 from tests.support.registries import forget_event_type
@@ -96,6 +98,8 @@ class Stage:
         with transaction.atomic():
             sent = [enqueue(topic, payload, **more) for payload in payloads]
         Relay().drain()
+        for waker in consumer_wakers("default"):  # As a relay command does.
+            waker.run_due(Stop())
         return sent[0].message_id
 
     def running(self, *arguments: str) -> Process:

@@ -19,7 +19,7 @@ from django_outbox.brokers.celery.redis_dead_letters import (
 )
 from django_outbox.brokers.celery.task import ConsumerMixin, DeadLettered, rejection_of
 from django_outbox.causes import Cause
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.transports.headers import POISON
@@ -220,7 +220,7 @@ def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
 
     The values come from the current Celery app's configuration, so the actual queue on the broker
     may differ. If a publisher sends events to the task, its ``QUEUE`` takes the place of the task's
-    route. A task whose queue is unknown is skipped.
+    route. A task is skipped if its queue is unknown, or carries only wake-ups for it.
     """
     app: Any = current_app
     published = {
@@ -231,6 +231,8 @@ def queues_of_tasks() -> Iterator[tuple[str, str, Mapping[str, Any]]]:
     }
     for name, task in sorted(app.tasks.items()):
         if not isinstance(task, ConsumerMixin):
+            continue
+        if task.topics and celery_app_path() and name not in published:
             continue
         given = {each: getattr(task, each, None) for each in _OF_A_TASK}
         options = {each: value for each, value in given.items() if value}

@@ -300,4 +300,5 @@ def test_the_relay_leaves_a_quick_consumer_to_the_workers_of_its_own_queue(shop,
         send(number)
         shop.work()
         assert number not in booked()
-        assert shop.work(own) and number in booked()
+        shop.work(own)
+        assert number in booked()
