@@ -11,6 +11,7 @@ from django.core.management import call_command
 from django.db import transaction
 from django.db.models import F
 
+from django_outbox import Event
 from django_outbox.brokers.celery import sender
 from django_outbox.brokers.celery.jobs import Job, Work
 from django_outbox.consumers import consumer
@@ -18,6 +19,9 @@ from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Delivery, Destination, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.relay.loop import Relay
+from django_outbox.schedules import registry, schedule
 from django_outbox.tenants import current_tenant
 from django_outbox.testing import Outbox
 from django_outbox.wakeups import counting, running
@@ -140,6 +144,27 @@ def test_a_tick_wakes_only_consumers_that_can_work(shop):
     assert (shop.work(), shop.tick(), states()) == ([RELAY], [], [("pending", 0)])
     call_command("outbox_resume", "--consumer", "ledger", stdout=StringIO())
     wait_until(lambda: shop.tick() is not None and booked() == [1], "the consumer has resumed")
+
+
+def test_the_ticks_run_the_schedules(shop, monkeypatch):
+    monkeypatch.setattr(registry, "_declared", {})
+    shop.task()(book)
+    schedule("closing", event=Event("order.closed", {"n": 7}), every=1)
+    wait_until(
+        lambda: shop.tick() is not None and booked()[:1] == [7], "it has occurred", every=0.2
+    )
+
+
+@pytest.mark.usefixtures("no_app_stays")
+def test_the_status_has_one_known_backlog_for_each_consumer(shop):
+    send_through_outbox(shop.app)
+    shop.task("ledger")(book)
+    shop.task("sync")(book)
+    shop.tick()
+    send(1, 2)
+    Relay().drain()
+    rows = [each for each in collect_status().flow if each.kind != "outbox"]
+    assert [(each.name, each.backlog.number) for each in rows] == [("ledger", 2), ("sync", 2)]
 
 
 def test_only_the_ticks_keep_the_relay_alive(shop):
