@@ -266,6 +266,19 @@ tests:
           - { labels: '{job="billing", alertname="OutboxPausedLong"}', value: 1 }
           - { labels: '{job="shop", alertname="OutboxPauseIgnored"}', value: 1 }
 
+  - name: one consumer has long waited for a service, and another has just begun to
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_outage_seconds{job="shop", kind="consumer", name="payments", error="Timeout"}'
+        values: 600x5
+      - series: 'django_outbox_outage_seconds{job="crm", kind="consumer", name="sync", error="Timeout"}'
+        values: 20x5
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertname="OutboxServiceDown", alertstate="firing"})
+        eval_time: 2m
+        exp_samples:
+          - { labels: '{job="shop", alertname="OutboxServiceDown"}', value: 1 }
+
   - name: one schedule is overdue, and another has just been deployed
     interval: 1m
     input_series:

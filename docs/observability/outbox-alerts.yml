@@ -306,6 +306,15 @@ groups:
           description: >-
             Run manage.py outbox_dead_letters to see why, fix the cause, and then requeue or discard them.
 
+      - alert: OutboxServiceDown
+        expr: max by (job, kind, name) (django_outbox_outage_seconds) > 300
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-waits-for-a-service
+          summary: The {{ $labels.kind }} {{ $labels.name }} has waited for a service for {{ $value | humanizeDuration }}.
+          description: >-
+            It continues by itself when the service is back. Run manage.py outbox_stats to see the error.
+
       - alert: OutboxPausedLong
         expr: max by (job, kind, name) (django_outbox_paused_seconds) > 86400
         labels: { severity: ticket }

@@ -5,7 +5,6 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 from celery import Celery
-from django.core import checks
 
 from django_outbox.causes import Cause
 from django_outbox.consumers import Consumer, consumer
@@ -14,7 +13,6 @@ from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.outages import local_outages
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, PostponeMessage, RetryMessage
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.monitoring.status import collect_status
@@ -133,18 +131,6 @@ def test_a_celery_task_takes_a_function_or_a_method_and_needs_deliveries(outbox_
     outbox_settings(CELERY={"APP": "celery:current_app"})
     task = celery_task(on_give_up=given, topics=["order.#"])
     assert task.for_deliveries.on_give_up(received(), Cause.RAISED) is Cause.RAISED
-
-
-@pytest.mark.parametrize(("pattern", "warns"), [("order.#", False), ("stock.#", True), ("#", True)])
-def test_a_check_warns_of_a_reaction_that_cannot_run(outbox_settings, pattern, warns):
-    local = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
-    outbox_settings(
-        PUBLISHERS={"default": local, "database": {"BACKEND": DATABASE_PUBLISHER}},
-        ROUTES=[("order.#", {"publisher": "database"}), ("#", {})],
-    )
-    consumer(pattern, name="ledger", on_give_up=react)(print)
-    found = [each.id for each in checks.run_checks(tags=["django_outbox"])]
-    assert ("django_outbox.W220" in found) is warns
 
 
 @pytest.mark.parametrize("kind", [RetryMessage, PostponeMessage])

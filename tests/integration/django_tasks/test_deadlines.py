@@ -159,7 +159,8 @@ def test_unique_keeps_the_call_that_expires_last(waiting, new, expected):
 def test_unique_replaces_a_task_that_will_expire_before_it_is_due():
     now = timezone.now()
     soon = with_expiry(remind, now + HOUR)
-    enqueue_with_key(soon.using(run_after=now + 2 * HOUR), Unique("key"))
+    with pytest.warns(RuntimeWarning, match="run_after"):
+        enqueue_with_key(soon.using(run_after=now + 2 * HOUR), Unique("key"))
     assert enqueue_with_key(soon, Unique("key")).outcome is KeyOutcome.REPLACED
 
 
