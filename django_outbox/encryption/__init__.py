@@ -21,6 +21,7 @@ from django_outbox.encryption.exceptions import (
     ErasureRefused,
     InvalidSubject,
     JournalError,
+    SearchRefused,
     SubjectErased,
 )
 
@@ -73,6 +74,7 @@ __all__ = [
     "ErasureRefused",
     "InvalidSubject",
     "JournalError",
+    "SearchRefused",
     "Subject",
     "SubjectErased",
     "Undecryptable",

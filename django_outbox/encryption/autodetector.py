@@ -89,7 +89,8 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
     def generate_removed_fields(self) -> None:
         """Generate ``RemoveField`` operations, also for blind indexes that now index another field.
 
-        Django cannot alter such an index, so it is removed and then added again.
+        Django cannot alter such an index, so it is removed and then added again. The same applies
+        to a named index whose definition has changed.
         """
         super().generate_removed_fields()
         for key in list(self._indexes_of_other_sources()):
@@ -101,7 +102,10 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
             old = self._old_field(app_label, model_name, name)
             new = self.to_state.models[app_label, model_name].fields[name]
             # An ordinary column cannot be altered into a blind index either, or the reverse.
-            sources = [getattr(field, "source_name", None) for field in (old, new)]
+            sources = [
+                (field.source_name, field.label) if isinstance(field, BlindIndexField) else None
+                for field in (old, new)
+            ]
             if old is not None and sources[0] != sources[1]:
                 yield app_label, model_name, name
 

@@ -4,29 +4,41 @@ A *tag* is a keyed hash of the value. It is stored at the start of the encrypted
 kid>:<32 hex>|ob1.g.…``, and ``BlindIndexField`` is a generated column that extracts it. Every write
 of the value therefore also writes the tag. A query searches for the value's tag under every active
 index key, so it finds rows written before and after a key rotation.
+
+A *named* index covers a part of the value. Its tag is stored after the ciphertext, under a *label*
+that consists of the index's name and a hash of its definition. If a value has no tag with that
+label, the generated column holds the start of the token instead, by which ``untagged`` finds it.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterable
+from functools import partial
+from hashlib import sha256
 from itertools import chain, compress, repeat
 from typing import Any
 
 from django.core.exceptions import EmptyResultSet, FieldError
 from django.db import models
-from django.db.models import Case, F, Lookup, Value, When
+from django.db.models import Case, F, Lookup, Q, Transform, Value, When
 from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import GreaterThan, IsNull
+from django.db.models.lookups import Exact, GreaterThan, IsNull
 from django.db.models.query_utils import DeferredAttribute
 
-from django_outbox.encryption import crypto, patches
+from django_outbox.encryption import crypto, patches, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.databases import without_like_index
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
-from django_outbox.encryption.keys.keyrings import Key, blind_tag
+from django_outbox.encryption.keys.keyrings import Key, blind_tag, format_pae
 from django_outbox.encryption.normalisers import folds_case, normalise, pinned
+from django_outbox.encryption.parts import Part
+
+_NAME = re.compile(r"(?=.{1,30}$)[a-z][a-z0-9]*(_[a-z0-9]+)*")
+_TAKEN_NAMES = ("default", "exact", "iexact", "in", "isnull")
+_NAMED_COLUMN = re.compile(rf"[0-9a-f]{{{crypto.TAG_HEX_DIGITS}}}|{crypto.VERSION}\..*", re.DOTALL)
 
 
 class _TagOfSavedRow(DeferredAttribute):
@@ -42,6 +54,19 @@ class _TagOfSavedRow(DeferredAttribute):
         return super().__get__(instance, cls)
 
 
+class _NamedTags(models.CharField):
+    """The type of a named index's column, which refuses to be compared with a plaintext value."""
+
+    def get_prep_value(self, value: Any) -> Any:
+        __traceback_hide__ = True
+        if value is not None and not _NAMED_COLUMN.fullmatch(str(value)):
+            raise FieldError(
+                "The column of a blind index holds hashes. Filter by the encrypted field and the"
+                " index_name instead, as in tax_id__last4=…"
+            )
+        return value
+
+
 class BlindIndexField(models.GeneratedField):
     """An indexed column that lets queries find exact values of an encrypted field.
 
@@ -50,22 +75,49 @@ class BlindIndexField(models.GeneratedField):
 
     :param source: The name of an encrypted field of the same model.
     :param normalisers: The names of the rules that decide which values count as equal.
+    :param index_name: The permanent name of an additional index, such as ``"last4"``. It is also
+        the name of its lookup: ``filter(tax_id__last4="6789")``.
+    :param part: The part of the normalised value that a named index covers: ``"last:4"``,
+        ``"first:3"``, ``"domain"``, ``"year"``, or the path and version of a function, such as
+        ``"crm.parts.area_code@1"``. The default is the whole value.
     :param unique: If true, two rows cannot have values that are equal after normalising. Otherwise
         the column gets an ordinary index.
     """
 
     descriptor_class = _TagOfSavedRow
 
-    def __init__(self, source: str, *, normalisers: Iterable[str] = (), **kwargs: Any) -> None:
+    def __init__(
+        self,
+        source: str,
+        *,
+        normalisers: Iterable[str] = (),
+        index_name: str | None = None,
+        part: str | None = None,
+        **kwargs: Any,
+    ) -> None:
         patches.use("blind indexes")
         names = [normalisers] if isinstance(normalisers, str) else normalisers
         self.source_name = source
         self.normalisers = tuple(pinned(name) for name in names)
+        try:
+            self.part = Part.parse(part)
+            _validate_name(index_name, part)
+        except ValueError as error:
+            raise ValueError(f"BlindIndexField({source!r}): {error}") from None
+        self._given_part = part
+        self.is_named = index_name is not None
+        self.index_name = index_name or "default"
+        definition = sha256(format_pae("index", part or "", *self.normalisers)).hexdigest()[:8]
+        #: The text under which a named index's tags are stored. It is empty for other indexes.
+        self.label = f"{index_name}-{definition}" if self.is_named else ""
         if not kwargs.get("unique"):
             kwargs.setdefault("db_index", True)
+        column = _NamedTags if self.is_named else models.CharField
         super().__init__(
-            expression=_tag_expression(source),
-            output_field=models.CharField(max_length=crypto.TAG_LENGTH),
+            expression=_named_expression(source, self.label)
+            if self.is_named
+            else _tag_expression(source),
+            output_field=column(max_length=crypto.TAG_LENGTH),
             db_persist=True,
             serialize=False,
             **kwargs,
@@ -88,6 +140,10 @@ class BlindIndexField(models.GeneratedField):
             kwargs["db_index"] = False
         if self.normalisers:
             kwargs["normalisers"] = list(self.normalisers)
+        if self.is_named:
+            kwargs["index_name"] = self.index_name
+        if self._given_part is not None:
+            kwargs["part"] = self._given_part
         if path == f"{__name__}.BlindIndexField":
             path = "django_outbox.encryption.BlindIndexField"
         return name, path, [self.source_name, *args], kwargs
@@ -114,14 +170,69 @@ class BlindIndexField(models.GeneratedField):
             )
         return super().generated_sql(connection)
 
-    def tag(self, text: str, using: str) -> str:
+    @property
+    def source(self) -> Any:
+        """The encrypted field."""
+        return self.model._meta.get_field(self.source_name)
+
+    def part_of(self, text: str) -> str | None:
+        """Return the normalised text that this index hashes for a plaintext value.
+
+        A named index returns None if its part is empty. Such a value equals no other value.
+        """
+        __traceback_hide__ = True
+        text = normalise(text, self.normalisers)
+        return (self.part.of(text) or None) if self.is_named else text
+
+    def parts_searched(self, term: object) -> set[str]:
+        """Return the parts that a lookup of a named index matches: the term, also normalised.
+
+        Raise ``ValueError`` if the term cannot be such a part.
+        """
+        __traceback_hide__ = True
+        if isinstance(term, _OwnPart):
+            return {term}
+        try:
+            # A named index of whole values accepts what the field accepts, such as a date.
+            text = (
+                self.source.index_text(term)
+                if self.part.kind == "whole"
+                else self.part.searched(term)
+            )
+        except ValueError as error:
+            raise ValueError(f"{label_of(self.source)}__{self.index_name}: {error}") from None
+        return {text, normalise(text, self.normalisers)} - {""}
+
+    def equal_to(self, value: Any) -> Q | None:
+        """Return a filter for the rows that this index treats as equal to a value of the field.
+
+        Return None if the column of the index would be NULL for this value.
+        """
+        __traceback_hide__ = True
+        if value is None:
+            return None
+        if not self.is_named:
+            return Q(**{self.source_name: value})
+        part = self.part_of(self.source.index_text(value))
+        return (
+            None
+            if part is None
+            else Q(**{f"{self.source_name}__{self.index_name}": _OwnPart(part)})
+        )
+
+    def tag_under(self, key: Key, text: str) -> str | None:
+        """Return the tag of a plaintext value under an index key, or None if it lacks the part."""
+        __traceback_hide__ = True
+        part = self.part_of(text)
+        return None if part is None else self._hashed(key, part)
+
+    def tag(self, text: str, using: str) -> str | None:
         """Return the blind index tag (a keyed hash) to store for a plaintext value.
 
         The index key is verified against its fingerprint in the database ``using``.
         """
         __traceback_hide__ = True
-        source: Any = self.model._meta.get_field(self.source_name)
-        return tag_of(text, context=source.seal_context, normalisers=self.normalisers, using=using)
+        return self.tag_under(verify_for_writing(keyring(INDEX), using), text)
 
     def tags(self, text: str, using: str) -> list[str]:
         """Return the blind index tags (keyed hashes) to search for to find a plaintext value.
@@ -129,8 +240,51 @@ class BlindIndexField(models.GeneratedField):
         The first tag is for the primary index key, and there is one more for each retired key.
         """
         __traceback_hide__ = True
-        source: Any = self.model._meta.get_field(self.source_name)
-        return tags_of(text, context=source.seal_context, normalisers=self.normalisers, using=using)
+        part = self.part_of(text)
+        return [] if part is None else self.tags_of_part(part, using)
+
+    def tags_of_part(self, part: str, using: str) -> list[str]:
+        """Return the tags of a result of ``part_of()``, one for each active index key."""
+        __traceback_hide__ = True
+        return list(map(self._hashed, verify_for_searching(keyring(INDEX), using), repeat(part)))
+
+    def _hashed(self, key: Key, part: str) -> str:
+        __traceback_hide__ = True
+        if self.is_named:
+            return blind_tag(key.secret, self.source.seal_context, part, self.index_name)
+        return _tag(key, self.source.seal_context, part)
+
+    def column_value(self, stored: str | None) -> str | None:
+        """Return what the generated column holds for a stored value."""
+        if stored is None or not crypto.is_well_formed(stored):
+            return None
+        token = crypto.parse(stored)
+        if not self.is_named:
+            return token.tag
+        start = stored.index(f"{crypto.VERSION}.")
+        return token.tags.by_label().get(self.label, stored[start : start + crypto.TAG_LENGTH])
+
+
+class _OwnPart(str):
+    """A result of ``part_of()``, which a lookup must not normalise again."""
+
+    __slots__ = ()
+
+
+def _validate_name(name: object, part: object) -> None:
+    if name is None:
+        if part is not None:
+            raise ValueError('an index with a part needs a name, such as index_name="last4".')
+    elif name in _TAKEN_NAMES:
+        raise ValueError(
+            f"index_name={name!r} is taken. Choose another name, or leave index_name out for the"
+            " index of whole values."
+        )
+    elif not (isinstance(name, str) and _NAME.fullmatch(name)):
+        raise ValueError(
+            f"index_name={name!r} is not valid. Use at most 30 lowercase letters, digits and single"
+            " underscores, starting with a letter."
+        )
 
 
 def tag_of(value: str, *, context: str, normalisers: Iterable[str] = (), using: str) -> str:
@@ -186,6 +340,28 @@ def _tag_expression(source: str) -> Case:
     return Case(When(GreaterThan(bar, Value(1)), then=_Substr(head, Value(1), bar - Value(1))))
 
 
+def _named_expression(source: str, label: str) -> Case:
+    """Return an expression that extracts the tag of a named index from a stored value.
+
+    If the value has no tag with this label yet, the result is the start of its token. That includes
+    the random nonce, so it does not violate a unique constraint. The result is NULL if the value is
+    NULL, erased or plaintext, or lacks the part.
+    """
+
+    def position(text: str) -> _StrIndex:
+        return _StrIndex(F(source), Value(text))
+
+    before_tag, token = crypto.named_entry(label, ""), position(f"{crypto.VERSION}.")
+    tag = _Substr(F(source), position(before_tag) + Value(len(before_tag)), crypto.TAG_HEX_DIGITS)
+    return Case(
+        When(GreaterThan(position(before_tag), Value(0)), then=tag),
+        When(GreaterThan(position(crypto.named_entry(label, None)), Value(0)), then=None),
+        When(Exact(position(crypto.ERASED), Value(1)), then=None),
+        When(GreaterThan(token, Value(0)), then=_Substr(F(source), token, crypto.TAG_LENGTH)),
+        output_field=models.TextField(),
+    )
+
+
 # Lookups that use the blind index: ``exact``, ``in``, and ``iexact`` if a normaliser folds case.
 
 
@@ -196,6 +372,18 @@ class BlindExact(Lookup):
     #: Tells the query checks in ``queries`` that this lookup is safe: it names the encrypted
     #: column, but compares its blind index.
     asks_blind_index = True
+    index_name = "default"
+
+    def __init__(self, lhs: Any, rhs: Any) -> None:
+        __traceback_hide__ = True
+        if isinstance(lhs, _NamedIndex):
+            self.index_name, lhs = lhs.index_name, lhs.lhs
+        super().__init__(lhs, rhs)
+
+    @property
+    def identity(self) -> Any:
+        """What makes two lookups equal. Django merges equal conditions."""
+        return (*super().identity, self.index_name)
 
     def get_prep_lookup(self) -> Any:
         """Return the value unchanged. It is converted to tags when the query is compiled."""
@@ -210,20 +398,22 @@ class BlindExact(Lookup):
     def get_group_by_cols(self) -> list[Any]:
         """Add the blind index to GROUP BY, because HAVING can use only grouped columns."""
         columns = super().get_group_by_cols()
-        if isinstance(self.lhs, Col) and (index := getattr(self.lhs.target, "blind_index", None)):
+        indexes = getattr(self.lhs.target, "blind_indexes", {}) if isinstance(self.lhs, Col) else {}
+        if index := indexes.get(self.index_name):
             return [*columns, index.get_col(self.lhs.alias)]
         return columns
 
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         """Return SQL that matches the value's tag under any active index key."""
         __traceback_hide__ = True
-        field, tags, clear = self._search_terms(connection.alias)
-        name, name_params = compiler.compile(field.blind_index.get_col(self.lhs.alias))
+        index, tags, clear = self._search_terms(connection.alias)
+        name, name_params = compiler.compile(index.get_col(self.lhs.alias))
         sql = f"{name} IN ({_placeholders(tags)})"
         params = [*name_params, *tags]
-        if not allows_plaintext(field.seal_context):
+        if not (index.is_named or allows_plaintext(index.source.seal_context)):
             return sql, params
-        # A plaintext row has a NULL tag, and the negated condition must be true for that row.
+        # The tag is NULL if a value is plaintext or lacks the part. The negated condition must be
+        # true for such a row.
         sql, params = f"({name} IS NOT NULL AND {sql})", [*name_params, *params]
         if clear:
             raw, raw_params = compiler.compile(self.lhs)
@@ -234,9 +424,9 @@ class BlindExact(Lookup):
     def as_mql(self, compiler: Any, connection: Any, as_expr: bool = False) -> Any:
         """Return the MongoDB query that matches the value's tag under any active index key."""
         __traceback_hide__ = True
-        field, tags, clear = self._search_terms(connection.alias)
+        index, tags, clear = self._search_terms(connection.alias)
         either: list[dict[str, Any]] = []
-        for column, texts in ((field.blind_index.get_col(self.lhs.alias), tags), (self.lhs, clear)):
+        for column, texts in ((index.get_col(self.lhs.alias), tags), (self.lhs, clear)):
             if not texts:
                 continue
             name = column.as_mql(compiler, connection, as_expr=as_expr)
@@ -247,7 +437,7 @@ class BlindExact(Lookup):
         return {"$or": either}
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
-        """Return the encrypted field, the blind index tags and the plaintext values to search for.
+        """Return the blind index, its tags and the plaintext values to search for.
 
         The plaintext values find rows that have not been encrypted yet. That list is empty unless
         the field is in ``ALLOW_PLAINTEXT``.
@@ -267,15 +457,23 @@ class BlindExact(Lookup):
                 f"{label_of(field)} may still contain values of another library, which its blind"
                 " index cannot find. Run outbox_reencrypt, then remove previously=… from the field."
             )
+        index = field.blind_indexes[self.index_name]
         # Use map() instead of a comprehension, whose stack frame would show the values on an
         # exception page.
+        if index.is_named:
+            parts = set().union(*map(index.parts_searched, self.values()))
+            if not parts:
+                raise EmptyResultSet
+            tags = list(chain.from_iterable(map(index.tags_of_part, sorted(parts), repeat(using))))
+            placeholders, clear = untagged.matching(index, parts, using)
+            return index, [*tags, *placeholders], clear
         texts = list(map(field.index_text, self.values()))
         if not texts:
             raise EmptyResultSet
-        tags = list(chain.from_iterable(map(field.blind_index.tags, texts, repeat(using))))
+        tags = list(chain.from_iterable(map(index.tags, texts, repeat(using))))
         # Do not search for valid ciphertext as if it were plaintext, because that would find the
         # row that the ciphertext was copied from.
-        return field, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
+        return index, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
 
     def values(self) -> Iterable[Any]:
         """Return the values that the lookup searches for."""
@@ -303,25 +501,92 @@ class BlindIn(BlindExact):
         return [value for value in self.rhs if value is not None]
 
 
-def lookup_for(field: Any, name: str) -> type[Lookup[Any]]:
-    """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
-    answered: dict[str, type[Lookup[Any]]] = {"isnull": IsNull}
-    advice = " To use exact and in, add a BlindIndexField to the model."
+class _OnlyNone(Lookup):
+    """Stands in for an unsupported ``exact`` or ``iexact``. Django turns None into ``isnull``."""
+
+    prepare_rhs = False
+
+    def __init__(self, lhs: Any, rhs: Any) -> None:
+        __traceback_hide__ = True
+        if rhs is not None:
+            raise _unsupported(lhs.output_field, str(self.lookup_name))
+        super().__init__(lhs, rhs)
+
+
+class _ExactNone(_OnlyNone):
+    lookup_name = "exact"
+
+
+class _IExactNone(_OnlyNone):
+    lookup_name = "iexact"
+
+
+class _NamedIndex(Transform):
+    """The step ``last4`` in ``tax_id__last4__in``, which tells the lookup which index to use."""
+
+    def __init__(self, column: Any, *, index_name: str) -> None:
+        super().__init__(column)
+        self.index_name = index_name
+
+    def get_lookup(self, lookup: str) -> Any:
+        if lookup not in ("exact", "in"):
+            self._refuse()
+        return BlindExact if lookup == "exact" else BlindIn
+
+    def get_transform(self, name: str) -> Any:
+        self._refuse()
+
+    def as_sql(self, *args: Any, **kwargs: Any) -> Any:
+        self._refuse()
+
+    as_mql = as_sql
+
+    def _refuse(self) -> None:
+        raise FieldError(
+            f"{label_of(self.lhs.output_field)}__{self.index_name} is a blind index. It can be used"
+            " only in a filter, with the lookups exact and in, and with values other than None."
+        )
+
+
+def _lookups(field: Any) -> dict[str, type[Lookup[Any]] | None]:
+    """Return the field's lookups. For the name of an index, None makes Django ask for a transform."""
+    answered: dict[str, type[Lookup[Any]] | None] = {"isnull": IsNull}
     if field.blind_index is not None:
         answered |= {"exact": BlindExact, "in": BlindIn}
-        advice = (
-            " To use iexact, give the blind index a normaliser that folds case, such as casefold."
-            if name == "iexact"
-            else ""
-        )
         if folds_case(field.blind_index.normalisers):
             answered["iexact"] = BlindIExact
+    return answered | {name: None for name, index in field.blind_indexes.items() if index.is_named}
+
+
+def lookup_for(field: Any, name: str) -> type[Lookup[Any]] | None:
+    """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
+    answered = {"exact": _ExactNone, "iexact": _IExactNone, **_lookups(field)}
     if name not in answered:
-        raise FieldError(
-            f"{label_of(field)} is encrypted and does not support the lookup {name!r}."
-            f" Supported lookups: {', '.join(answered)}.{advice}"
-        )
+        raise _unsupported(field, name)
     return answered[name]
+
+
+def transform_for(field: Any, name: str) -> Any:
+    """Return the transform for a named index, None for a lookup, or raise ``FieldError``."""
+    return None if lookup_for(field, name) else partial(_NamedIndex, index_name=name)
+
+
+def _unsupported(field: Any, name: str) -> FieldError:
+    advice = ""
+    if name.endswith(("contains", "startswith", "endswith")):
+        advice = (
+            " To find a part of a value, use search_encrypted(), or a BlindIndexField with a part."
+        )
+    elif field.blind_index is None:
+        advice = " To use exact and in, add a BlindIndexField without an index_name to the model."
+    elif name == "iexact":
+        advice = (
+            " To use iexact, give the blind index a normaliser that folds case, such as casefold."
+        )
+    return FieldError(
+        f"{label_of(field)} is encrypted and does not support the lookup {name!r}."
+        f" Supported lookups: {', '.join(_lookups(field))}.{advice}"
+    )
 
 
 def _placeholders(values: list[str]) -> str:

@@ -19,7 +19,16 @@ from django.core import checks
 from django.core.checks import CheckMessage
 from django.core.exceptions import ImproperlyConfigured
 from django.db import DatabaseError, connections, router, transaction
-from django.db.models import NOT_PROVIDED, CharField, Model, Q, TextField
+from django.db.models import (
+    NOT_PROVIDED,
+    CharField,
+    DateField,
+    DateTimeField,
+    Model,
+    Q,
+    TextField,
+    UniqueConstraint,
+)
 
 from django_outbox.encryption import compat, conf, crypto, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
@@ -272,6 +281,7 @@ def check_models(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
                 for option, names in _comparing_options(model)
                 for field in _encrypted(model, names)
             ]
+            found += _check_conditions(model)
             for column in model._meta.local_fields:
                 if isinstance(column, EncryptedField):
                     found += [*_check_field(column), *_check_mongodb(column)]
@@ -317,7 +327,6 @@ def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]
     for kind, options in (("index", meta.indexes), ("constraint", meta.constraints)):
         for each in options:
             named = [*getattr(each, "fields", ()), *getattr(each, "expressions", ())]
-            named += _compared(getattr(each, "condition", None))
             yield f"{kind} {each.name!r}", named
     for column in meta.local_fields:
         target = getattr(column.remote_field, "field_name", None)
@@ -327,12 +336,33 @@ def _comparing_options(model: type[Model]) -> Iterator[tuple[str, Iterable[Any]]
             yield f"the foreign key {column.name!r}", [f"{column.name}__{target}"]
 
 
+def _check_conditions(model: type[Model]) -> Iterator[CheckMessage]:
+    """Report indexes and constraints whose condition compares the value of an encrypted field."""
+    for kind, options in (("index", model._meta.indexes), ("constraint", model._meta.constraints)):
+        for each in options:
+            for field in _encrypted(model, _compared(getattr(each, "condition", None))):
+                message = _compares_tokens(field, f"{kind} {each.name!r}")
+                message.hint = (
+                    f"A condition can test only whether {field.name} is None. Check other rules"
+                    " with a validator."
+                )
+                if isinstance(each, UniqueConstraint):
+                    message.hint = (
+                        f"A condition can test only whether {field.name} is None. For"
+                        ' "unique unless blank", remove the condition, and either give the field'
+                        " null=True and store None for blank values, or make a named index unique,"
+                        f' which skips blank values: BlindIndexField("{field.name}",'
+                        ' index_name="filled", unique=True).'
+                    )
+                yield message
+
+
 def _compared(condition: Any) -> Iterator[str]:
-    """Yield the lookup paths in a ``Q`` object, except ``isnull``, which compares no value."""
+    """Yield the lookup paths in a ``Q`` object, except tests for NULL, which compare no value."""
     for child in condition.children if isinstance(condition, Q) else ():
         if isinstance(child, Q):
             yield from _compared(child)
-        elif isinstance(child, tuple) and not child[0].endswith("__isnull"):
+        elif isinstance(child, tuple) and not (child[0].endswith("__isnull") or child[1] is None):
             yield child[0]
 
 
@@ -415,13 +445,12 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
             " bytes have no canonical text form."
         )
         yield finding("E024", text, hint, index)
-    first = source.blind_index
-    if first is not None and first is not index:
-        text = (
-            f"{label}: {first.name!r} already indexes {source.name!r}, and a field can have"
-            " only one blind index."
-        )
-        yield finding("E025", text, "Remove one of the blind indexes.", index)
+    first = source.blind_indexes[index.index_name]
+    if first is not index:
+        text = f"{label}: {first.name!r} already indexes {source.name!r} under the name {index.index_name!r}."
+        hint = "Give each further blind index of a field its own index_name, or remove it."
+        yield finding("E025", text, hint, index)
+    yield from _check_part(index)
     if any(index.name in names for names in index.model._meta.unique_together):
         text = (
             f"{label} is in Meta.unique_together, but Django would validate the tag of the"
@@ -431,6 +460,19 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
     for name in normalisers.unknown(index.normalisers):
         text = f"{label}: {name.removesuffix('@1')!r} is not a known normaliser."
         yield finding("E026", text, f"The normalisers are: {', '.join(normalisers.NAMES)}.", index)
+
+
+def _check_part(index: BlindIndexField) -> Iterator[CheckMessage]:
+    is_date = isinstance(index.source, DateField) and not isinstance(index.source, DateTimeField)
+    if index.part.kind == "year" and not is_date:
+        text = f'{label_of(index)}: the part "year" needs an EncryptedDateField.'
+        yield finding("E034", text, "Use another part, or your own function.", index)
+    if index.part.kind == "function":
+        try:
+            index.part.function()
+        except (ImportError, ValueError) as error:
+            text = f"{label_of(index)}: the function of its part cannot be imported: {error}"
+            yield finding("E034", text, 'Write the part as "package.module.function@1".', index)
 
 
 def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
@@ -521,8 +563,8 @@ def check_stored(databases: Sequence[str] | None = None, **kwargs: Any) -> list[
                     context = _context_of_values(source, alias, known)
                     if context is not None:
                         sealed_for[field] = context
-                    elif field.blind_index is not None:
-                        tags = _check_tags(field.blind_index, source, alias, state)
+                    else:
+                        tags = _check_tags(source, alias, state)
                         found += [each for each in tags if each not in found]
     return [*_wrong_contexts(sealed_for), *found]
 
@@ -644,33 +686,52 @@ def _wrong_contexts(sealed_for: Mapping[EncryptedField, str]) -> Iterator[CheckM
         )
 
 
-def _check_tags(
-    index: BlindIndexField, source: FieldSource, alias: str, applied: Any
-) -> Iterator[CheckMessage]:
-    if normalisers.unknown(index.normalisers):
+def _check_tags(source: FieldSource, alias: str, applied: Any) -> Iterator[CheckMessage]:
+    field, indexes = source.field, source.field.blind_indexes.values()
+    if any(normalisers.unknown(each.normalisers) or list(_check_part(each)) for each in indexes):
         return  # Reported by the check of the index.
-    before = _field_in(applied, index)
+    default = field.blind_index
+    before = default and _field_in(applied, default)
     # While a migration of the normalisers is pending, all values are checked and not a sample.
-    changes = isinstance(before, BlindIndexField) and before.normalisers != index.normalisers
+    changes = (
+        default
+        and isinstance(before, BlindIndexField)
+        and before.normalisers != default.normalisers
+    )
     hint = f"Run: manage.py outbox_reencrypt --index {source.name}"
-    is_unindexed = False
-    for raw in source.stored(alias, sample=not changes):
-        if source.has_wrong_tag(raw, alias):
-            tag = crypto.parse(raw).tag
-            if tag is None:
-                is_unindexed = True
+    labels = {index.label for index in indexes}
+    unindexed, has_leftovers = set(), False
+    for raw in filter(crypto.is_well_formed, source.stored(alias, sample=not changes)):
+        tags = crypto.parse(raw).tags
+        named = tags.by_label()
+        has_leftovers |= not named.keys() <= labels
+        right = source.right_tags(raw, alias) if indexes else []
+        for index in indexes if right else ():
+            if not (index.label in named if index.is_named else tags.tag):
+                unindexed.add(index)
             # If the tag's key was removed from the keyring, the check of the keys reports that.
-            elif tag.partition(":")[0] in conf.keyring(conf.INDEX).keys:
+            elif tags.kid in conf.keyring(conf.INDEX).keys and not any(
+                each.by_label()[index.label] == named[index.label]
+                if index.is_named
+                else each.tag == tags.tag
+                for each in right
+            ):
+                rule = "another version of its part" if index.is_named else "other normalisers"
                 text = (
-                    f"{label_of(index)}: the stored values were indexed with other"
-                    " normalisers or another key. Lookups would miss them, and duplicates"
-                    " would not be detected."
+                    f"{label_of(index)}: the stored values were indexed with {rule} or another key."
+                    " Lookups would miss them, and duplicates would not be detected."
                 )
                 yield finding("E032", text, hint, index)
                 return
-    if is_unindexed:
-        text = f"{label_of(index)}: some values are not indexed yet, so lookups do not find them."
+    for index in sorted(unindexed):
+        effect = "are slow or refused" if index.is_named else "do not find them"
+        text = f"{label_of(index)}: some values are not indexed yet, so lookups {effect}."
         yield finding("W031", text, hint, index)
+    if has_leftovers:
+        text = (
+            f"{label_of(field)}: some values still have tags of a removed or changed blind index."
+        )
+        yield finding("W032", text, hint, field)
 
 
 # Checks of admin classes that would search, filter or sort by ciphertext.
@@ -696,7 +757,8 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
             hint = "Use the field's BlindIndexField, or leave it out."
             if option == "search_fields":
                 hint = (
-                    "Use django_outbox.encryption.admin.BlindSearchMixin with blind_search_fields."
+                    "Use django_outbox.encryption.admin.BlindSearchMixin with blind_search_fields"
+                    " (whole values) or decrypt_search_fields (any part)."
                 )
             text = f"{name}.{option} names {field.name!r}, which is encrypted."
             yield finding("E030", text, hint, type(admin))

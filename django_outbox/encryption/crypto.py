@@ -2,8 +2,8 @@
 
 A *context* is the permanent name of a column, usually ``app.model.field``. The column's key is
 derived with HKDF-SHA256 from a key in the keyring, the label ``"field"`` and the context. The
-authenticated data includes the format version, the key id, the context and the blind index tag. A
-value can therefore be decrypted only in its own column and with its own tag.
+authenticated data includes the format version, the key id, the context and the blind index tags. A
+value can therefore be decrypted only in its own column and with its own tags.
 
 Nonces are random, so each derived key allows at most 2³² encryptions (NIST SP 800-38D, section
 8.3). Every write counts towards that limit, including one that replaces a value.
@@ -43,6 +43,9 @@ from django_outbox.encryption.keys.keyrings import (
 #
 # A value that is encrypted with a person's key has ``s`` in place of ``g``, and the id of that key
 # in place of the kid. After the person has been erased, the column holds only ``ob1.x``.
+#
+# The tags of named blind indexes follow the token: ``~<index kid>``, and for each index
+# ``:<label>=<32 hex digits>``, or ``:<label>!`` if the value has no such part.
 
 VERSION = "ob1"
 ALGORITHM = "g"
@@ -57,6 +60,8 @@ AFTER_TAG = f"{BAR}{VERSION}."
 TAG_HEX_DIGITS = 32
 #: The maximum length of a blind index tag, which has the form ``<index kid>:<32 hex digits>``.
 TAG_LENGTH = KID_LENGTH + 1 + TAG_HEX_DIGITS
+#: The character that starts the tags of named blind indexes.
+BEFORE_NAMED = "~"
 #: The length of an encrypted empty value: 28 bytes of nonce and authentication tag, in base64.
 _SHORTEST_BODY = 38
 
@@ -65,6 +70,7 @@ _TOKEN = re.compile(
     rf"(?:({_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}})\|)?{VERSION}\."
     rf"(?:{ALGORITHM}|s(?=\.[0-9a-f]{{{KEY_ID_LENGTH}}}\.))\.({_KID})"
     rf"\.([A-Za-z0-9_-]{{{_SHORTEST_BODY},}})"
+    rf"((?:{BEFORE_NAMED}{_KID}(?::[a-z0-9_-]+(?:=[0-9a-f]{{{TAG_HEX_DIGITS}}}|!))+)?)"
 )
 _SEALED = re.compile(rf"{VERSION}\.|{_KID}:[0-9a-f]{{{TAG_HEX_DIGITS}}}\|")
 _SUBJECT_TOKEN = re.compile(
@@ -72,12 +78,42 @@ _SUBJECT_TOKEN = re.compile(
 )
 
 
+class Tags(NamedTuple):
+    """The blind index tags of one stored value. One index key has computed all of them."""
+
+    #: The tag of the index without a name, which is stored before the ciphertext.
+    tag: str | None = None
+    #: The tags of the named indexes, as the text that is stored after the ciphertext.
+    named: str = ""
+
+    @property
+    def kid(self) -> str:
+        """The id of the index key, or an empty string if there are no tags."""
+        return (self.tag or self.named.removeprefix(BEFORE_NAMED)).partition(":")[0]
+
+    def by_label(self) -> dict[str, str | None]:
+        """Return the tag of each named index, or None for an index whose part the value lacks."""
+        entries = (each.removesuffix("!").partition("=") for each in self.named.split(":")[1:])
+        return {label: tag or None for label, _, tag in entries}
+
+
 class Token(NamedTuple):
-    """The parts of a stored encrypted value. ``tag`` is None if it has no blind index tag."""
+    """The parts of a stored encrypted value. ``tag`` and ``named`` are described in ``Tags``."""
 
     tag: str | None
     kid: str
     body: str
+    named: str = ""
+
+    @property
+    def tags(self) -> Tags:
+        """All blind index tags of the value."""
+        return Tags(self.tag, self.named)
+
+
+def named_entry(label: str, tag: str | None) -> str:
+    """Return the stored text of one named index. ``tag`` is None if the value lacks its part."""
+    return f":{label}!" if tag is None else f":{label}={tag}"
 
 
 def header(kid: str) -> str:
@@ -124,38 +160,52 @@ FAILED = (
 )
 
 
+def _data_with_named(header: str, context: str, tag: str | None, named: str) -> bytes:
+    """Return the authenticated data of a value that has tags of named indexes."""
+    return format_pae("field", header, context, "" if tag is None else tag + BAR, named)
+
+
+def _split_named(encoded: str) -> tuple[str, str]:
+    body, mark, rest = encoded.partition(BEFORE_NAMED)
+    return body, mark + rest
+
+
 class ContextCipher:
     """Encrypts and decrypts the values of one column with one key. It is thread-safe.
 
     ``context`` is the column's permanent name, usually ``app.model.field``.
     """
 
-    __slots__ = ("_aead", "_bare_data", "_header", "_tagged_data")
+    __slots__ = ("_aead", "_bare_data", "_context", "_header", "_tagged_data")
 
     def __init__(self, secret: bytes, kid: str, context: str) -> None:
         self._aead = AESGCM(derive(secret, "field", context))
         self._header = header(kid)
+        self._context = context
         self._bare_data = format_pae("field", self._header, context)
         # Precompute the authenticated data for values with a blind index tag, up to the point where
         # the tag's length and text are appended.
         self._tagged_data = format_pae("field", self._header, context, b"")[:-8]
 
-    def seal(self, plaintext: bytes, tag: str | None, nonce: bytes) -> str:
-        """Encrypt the plaintext and return the text to store, prefixed with any index tag."""
-        data = self._bare_data if tag is None else self._data(tag)
+    def seal(self, plaintext: bytes, tag: str | None, nonce: bytes, named: str = "") -> str:
+        """Encrypt the plaintext and return the text to store, including any index tags."""
+        data = self._data(tag, named)
         token = self._header + encode_bytes(nonce + self._aead.encrypt(nonce, plaintext, data))
-        return token if tag is None else f"{tag}{BAR}{token}"
+        return token + named if tag is None else f"{tag}{BAR}{token}{named}"
 
-    def open(self, body: bytes, tag: str | None) -> bytes:
+    def open(self, body: bytes, tag: str | None, named: str = "") -> bytes:
         """Decrypt ``body``, which is the nonce followed by the ciphertext, and return the result.
 
-        ``tag`` is the blind index tag that was stored with the value, if any. Raise ``InvalidTag``
+        ``tag`` and ``named`` are the ``Tags`` that were stored with the value. Raise ``InvalidTag``
         or ``ValueError`` if decryption fails.
         """
-        data = self._bare_data if tag is None else self._data(tag)
-        return self._aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)
+        return self._aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], self._data(tag, named))
 
-    def _data(self, tag: str) -> bytes:
+    def _data(self, tag: str | None, named: str) -> bytes:
+        if named:
+            return _data_with_named(self._header, self._context, tag, named)
+        if tag is None:
+            return self._bare_data
         encoded = tag.encode()
         return self._tagged_data + struct.pack("<Q", len(encoded)) + encoded
 
@@ -172,13 +222,15 @@ def _ciphers(keyring: Keyring, context: str) -> dict[str, ContextCipher]:
     return {header(key.kid): _cipher(key.secret, key.kid, context) for key in keyring.active}
 
 
-def seal(plaintext: bytes, key: Key, context: str, tag: str | None = None) -> str:
+def seal(plaintext: bytes, key: Key, context: str, tag: str | None = None, named: str = "") -> str:
     """Encrypt a value for the column named ``context``, and return the text to store.
 
-    ``tag`` is the value's blind index tag, which is stored in front of the ciphertext.
+    ``tag`` and ``named`` are the value's ``Tags``, which are stored around the ciphertext.
     """
     __traceback_hide__ = True
-    return _cipher(key.secret, key.kid, context).seal(plaintext, tag, os.urandom(NONCE_BYTES))
+    return _cipher(key.secret, key.kid, context).seal(
+        plaintext, tag, os.urandom(NONCE_BYTES), named
+    )
 
 
 def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
@@ -196,9 +248,12 @@ def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
         # These calls raise the matching error, unless the key is newer than the keyring.
         key = keyring.opening(parse(stored).kid)
         cipher = _cipher(key.secret, key.kid, context)
+    named = ""
+    if BEFORE_NAMED in body:
+        body, named = _split_named(body)
     try:
         # This also fails if the value is too short to hold a nonce and an authentication tag.
-        return cipher.open(decode_bytes(body), tag if bar else None)
+        return cipher.open(decode_bytes(body), tag if bar else None, named)
     except (InvalidTag, ValueError):
         raise DecryptionFailed(FAILED, kid=header[len(PREFIX) :]) from None
 
@@ -244,27 +299,29 @@ def _subject_format(context: str, has_tag: bool) -> tuple[bytes, bytes, bytes]:
 
 
 def _subject_cipher(
-    secret: bytes, header: str, context: str, tag: str | None
+    secret: bytes, header: str, context: str, tag: str | None, named: str
 ) -> tuple[AESGCM, bytes]:
     __traceback_hide__ = True
     info, before, after = _subject_format(context, tag is not None)
     data = before + header.encode() + after
-    if tag is not None:
+    if named:
+        data = _data_with_named(header, context, tag, named)
+    elif tag is not None:
         encoded = tag.encode()
         data += struct.pack("<Q", len(encoded)) + encoded
     return AESGCM(hmac.digest(secret, info, "sha256")), data
 
 
 def seal_for_subject(
-    plaintext: bytes, key: SubjectSecret, context: str, tag: str | None = None
+    plaintext: bytes, key: SubjectSecret, context: str, tag: str | None = None, named: str = ""
 ) -> str:
     """Encrypt a column value with a person's own key, and return the text to store."""
     __traceback_hide__ = True
     nonce = os.urandom(NONCE_BYTES)
     header = f"{SUBJECT_PREFIX}{key.key_id}."
-    aead, data = _subject_cipher(key.secret, header, context, tag)
+    aead, data = _subject_cipher(key.secret, header, context, tag, named)
     token = header + encode_bytes(nonce + aead.encrypt(nonce, plaintext, data))
-    return token if tag is None else f"{tag}{BAR}{token}"
+    return token + named if tag is None else f"{tag}{BAR}{token}{named}"
 
 
 def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
@@ -274,7 +331,8 @@ def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
     tag, _, encoded = stored.partition(header)
     if tag and not tag.endswith(BAR):  # The separator is not part of the authenticated data.
         raise DecryptionFailed(FAILED, kid=key.key_id)
-    aead, data = _subject_cipher(key.secret, header, context, tag[:-1] if tag else None)
+    encoded, named = _split_named(encoded)
+    aead, data = _subject_cipher(key.secret, header, context, tag[:-1] if tag else None, named)
     try:
         body = decode_bytes(encoded)
         return aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)

@@ -129,6 +129,21 @@ class StillInUse(EncryptionError):
     """The key cannot be destroyed because stored values still use it. Re-encrypt them first."""
 
 
+class SearchRefused(EncryptionError):
+    """A search would have to decrypt too many rows, or has too many matches. Nothing was returned.
+
+    The attribute ``advice`` is a translated text for the person who searched. The message also
+    says what a developer can do.
+    """
+
+    def __init__(self, reason: str, *, advice: str = "", **where: Any) -> None:
+        super().__init__(reason, **where)
+        self.advice = advice
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return *super().__reduce__(), {"advice": self.advice}
+
+
 class InvalidSubject(EncryptionError, ValueError):
     """The id of the person who owns a value is missing or invalid. Nothing was written."""
 

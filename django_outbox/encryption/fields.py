@@ -24,8 +24,8 @@ from django.db.models.lookups import Exact
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import crypto, patches
-from django_outbox.encryption.blind_index import BlindIndexField, lookup_for
-from django_outbox.encryption.conf import allows_plaintext, encryption_settings, keyring
+from django_outbox.encryption.blind_index import BlindIndexField, lookup_for, transform_for
+from django_outbox.encryption.conf import INDEX, allows_plaintext, encryption_settings, keyring
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.decryptors import Decryptor, checked_decryptors, decrypt_with
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
@@ -46,7 +46,7 @@ from django_outbox.encryption.keys.fingerprints import (
     known_fingerprints,
     verify_for_writing,
 )
-from django_outbox.encryption.keys.keyrings import Keyring
+from django_outbox.encryption.keys.keyrings import Key, Keyring
 from django_outbox.encryption.masking import (
     MASK,
     SavedMask,
@@ -54,6 +54,7 @@ from django_outbox.encryption.masking import (
     Undecryptable,
     VerifiedValue,
     carries_stored,
+    is_searching,
     masking,
     must_open,
 )
@@ -169,6 +170,7 @@ class EncryptedField(models.Field):
         super().contribute_to_class(cls, name, *args, **kw)
         for cached in (
             "blind_index",
+            "blind_indexes",
             "cached_col",
         ):  # cached for the model that this is a copy from
             self.__dict__.pop(cached, None)
@@ -182,12 +184,18 @@ class EncryptedField(models.Field):
         return "TextField"
 
     @cached_property
-    def blind_index(self) -> BlindIndexField | None:
-        """The ``BlindIndexField`` of this field, or None if it has none."""
+    def blind_indexes(self) -> dict[str, BlindIndexField]:
+        """Every ``BlindIndexField`` of this field, sorted by its ``index_name``."""
+        found: dict[str, BlindIndexField] = {}
         for field in self.model._meta.local_fields:
             if isinstance(field, BlindIndexField) and field.source_name == self.name:
-                return field
-        return None
+                found.setdefault(field.index_name, field)
+        return dict(sorted(found.items()))
+
+    @cached_property
+    def blind_index(self) -> BlindIndexField | None:
+        """The ``BlindIndexField`` without a name, which answers ``exact``, or None."""
+        return self.blind_indexes.get("default")
 
     # Conversions that each field type implements.
 
@@ -307,13 +315,25 @@ class EncryptedField(models.Field):
             value = self.read_plaintext(value.raw)
         plaintext = self.plaintext_of(value)
         key = verify_for_writing(keyring(), connection.alias)
-        return seal(plaintext, key, self.seal_context, self.tag_for(plaintext, connection.alias))
+        return seal(plaintext, key, self.seal_context, *self.tags_for(plaintext, connection.alias))
 
-    def tag_for(self, plaintext: bytes, using: str) -> str | None:
-        """Return the blind index tag to store with the plaintext, or None without an index."""
+    def tags_for(self, plaintext: bytes, using: str) -> crypto.Tags:
+        """Return the blind index tags to store with the plaintext in the database ``using``."""
         __traceback_hide__ = True
-        index = self.blind_index
-        return None if index is None else index.tag(plaintext.decode(), using)
+        if not self.blind_indexes:
+            return crypto.Tags()
+        return self.tags_under(verify_for_writing(keyring(INDEX), using), plaintext)
+
+    def tags_under(self, key: Key, plaintext: bytes) -> crypto.Tags:
+        """Return the tags of all blind indexes of this field, computed with this index key."""
+        __traceback_hide__ = True
+        text, tag, named = plaintext.decode(), None, ""
+        for index in self.blind_indexes.values():
+            if index.is_named:
+                named += crypto.named_entry(index.label, index.tag_under(key, text))
+            else:
+                tag = index.tag_under(key, text)
+        return crypto.Tags(tag, named and f"{crypto.BEFORE_NAMED}{key.kid}{named}")
 
     def get_db_prep_save(self, value: Any, connection: Any) -> Any:
         """Encrypt the value for an INSERT or UPDATE, including the literals in an expression."""
@@ -365,8 +385,8 @@ class EncryptedField(models.Field):
                 return crypto.ERASED
             raise subject_keys.erased_error(subject, self.seal_context)
         plaintext = self.plaintext_of(value)
-        tag = self.tag_for(plaintext, using)
-        return crypto.seal_for_subject(plaintext, key, self.seal_context, tag)
+        tags = self.tags_for(plaintext, using)
+        return crypto.seal_for_subject(plaintext, key, self.seal_context, *tags)
 
     @staticmethod
     def _is_per_subject(raw: str) -> bool:
@@ -403,11 +423,9 @@ class EncryptedField(models.Field):
         return value if self.subject is None else Owned(value, model_instance)
 
     def _forget_tag(self, instance: models.Model) -> None:
-        """Drop the instance's cached index tag, so that Django does not validate an
-        outdated one.
-        """
-        if self.blind_index is not None:
-            instance.__dict__.pop(self.blind_index.attname, None)
+        """Drop the instance's cached index tags, so that Django does not validate outdated ones."""
+        for index in self.blind_indexes.values():
+            instance.__dict__.pop(index.attname, None)
 
     def index_text(self, value: Any) -> str:
         """Return the value as the text from which its blind index tag is computed."""
@@ -554,6 +572,8 @@ class EncryptedField(models.Field):
                 ' encrypted, list the field in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
             )
         error.place = self.seal_context
+        if is_searching():
+            return Undecryptable(raw, self.seal_context, str(error))
         if encryption_settings().on_error == "sentinel" and not must_open():
             logger.warning(
                 "unreadable value: %s",
@@ -587,8 +607,8 @@ class EncryptedField(models.Field):
         return lookup_for(self, lookup_name)
 
     def get_transform(self, lookup_name: str) -> Any:
-        """Raise ``FieldError`` unless the name is a supported lookup. No transform is supported."""
-        lookup_for(self, lookup_name)
+        """Return the transform of a named blind index. Unsupported names raise ``FieldError``."""
+        return transform_for(self, lookup_name)
 
     def get_col(self, alias: str, output_field: Any = None) -> Any:
         """Return the column as an ``EncryptedCol``, which rejects comparisons of ciphertext."""

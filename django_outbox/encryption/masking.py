@@ -153,6 +153,18 @@ _carrying: ContextVar[bool] = ContextVar("django_outbox_encryption_stored", defa
 carries_stored = _carrying.get
 
 
+_searching: ContextVar[bool] = ContextVar("django_outbox_encryption_searched", default=False)
+#: Return whether the code is running inside ``searched_values()``.
+is_searching = _searching.get
+
+
+@contextmanager
+def searched_values() -> Iterator[None]:
+    """Decrypt values inside the block, and read unreadable ones as ``Undecryptable``, unlogged."""
+    with set_to(_searching, True), set_to(_carrying, False):
+        yield
+
+
 def opened_values() -> AbstractContextManager[None]:
     """Return a context manager in which unreadable values raise, regardless of ``ON_ERROR``."""
     return set_to(_opening, True)

@@ -14,7 +14,7 @@ from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from itertools import chain
+from itertools import chain, repeat
 from typing import Any, Protocol
 
 from django.core.exceptions import ValidationError
@@ -35,7 +35,7 @@ from django.db.models import (
     When,
 )
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import Exact
+from django.db.models.lookups import Exact, GreaterThan
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
@@ -56,6 +56,7 @@ from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KID_LENGTH, Key, KeyState
 from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
+from django_outbox.encryption.parts import PartFailed
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
 from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
@@ -398,8 +399,21 @@ class FieldSource:
                 index_kids[index_kid] += count
             elif kid and self.field.blind_index is not None:
                 untagged += count
+        if any(index.is_named for index in self.field.blind_indexes.values()):
+            untagged = self._rows(using).filter(self._lacks_a_tag()).count()
         keyless, per_subject = kids.pop("", 0), kids.pop(OF_A_PERSON, 0)
         return Census(dict(kids), dict(index_kids), keyless, untagged, per_subject=per_subject)
+
+    def _lacks_a_tag(self) -> Q:
+        """Return a filter for the encrypted values that at least one blind index has not tagged."""
+        positions = (
+            StrIndex(self._stored, Value(f":{index.label}"))
+            if index.is_named
+            else _bar(self._stored)
+            for index in self.field.blind_indexes.values()
+        )
+        lacks = Q(*(Exact(each, Value(0)) for each in positions), _connector=Q.OR)
+        return _token_starts_with(self._stored, f"{crypto.VERSION}.") & lacks
 
     def _count_by_kids(self, using: str) -> Iterator[tuple[str, str, int]]:
         """Yield (key id, index key id, number of values). A combination may occur repeatedly."""
@@ -505,23 +519,29 @@ class FieldSource:
             else:
                 yield _kids_in(raw)[0], True
 
-    def has_wrong_tag(self, raw: str, using: str) -> bool:
-        """Return whether lookups miss this value because its index tag is missing or outdated.
+    def right_tags(self, raw: str, using: str) -> list[crypto.Tags]:
+        """Return the tags that this value should have under each active index key, primary first.
 
-        Return False for plaintext and unreadable values, which are reported elsewhere.
+        Return an empty list for plaintext and unreadable values, which are reported elsewhere.
         """
         __traceback_hide__ = True
-        index = self.field.blind_index
-        if index is None or not crypto.looks_sealed(raw):
-            return False
+        if not crypto.looks_sealed(raw):
+            return []
         try:
             if crypto.subject_key_id(raw) is None:
-                text = open_stored(raw, keyring(), self.field.seal_context).decode()
+                plaintext = open_stored(raw, keyring(), self.field.seal_context)
             else:
-                text = self.field.decrypt(raw, keyring(), using).decode()
+                plaintext = self.field.decrypt(raw, keyring(), using)
         except EncryptionError:
-            return False
-        return crypto.parse(raw).tag not in index.tags(text, using)
+            return []
+        return self._tags_of(plaintext, using)
+
+    def _tags_of(self, plaintext: bytes, using: str) -> list[crypto.Tags]:
+        __traceback_hide__ = True
+        if not self.field.blind_indexes:
+            return [crypto.Tags()]
+        keys = fingerprints.verify_for_searching(keyring(INDEX), using)
+        return list(map(self.field.tags_under, keys, repeat(plaintext)))
 
     def _has_to_open(self, task: Task) -> bool:
         """Return whether values that already use the current encryption key must be decrypted too.
@@ -529,13 +549,17 @@ class FieldSource:
         Only decryption reveals an outdated blind index tag, or plaintext that looks like
         ciphertext.
         """
-        makes_tags = task.index and self.field.blind_index is not None
+        makes_tags = task.index and bool(self.field.blind_indexes)
         return makes_tags or allows_plaintext(self.field.seal_context)
 
     def _is_current_when_opened(self, raw: str, task: Task) -> bool:
         if self.field.is_clear(raw, task.using):
             return False
-        return not (task.index and self.has_wrong_tag(raw, task.using))
+        try:
+            right = self.right_tags(raw, task.using) if task.index else []
+        except PartFailed:
+            return False  # Rewriting the value reports the error.
+        return not right or crypto.parse(raw).tags in right
 
     def _rows(self, using: str) -> Any:
         rows = all_rows(self.field.model, using)
@@ -550,8 +574,7 @@ class FieldSource:
         current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
         if not task.index:
             return current
-        has_index = self.field.blind_index is not None
-        wanted = f"{keyring(INDEX).primary.kid}:" if has_index else ""
+        wanted = f"{keyring(INDEX).primary.kid}:" if self.field.blind_indexes else ""
         return current & Q(Exact(_index_kid_and_colon(self._stored), Value(wanted)))
 
     # Writing.
@@ -575,13 +598,11 @@ class FieldSource:
         except SubjectErased:
             return crypto.ERASED
         is_clear = field.is_clear(raw, task.using)
-        tag = None if is_clear else crypto.parse(raw).tag
         # A history table may hold a token, and so a tag, of the column that it copies.
         renew_tag = is_clear or task.index or field.original_context is not None
-        if renew_tag:
-            tag = field.tag_for(plaintext, task.using)
+        tags = field.tags_for(plaintext, task.using) if renew_tag else crypto.parse(raw).tags
         key = verify_for_writing(keyring(), task.using)
-        return seal(plaintext, key, context, tag)
+        return seal(plaintext, key, context, *tags)
 
     def _write(self, changes: list[Change], using: str) -> tuple[int, list[UnchangedRow]]:
         """Write the re-encrypted values, and return ``(skipped count, rejected rows)``.
@@ -639,7 +660,7 @@ def next_batch(rows: Any, after: Any, limit: int) -> list[Any]:
 def _kids_in(raw: str) -> tuple[str, str]:
     token = crypto.parse(raw)
     kid = token.kid if crypto.subject_key_id(raw) is None else OF_A_PERSON
-    return kid, (token.tag or "").partition(":")[0]
+    return kid, token.tags.kid
 
 
 def _bar(stored: Any) -> Any:
@@ -676,4 +697,13 @@ def _index_kid_and_colon(stored: Any) -> Any:
     The result is empty if the value has no blind index tag.
     """
     tag = Substr(stored, 1, _bar(stored))
-    return Substr(stored, 1, StrIndex(tag, Value(":")))
+    before_named = StrIndex(stored, Value(crypto.BEFORE_NAMED))
+    named = Substr(stored, before_named + 1, KID_LENGTH + 1)
+    has_only_named = Q(
+        Exact(StrIndex(stored, Value(f"{crypto.VERSION}.")), Value(1)),
+        GreaterThan(before_named, Value(0)),
+    )
+    return Case(
+        When(has_only_named, then=Substr(named, 1, StrIndex(named, Value(":")))),
+        default=Substr(stored, 1, StrIndex(tag, Value(":"))),
+    )

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from typing import Any
 
-from django_outbox.encryption import crypto
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.queries import literal_to_insert
@@ -63,9 +62,9 @@ def _insert(
     __traceback_hide__ = True
     fields = [each for each in compat.inserted_fields(compiler) if isinstance(each, _Inserted)]
     for field in fields:
-        if field.blind_index is not None:
+        for index in field.blind_indexes.values():
             for document in documents:
-                document[field.blind_index.column] = _tag_in(document[field.column])
+                document[index.column] = index.column_value(document[field.column])
     ids = insert(compiler, documents, returning_fields)
     if not (fields and returning_fields):
         return ids
@@ -88,20 +87,16 @@ def _returned(field: Any, document: dict[str, Any], connection: Any) -> Any:
     return stored
 
 
-def _tag_in(stored: str | None) -> str | None:
-    return crypto.parse(stored).tag if stored and crypto.is_well_formed(stored) else None
-
-
 def _update(compiler: Any, update: Any, criteria: Any, pipeline: Any) -> Any:
     __traceback_hide__ = True  # The criteria may contain a plaintext value.
     if isinstance(pipeline, dict):  # Queryable Encryption passes values instead of stages.
         values = pipeline["$set"]
         for field in compat.updated_fields(compiler):
-            if index := _index_of(field):
-                values[index.column] = _tag_in(values[field.column])
+            for index in _indexes_of(field):
+                values[index.column] = index.column_value(values[field.column])
         return update(compiler, criteria, pipeline)
-    indexes = [_index_of(field) for field in compat.updated_fields(compiler)]
-    stages = [_tagging(index, compiler.connection) for index in indexes if index is not None]
+    indexes = [index for field in compat.updated_fields(compiler) for index in _indexes_of(field)]
+    stages = [_tagging(index, compiler.connection) for index in indexes]
     return update(compiler, criteria, [*pipeline, *stages])
 
 
@@ -115,12 +110,13 @@ def _alter_field(
     editor: Any, alter_field: Any, model: Any, old: Any, new: Any, *args: Any, **kwargs: Any
 ) -> None:
     alter_field(editor, model, old, new, *args, **kwargs)
-    if old.null and not new.null and (index := _index_of(new)):  # NULL became the default.
-        _tag_all(editor, index)
+    if old.null and not new.null:  # NULL became the default.
+        for index in _indexes_of(new):
+            _tag_all(editor, index)
 
 
-def _index_of(field: Any) -> BlindIndexField | None:
-    return field.blind_index if isinstance(field, EncryptedField) else None
+def _indexes_of(field: Any) -> list[Any]:
+    return list(field.blind_indexes.values()) if isinstance(field, EncryptedField) else []
 
 
 def _tag_all(editor: Any, index: BlindIndexField) -> None:

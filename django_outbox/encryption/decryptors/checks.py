@@ -60,7 +60,9 @@ def check_unconverted(databases: Sequence[str] | None = None, **kwargs: Any) -> 
     return [
         finding("E062", f"{label_of(field)} ({alias}) {text}", hint, field)
         for field in encrypted_fields()
-        if field.blind_index and not field.previously and field.seal_context.lower() not in allowed
+        if field.blind_indexes
+        and not field.previously
+        and field.seal_context.lower() not in allowed
         for alias in filter(is_configured, databases)
         if _has_foreign_values(field, alias)
     ]

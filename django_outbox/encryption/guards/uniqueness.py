@@ -26,7 +26,6 @@ from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.masking import SentMask, StoredValue
-from django_outbox.encryption.normalisers import normalise
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.subjects.fields import Owned
 
@@ -36,8 +35,8 @@ class UniqueRule:
     """One unique constraint that includes at least one blind index."""
 
     model: type[Model]
-    #: The encrypted fields whose blind indexes the constraint names.
-    encrypted: tuple[Any, ...]
+    #: The blind indexes that the constraint names.
+    indexes: tuple[BlindIndexField, ...]
     #: The constraint's other fields, which are not blind indexes.
     plain: tuple[Any, ...] = ()
     #: The constraint's expressions, such as ``Lower("name")``, other than plain field references.
@@ -45,6 +44,11 @@ class UniqueRule:
     #: The ``UniqueConstraint``, or None if the rule comes from ``unique=True`` or
     #: ``unique_together``.
     constraint: Any = None
+
+    @property
+    def encrypted(self) -> tuple[Any, ...]:
+        """The encrypted fields of the blind indexes."""
+        return tuple(dict.fromkeys(index.source for index in self.indexes))
 
     @property
     def condition(self) -> Q:
@@ -72,11 +76,17 @@ class UniqueRule:
         nulls_collide = getattr(self.constraint, "nulls_distinct", None) is False
         rows = self.model._base_manager.using(row.using).filter(self.condition)
         computed = [*self.expressions, *(F(each.name) for each in self.plain if each.generated)]
-        for field in (*self.encrypted, *(each for each in self.plain if not each.generated)):
+        for index in self.indexes:
+            value = row.value(index.source)
+            if not _is_known(value):
+                return False
+            if (is_equal := index.equal_to(value)) is None and not nulls_collide:
+                return False
+            null = index.name if index.is_named else index.source_name
+            rows = rows.filter(is_equal or Q(**{f"{null}__isnull": True}))
+        for field in (each for each in self.plain if not each.generated):
             value = row.value(field)
-            if (value is None and not nulls_collide) or (
-                field in self.encrypted and not _is_known(value)
-            ):
+            if value is None and not nulls_collide:
                 return False
             rows = rows.filter(**{field.attname: value})
         for expression in computed:
@@ -174,7 +184,7 @@ def rules_of(model: type[Model]) -> Iterator[UniqueRule]:
             if not sources.keys().isdisjoint(names) and fields.keys() >= set(names):
                 yield UniqueRule(
                     owner,
-                    encrypted=tuple(sources[name] for name in names if name in sources),
+                    indexes=tuple(fields[name] for name in names if name in sources),
                     plain=tuple(fields[name] for name in names if name not in sources),
                     expressions=tuple(part for part in parts if not isinstance(part, str)),
                     constraint=constraint,
@@ -188,8 +198,8 @@ def _name_or_expression(item: Any) -> Any:
 
 
 def rules_with(field: Any) -> list[UniqueRule]:
-    """Return the unique constraints that include the blind index of this encrypted field."""
-    if field.blind_index is None:
+    """Return the unique constraints that include a blind index of this encrypted field."""
+    if not field.blind_indexes:
         return []
     return [rule for rule in rules_of(field.model) if field in rule.encrypted]
 
@@ -220,7 +230,7 @@ def is_duplicate(rule: UniqueRule, instance: Model, values: dict[str, Any]) -> b
 
 def index_may_miss_duplicates(field: Any) -> bool:
     """Return whether the field must be unique, and equal values could have different tags."""
-    if field.blind_index is None:
+    if not field.blind_indexes:
         return False
     has_untagged = bool(field.previously) or allows_plaintext(field.seal_context)
     is_in_transition = has_untagged or len(keyring(INDEX).active) > 1
@@ -236,8 +246,9 @@ def refuse_taken(field: Any, owned: Owned, using: str) -> None:
     __traceback_hide__ = True
     for rule in rules_with(field):
         if rule.is_violated(owned.instance, {field.name: owned.value}, using):
+            index = next(each for each in rule.indexes if each.source_name == field.name)
             raise IntegrityError(
-                f"UNIQUE of {field.model._meta.label}.{field.blind_index.name}: another row has this"
+                f"UNIQUE of {field.model._meta.label}.{index.name}: another row has this"
                 " value, under another index key or not encrypted yet."
             )
 
@@ -256,7 +267,8 @@ def _unique_field_names(model: type[Model]) -> list[str]:
     return [
         rule.encrypted[0].name
         for rule in rules_of(model)
-        if len(rule.encrypted) == 1 and not (rule.plain or rule.expressions or rule.condition)
+        if len(rule.indexes) == 1
+        and not (rule.indexes[0].is_named or rule.plain or rule.expressions or rule.condition)
     ]
 
 
@@ -308,16 +320,16 @@ def _key(rule: UniqueRule, form: Any, formset: Any) -> tuple[Any, ...] | None:
     if rule.expressions or not rule.names <= form.cleaned_data.keys():
         return None
     key = []
-    for field in (*rule.encrypted, *rule.plain):
+    for column in (*rule.indexes, *rule.plain):
+        field = column.source if isinstance(column, BlindIndexField) else column
         if field.name in compat.shared_fields(formset):
             continue
         value = getattr(form.instance, field.attname)
-        if value is None:
-            if getattr(rule.constraint, "nulls_distinct", None) is not False:
-                return None
-        elif not _is_known(value):
+        if not _is_known(value):
             return None
-        elif field in rule.encrypted:
-            value = normalise(field.index_text(value), field.blind_index.normalisers)
+        if value is not None and isinstance(column, BlindIndexField):
+            value = column.part_of(field.index_text(value))
+        if value is None and getattr(rule.constraint, "nulls_distinct", None) is not False:
+            return None
         key.append(make_hashable(value))
     return tuple(key) if _Row(rule.model, form.instance, {}, None).meets(rule.condition) else None

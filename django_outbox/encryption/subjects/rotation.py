@@ -158,24 +158,23 @@ class SubjectFieldSource(FieldSource):
         if not crypto.is_well_formed(raw) or not self._is_current_when_opened(raw, task):
             return False
         token = crypto.parse(raw)
-        if task.index and token.tag and not token.tag.startswith(self._tag_prefix()):
+        if task.index and token.tags.kid not in ("", self._index_kid()):
             return False
         return token.kid == conf.keyring().primary.kid
 
-    def _tag_prefix(self) -> str:
-        return f"{conf.keyring(conf.INDEX).primary.kid}:" if self.field.blind_index else "|"
+    def _index_kid(self) -> str:
+        return conf.keyring(conf.INDEX).primary.kid if self.field.blind_indexes else ""
 
     def _has_old_tag(self, raw: str, key: SubjectKey, using: str) -> bool:
         __traceback_hide__ = True
         try:
-            tag = crypto.parse(raw).tag
-            if self.field.blind_index is None:
-                return tag is not None
-            text = self.field.decrypt(raw, conf.keyring(), using, key.wrapped).decode()
+            tags = crypto.parse(raw).tags
+            if not self.field.blind_indexes:
+                return tags != crypto.Tags()
+            plaintext = self.field.decrypt(raw, conf.keyring(), using, key.wrapped)
+            return tags != self._tags_of(plaintext, using)[0]
         except EncryptionError:
             return True  # Rewriting the value reports the error.
-        current = self.field.blind_index.tags(text, using)[0]
-        return tag != current
 
     def _rewritten(self, value: _Outdated, secrets: dict[Any, Any], task: Task) -> str:
         __traceback_hide__ = True
@@ -192,8 +191,8 @@ class SubjectFieldSource(FieldSource):
             secret = subject_keys.secret_of(value.successor or key)
         elif (secret := secrets[value.target]) is None:
             return crypto.ERASED
-        tag = field.tag_for(plaintext, task.using)
-        stored = crypto.seal_for_subject(plaintext, secret, field.seal_context, tag)
+        tags = field.tags_for(plaintext, task.using)
+        stored = crypto.seal_for_subject(plaintext, secret, field.seal_context, *tags)
         crypto.open_for_subject(stored, secret, field.seal_context)  # Verify before writing.
         return stored
 

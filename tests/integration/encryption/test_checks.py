@@ -444,7 +444,7 @@ def test_values_that_the_index_does_not_find_are_reported(
     Customer.objects.exclude(pk=unindexed.pk).delete()
 
     with monkeypatch.context() as patched:
-        patched.setitem(Customer._meta.get_field("tax_id").__dict__, "blind_index", None)
+        patched.setitem(Customer._meta.get_field("tax_id").__dict__, "blind_indexes", {})
         Customer.objects.filter(pk=unindexed.pk).update(tax_id="1 2")
     (warning,) = check_stored(databases=["default"])
     assert ids([warning]) == ["W031"]
