@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from django_outbox.encryption.field_types import EncryptedJSONField
     from django_outbox.encryption.keys.keyrings import parse_keyring
     from django_outbox.encryption.masking import Undecryptable, mask, masked, stored_values
+    from django_outbox.encryption.search import search_encrypted
     from django_outbox.encryption.subjects import Erased, Subject
     from django_outbox.encryption.subjects.keys import is_erased
     from django_outbox.encryption.typed_fields import (
@@ -53,6 +54,7 @@ _NAMES = {
     "erasure": ["begin_anew", "erase", "export_subject"],
     "keys.keyrings": ["parse_keyring"],
     "masking": ["Undecryptable", "mask", "masked", "stored_values"],
+    "search": ["search_encrypted"],
     "subjects": ["Erased", "Subject"],
     "subjects.keys": ["is_erased"],
 }
@@ -88,6 +90,7 @@ __all__ = [
     "masked",
     "parse_keyring",
     "reload_keyrings",
+    "search_encrypted",
     "stored_values",
 ]
 

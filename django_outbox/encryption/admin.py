@@ -5,18 +5,20 @@ Importing this module also registers the key status page on the default admin si
 
 from __future__ import annotations
 
-from functools import reduce
-from operator import or_
 from typing import Any
 
 from django.apps import apps
-from django.contrib import admin
-from django.db.models import Model, Q, QuerySet
+from django.contrib import admin, messages
+from django.contrib.admin.utils import lookup_spawns_duplicates
+from django.core.exceptions import BadRequest
+from django.db.models import QuerySet
+from django.utils.translation import gettext as _
 
 from django_outbox.encryption.erasure.admin import EraseMixin
-from django_outbox.encryption.guards.queries import encrypted_field_at
+from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.keys.admin import register
-from django_outbox.encryption.normalisers import normalise
+from django_outbox.encryption.search import search_beside
+from django_outbox.encryption.search_box import blind_condition, help_text
 
 __all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 
@@ -29,65 +31,88 @@ class _NoPlaintextFields(tuple[str, ...]):
 
 
 class BlindSearchMixin:
-    """A ``ModelAdmin`` mixin that lets the search box find exact values of encrypted fields.
+    """A ``ModelAdmin`` mixin that lets the search box find values of encrypted fields.
 
-    List the fields in ``blind_search_fields``, for example ``["tax_id"]``. A row matches if one of
-    these fields equals the search term after normalising, or if ``search_fields`` match. A field is
-    skipped if the search term is not a possible value for it.
+    A row is found if ``search_fields``, ``blind_search_fields`` or ``decrypt_search_fields`` match.
+    Unless you set ``search_help_text``, a text below the box says what matches each encrypted field.
 
     Other admins can name the model in ``autocomplete_fields`` even if it has no ``search_fields``.
     """
 
+    #: The blind indexes to search, such as ``["tax_id", "tax_id__last4"]``. The whole search term
+    #: must equal the value or its part. An index is skipped if the term is not a possible value.
     blind_search_fields: tuple[str, ...] | list[str] = ()
+    #: The encrypted fields that are decrypted to find words and parts of words, such as ``["name"]``.
+    decrypt_search_fields: tuple[str, ...] | list[str] = ()
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
-        if self.blind_search_fields and not getattr(self, "search_fields", ()):
+        if self._encrypted_search_fields() and not getattr(self, "search_fields", ()):
             vars(self)["search_fields"] = _NoPlaintextFields()
+
+    def _encrypted_search_fields(self) -> list[str]:
+        return [*self.blind_search_fields, *self.decrypt_search_fields]
 
     def get_search_fields(self, request: Any) -> Any:
         """Return the searched fields. Django hides the search box if there are none."""
         fields = super().get_search_fields(request)  # type: ignore[misc]  # a mixin
         is_empty = not fields or isinstance(fields, _NoPlaintextFields)
-        return self.blind_search_fields if is_empty else fields
+        return self._encrypted_search_fields() if is_empty else fields
+
+    def get_changelist_instance(self, request: Any) -> Any:
+        """Return the change list, with a help text that says how encrypted fields are matched."""
+        changelist = super().get_changelist_instance(request)  # type: ignore[misc]  # a mixin
+        if changelist.search_help_text is None:
+            changelist.search_help_text = help_text(
+                changelist.model, self.blind_search_fields, self.decrypt_search_fields
+            )
+        return changelist
 
     def get_search_results(
         self, request: Any, queryset: QuerySet[Any], search_term: str
     ) -> tuple[QuerySet[Any], bool]:
-        """Return the rows that match ``search_fields`` or have exactly this encrypted value."""
-        clear_fields = list(getattr(self, "search_fields", None) or ())
+        """Return the rows that match the search term, and warn if a field could not be searched."""
+        __traceback_hide__ = True
+        search = super().get_search_results  # type: ignore[misc]  # a mixin
+        has_plain = bool(list(getattr(self, "search_fields", None) or ()))
         found, may_repeat = queryset.none(), False
-        if clear_fields:
-            found, may_repeat = super().get_search_results(request, queryset, search_term)  # type: ignore[misc]  # a mixin
+        if has_plain:
+            found, may_repeat = search(request, queryset, search_term)
         if not search_term:
-            return (found if clear_fields else queryset), may_repeat
-        sealed = [
-            Q(**{name: search_term})
-            for name in self.blind_search_fields
-            if _can_match(queryset.model, name, search_term)
-        ]
-        if sealed:
-            found |= queryset.filter(reduce(or_, sealed))
+            return (found if has_plain else queryset), may_repeat
+
+        def plain_search(word: str) -> Any:
+            __traceback_hide__ = True
+            return search(request, queryset, f'"{word}"' if " " in word else word)[0]
+
+        refusals = []
+        for path in self.blind_search_fields:
+            try:
+                if condition := blind_condition(queryset, path, search_term):
+                    found |= queryset.filter(condition)
+                    may_repeat |= lookup_spawns_duplicates(queryset.model._meta, path)
+            except SearchRefused as error:
+                refusals.append(str(error))
+        if fields := self.decrypt_search_fields:
+            try:
+                found |= search_beside(
+                    queryset, fields, search_term, plain_search if has_plain else None
+                )
+            except SearchRefused as error:
+                refusals.append(str(error))
+        _report(request, refusals)
         return found, may_repeat
 
 
-def _can_match(model: type[Model], name: str, term: str) -> bool:
-    """Return whether it makes sense to search this encrypted field for the admin's search term.
-
-    It does not if the term is not a valid value for the field, or is empty after normalising.
-
-    For example, the ``digits`` normaliser turns a person's name into an empty string, which would
-    match every row whose value is empty.
-    """
-    __traceback_hide__ = True
-    field = encrypted_field_at(model, name)
-    if field is None or field.blind_index is None:
-        return True  # The query raises an error that explains the misconfiguration.
-    try:
-        text = field.index_text(term)
-    except (TypeError, ValueError):
-        return False
-    return normalise(text, field.blind_index.normalisers) != ""
+def _report(request: Any, refusals: list[str]) -> None:
+    """Tell the user which fields were not searched."""
+    if refusals and getattr(request.resolver_match, "url_name", None) == "autocomplete":
+        raise BadRequest(refusals[0])  # The widget cannot show a warning beside its results.
+    # Facet counts repeat the search without one filter, after the page has shown its messages.
+    if request is not None and not getattr(request, "outbox_has_searched", False):
+        request.outbox_has_searched = True
+        for each in refusals:
+            messages.warning(request, _("The results are incomplete. Not searched: %s") % each)
 
 
 if apps.is_installed("django_outbox.encryption"):

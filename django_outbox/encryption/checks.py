@@ -17,7 +17,7 @@ from django import db
 from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage
-from django.core.exceptions import ImproperlyConfigured
+from django.core.exceptions import FieldError, ImproperlyConfigured
 from django.db import DatabaseError, connections, router, transaction
 from django.db.models import (
     NOT_PROVIDED,
@@ -43,6 +43,8 @@ from django_outbox.encryption.providers import FileKeys, load_topic_keys
 from django_outbox.encryption.rotation import FieldSource
 from django_outbox.encryption.scanning.locations import Location, table_identity, tenants_to_check
 from django_outbox.encryption.scanning.survey import tables_of
+from django_outbox.encryption.search import searched_fields
+from django_outbox.encryption.search_box import index_at
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.rotation import SubjectKeySource
 
@@ -762,6 +764,17 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
                 )
             text = f"{name}.{option} names {field.name!r}, which is encrypted."
             yield finding("E030", text, hint, type(admin))
+    if decrypted := getattr(admin, "decrypt_search_fields", ()):
+        try:
+            searched_fields(admin.model, decrypted)
+        except FieldError as error:
+            text = f"{name}.decrypt_search_fields is not valid."
+            yield finding("E035", text, str(error), type(admin))
+    for path in getattr(admin, "blind_search_fields", ()):
+        if encrypted_field_at(admin.model, path) and index_at(admin.model, path) is None:
+            text = f"{name}.blind_search_fields names {path!r}, which has no blind index."
+            hint = "Add a BlindIndexField, correct the index_name, or use decrypt_search_fields."
+            yield finding("W033", text, hint, type(admin))
     sortable = admin.list_display if admin.sortable_by is None else admin.sortable_by
     for field in _encrypted(admin.model, sortable):
         text = (

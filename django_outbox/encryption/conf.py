@@ -52,7 +52,10 @@ _KEYS = (
     "ALLOW_FOREIGN_TOKENS",
     "KMS",
     "RELOAD_INTERVAL",
+    "SEARCH_MAX_ROWS",
+    "SEARCH_MAX_MATCHES",
 )
+_SEARCH_MAX_ROWS, _SEARCH_MAX_MATCHES = 50_000, 1000
 _RELOAD_INTERVAL = 30.0
 
 _rings: dict[str, LoadedKeys[Keyring]] = {}
@@ -81,6 +84,9 @@ class EncryptionSettings:
     reload_interval: float | None = _RELOAD_INTERVAL
     #: The alias in ``STORAGES`` of the storage in which erasures are recorded.
     erasure_journal: str | None = None
+    #: The most rows that a search by decrypting reads, and the most that it returns.
+    search_max_rows: int = _SEARCH_MAX_ROWS
+    search_max_matches: int = _SEARCH_MAX_MATCHES
 
 
 def encryption_settings() -> EncryptionSettings:
@@ -329,8 +335,19 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
         on_error=on_error,
         allow_plaintext=_contexts(raw, "ALLOW_PLAINTEXT", problems),
         allow_foreign_tokens=_contexts(raw, "ALLOW_FOREIGN_TOKENS", problems),
+        search_max_rows=_limit(raw, "SEARCH_MAX_ROWS", _SEARCH_MAX_ROWS, problems),
+        search_max_matches=_limit(raw, "SEARCH_MAX_MATCHES", _SEARCH_MAX_MATCHES, problems),
     )
     return parsed, tuple(problems)
+
+
+def _limit(raw: Mapping[str, Any], key: str, default: int, problems: list[tuple[str, str]]) -> int:
+    limit = raw.get(key, default)
+    if type(limit) is int and limit > 0:
+        return limit
+    problem = f'OUTBOX_ENCRYPTION["{key}"] must be a positive integer.'
+    problems.append((problem, f"The default is {default}."))
+    return default
 
 
 def _contexts(

@@ -1,0 +1,202 @@
+"""Search encrypted fields for words and parts of words, by decrypting their values.
+
+The text is compared in Python, so the database sees only the primary keys of the matches. A search
+returns all matches or raises ``SearchRefused``.
+"""
+
+from __future__ import annotations
+
+import re
+import unicodedata
+from collections import Counter
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import closing
+from functools import cache
+from itertools import islice
+from typing import Any, TypeVar
+
+from django.core.exceptions import FieldError
+from django.db.models import Model, QuerySet
+from django.db.models.constants import LOOKUP_SEP
+from django.utils.translation import gettext
+
+from django_outbox.encryption.conf import encryption_settings
+from django_outbox.encryption.exceptions import SearchRefused
+from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
+from django_outbox.encryption.masking import Undecryptable, searched_values
+from django_outbox.encryption.untagged import log_unreadable
+
+Rows = TypeVar("Rows", bound="QuerySet[Any, Any]")
+
+#: The number of rows whose plaintext is in memory at one time.
+_BATCH = 2000
+_WORD = re.compile(r'"([^"]*)"|(\S+)')
+#: The accents of Latin, Greek and Cyrillic letters, and the optional vowels of Hebrew and Arabic.
+#: Combining marks of other scripts distinguish letters.
+_ACCENTS = re.compile("[\u0300-\u036f\u0591-\u05bd\u05c1\u05c2\u064b-\u065f]")
+#: Letters that Unicode does not split into a plain letter and an accent, and the curly apostrophe.
+_PLAIN = dict(zip("\u0131øłđðħæœ\u2019", [*"iolddh", "ae", "oe", "'"], strict=True))
+_SPECIAL = re.compile(f"[{''.join(_PLAIN)}]")
+
+
+def search_encrypted(
+    queryset: Rows,
+    fields: Sequence[str],
+    text: str,
+    *,
+    max_rows: int | None = None,
+    max_matches: int | None = None,
+) -> Rows:
+    """Return the rows in which every word of the text occurs in one of the encrypted fields.
+
+    The search runs at once. It ignores case and accents, and skips erased and unreadable values.
+
+    :param queryset: The rows to search. Apply your other filters first.
+    :param fields: The names of encrypted fields, also across relations, such as ``customer__name``.
+    :param text: The words, or parts of words, to find. Double quotes keep several words together.
+        A blank text matches every row.
+    :param max_rows: The most rows to decrypt. The default is the setting ``SEARCH_MAX_ROWS``.
+    :param max_matches: The most rows to return. The default is the setting ``SEARCH_MAX_MATCHES``.
+    :returns: The queryset, filtered by the primary keys of the matches.
+    :raises SearchRefused: If there are more rows or more matches than the limits allow.
+    :raises FieldError: If a name is not an encrypted field that can be searched.
+    """
+    __traceback_hide__ = True
+    return search_beside(queryset, fields, text, None, max_rows=max_rows, max_matches=max_matches)
+
+
+def search_beside(
+    queryset: Rows,
+    fields: Sequence[str],
+    text: str,
+    plain_search: Callable[[str], QuerySet[Any]] | None,
+    *,
+    max_rows: int | None = None,
+    max_matches: int | None = None,
+) -> Rows:
+    """Search like ``search_encrypted()``, but let unencrypted fields match some of the words.
+
+    ``plain_search`` returns the rows whose unencrypted fields match one word.
+    """
+    __traceback_hide__ = True
+    if isinstance(queryset, type):
+        raise TypeError(f"Pass a queryset, such as {queryset.__name__}.objects.all(), not a model.")
+    encrypted = searched_fields(queryset.model, fields)
+    settings = encryption_settings()
+    max_rows = _limit("max_rows", max_rows, settings.search_max_rows)
+    max_matches = _limit("max_matches", max_matches, settings.search_max_matches)
+    if not isinstance(text, str):
+        raise TypeError(f"The text to search for must be a string, not {type(text).__name__}.")
+    if not text.strip():
+        return queryset.all()
+    words = {each: fold(each) for each in map("".join, _WORD.findall(text)) if fold(each).strip()}
+    if not words:
+        return queryset.none()
+    place = ", ".join(map(label_of, encrypted))
+    rows = queryset.order_by().prefetch_related(None).values_list("pk", *fields)
+    if rows[max_rows:].exists():
+        raise _too_many_rows(max_rows, place)
+
+    @cache
+    def plain_matches(word: str) -> set[Any]:
+        __traceback_hide__ = True
+        # With one word, the caller's own search already returns these rows.
+        if plain_search is None or len(words) == 1:
+            return set()
+        return set(plain_search(word).order_by().values_list("pk", flat=True))
+
+    matches, unreadable = set[Any](), Counter[Any]()
+    stream: Any = rows.iterator(chunk_size=_BATCH)
+    with searched_values(), closing(stream):
+        while batch := list(islice(stream, _BATCH)):
+            matches |= _matches(_texts(batch, encrypted, unreadable), words, plain_matches)
+            if len(matches) > max_matches:
+                raise _too_many_matches(max_matches, place)
+    for field, number in unreadable.items():
+        log_unreadable(field, number)
+    return queryset.filter(pk__in=list(matches))
+
+
+def searched_fields(model: type[Model], names: Sequence[str]) -> list[Any]:
+    """Return the encrypted fields with these names, or raise ``FieldError`` if one is unsuitable."""
+    if isinstance(names, str) or not names:
+        raise FieldError(
+            'The encrypted fields to search must be a list of names, such as ["name"].'
+        )
+    found = []
+    for name in names:
+        field = encrypted_field_at(model, name) if isinstance(name, str) else None
+        if field is None or name.rpartition(LOOKUP_SEP)[2] != field.name:
+            raise FieldError(
+                f"{name!r} is not an encrypted field of {model._meta.label}. Name the field without"
+                " a prefix or a lookup, and search unencrypted fields in the database."
+            )
+        if not field.can_be_indexed:
+            raise FieldError(
+                f"{label_of(field)} cannot be searched. Name only text, number and date fields."
+            )
+        found.append(field)
+    return found
+
+
+def fold(text: str) -> str:
+    """Return the text in lowercase and without accents."""
+    __traceback_hide__ = True
+    if text.isascii():
+        return text.lower()
+    text = _ACCENTS.sub("", unicodedata.normalize("NFKD", text)).casefold()
+    return text if text.isascii() else _SPECIAL.sub(lambda found: _PLAIN[found[0]], text)
+
+
+def _texts(batch: list[Any], fields: list[Any], unreadable: Counter[Any]) -> list[tuple[Any, str]]:
+    """Return the primary key and the folded text of each row, and count the unreadable values."""
+    __traceback_hide__ = True
+    pks, *columns = zip(*batch, strict=True)
+    folded: list[Iterable[str]] = []
+    for field, column in zip(fields, columns, strict=True):
+        kinds = set(map(type, column))
+        if Undecryptable in kinds:
+            unreadable[field] += sum(isinstance(each, Undecryptable) for each in column)
+        folded.append(map(fold, column if kinds == {str} else map(_as_text, column)))
+    return list(zip(pks, map("\n".join, zip(*folded, strict=True)), strict=True))
+
+
+def _as_text(value: object) -> str:
+    __traceback_hide__ = True
+    return "" if value is None or isinstance(value, Undecryptable) else str(value)
+
+
+def _matches(
+    rows: list[tuple[Any, str]], words: dict[str, str], plain_matches: Callable[[str], set[Any]]
+) -> set[Any]:
+    __traceback_hide__ = True
+    for word, folded in words.items():
+        others = plain_matches(word)
+        rows = [row for row in rows if folded in row[1] or (others and row[0] in others)]
+        if not rows:
+            break
+    # Rows that only their unencrypted fields match do not count towards the limit.
+    return {pk for pk, text in rows if any(folded in text for folded in words.values())}
+
+
+def _limit(name: str, given: int | None, default: int) -> int:
+    if given is not None and not (type(given) is int and given > 0):
+        raise ValueError(f"{name} must be a positive integer, or None to use the setting.")
+    return given or default
+
+
+def _too_many_rows(limit: int, place: str) -> SearchRefused:
+    advice = gettext(
+        "There are more than %(limit)s rows, too many to search for a part of an encrypted value."
+        " Apply a filter first."
+    ) % {"limit": f"{limit:,}"}
+    hint = 'Developers can use a blind index, or raise OUTBOX_ENCRYPTION["SEARCH_MAX_ROWS"].'
+    return SearchRefused(f"{advice} {hint}", advice=advice, place=place)
+
+
+def _too_many_matches(limit: int, place: str) -> SearchRefused:
+    advice = gettext(
+        "More than %(limit)s rows match. Search for a longer text, or apply a filter first."
+    ) % {"limit": f"{limit:,}"}
+    hint = 'Developers can raise OUTBOX_ENCRYPTION["SEARCH_MAX_MATCHES"].'
+    return SearchRefused(f"{advice} {hint}", advice=advice, place=place)

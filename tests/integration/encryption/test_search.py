@@ -1,0 +1,290 @@
+# ruff: noqa: RUF001 - letters of other languages are what is tested here
+"""Searching by decrypting: the function, the admin and REST framework."""
+
+from __future__ import annotations
+
+import pickle
+from datetime import date
+
+import pytest
+from django.contrib import admin
+from django.contrib.auth.models import User
+from django.core.exceptions import FieldError
+from django.db import connection
+from django.db.models import Count
+from django.test import Client
+from django.test.utils import CaptureQueriesContext
+from django.urls import path
+from rest_framework import generics, serializers
+from rest_framework.test import APIRequestFactory
+
+from django_outbox.contrib.rest_framework import EncryptedSearchFilter
+from django_outbox.encryption import (
+    Erased,
+    SearchRefused,
+    checks,
+    conf,
+    search,
+    search_encrypted,
+    stored_values,
+    untagged,
+)
+from django_outbox.encryption.admin import BlindSearchMixin
+from tests.conftest import WITH_MONGODB
+from tests.encryptionapp.models import Customer, Everything, Order
+from tests.integration.encryption.conftest import put_stored
+from tests.integration.encryption.members import Member, members, without_named_indexes
+
+__all__ = ["members"]
+
+
+def found(text, fields=("surname", "notes"), rows=None, **limits):
+    rows = Customer.objects.all() if rows is None else rows
+    return {each.name for each in search_encrypted(rows, fields, text, **limits).only("name")}
+
+
+@pytest.fixture
+def customers(database):
+    Customer.objects.create(name="jose", surname="José Müller-Straße", notes="Calls on Monday")
+    Customer.objects.create(name="isik", surname="IŞIK Søren", notes="monday calls")
+    Customer.objects.create(name="null")
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+def test_words_and_their_parts_are_found_whatever_their_case_and_accents(customers, monkeypatch):
+    monkeypatch.setattr(search, "_BATCH", 2)
+    expected = {
+        "ULL": {"jose"},
+        "jose\u0301 strasse": {"jose"},
+        "ışık soren": {"isik"},
+        "müller monday": {"jose"},
+        "calls monday": {"jose", "isik"},
+        '"monday calls"': {"isik"},
+        "muller soren": set(),
+        "none": set(),
+        "%": set(),
+        '""': set(),
+        " ": {"jose", "isik", "null"},
+    }
+    assert {text: found(text) for text in expected} == expected
+
+
+def test_the_text_reaches_neither_the_database_nor_a_log(customers, caplog):
+    caplog.set_level("DEBUG")
+    with CaptureQueriesContext(connection) as queries:
+        assert found("muller") == {"jose"}
+    assert "muller" not in f"{queries.captured_queries} {caplog.text}"
+
+
+def test_the_queryset_keeps_its_filters_order_and_annotations(customers):
+    rows = Customer.objects.annotate(n=Count("orders")).prefetch_related("orders").order_by("name")
+    result = search_encrypted(rows.distinct(), ["notes"], "monday")
+    assert [(each.name, each.n) for each in result] == [("isik", 0), ("jose", 0)]
+    assert found("monday", rows=rows.exclude(name="isik")) == {"jose"}
+    with stored_values():
+        assert found("muller") == {"jose"}
+
+
+def test_fields_of_related_rows_and_of_other_types_are_searched(members):
+    sponsor = Member.objects.create(name="Ada", born=date(1990, 5, 17))
+    first, _ = (Member.objects.create(name=name, sponsor=sponsor) for name in ("Bo", "Bob"))
+    rows = Member.objects.all()
+    assert search_encrypted(rows, ["sponsored__name"], "bo", max_matches=1).get() == sponsor
+    assert search_encrypted(rows, ["name", "sponsor__born"], "1990-05 bo").first() == first
+
+
+def test_erased_and_unreadable_values_are_skipped(customers, caplog):
+    Customer.objects.filter(name="null").update(notes=Erased())
+    put_stored(Customer.objects.get(name="isik"), "notes", "ob1.g.lost." + "A" * 40)
+    assert found("monday") == {"jose"}
+    [record] = caplog.records
+    assert (record.event, record.args[0]) == ("value_unreadable", 1)
+    assert found("soren") == {"isik"}
+    assert found("•") == set()
+
+
+def test_too_many_rows_are_refused_before_any_is_read(customers, rings):
+    rings(SEARCH_MAX_ROWS=2)
+    with (
+        CaptureQueriesContext(connection) as queries,
+        pytest.raises(SearchRefused, match="SEARCH_MAX_ROWS") as refused,
+    ):
+        found("muller")
+    assert [query for query in queries if "surname" in query["sql"]] == []
+    assert pickle.loads(pickle.dumps(refused.value)).advice == refused.value.advice != ""
+    assert found("muller", max_rows=3) == {"jose"}
+    assert found("muller", rows=Customer.objects.exclude(name="null")) == {"jose"}
+
+
+def test_too_many_matches_are_refused(customers, rings):
+    rings(SEARCH_MAX_MATCHES=1)
+    with pytest.raises(SearchRefused, match="SEARCH_MAX_MATCHES") as refused:
+        found("monday")
+    assert "monday" not in str(refused.value)
+    assert found("monday", max_matches=2) == {"jose", "isik"}
+
+
+@pytest.mark.parametrize("fields", ["text", [], ["id"], ["txet"], ["text__icontains"], ["json"]])
+def test_only_named_encrypted_fields_can_be_searched(fields):
+    with pytest.raises(FieldError):
+        search_encrypted(Everything.objects.all(), fields, "")
+
+
+def test_a_model_or_a_text_of_the_wrong_type_is_refused():
+    with pytest.raises(TypeError, match=r"Customer\.objects"):
+        search_encrypted(Customer, ["notes"], "a")
+    with pytest.raises(TypeError, match="NoneType"):
+        found(None)
+
+
+@pytest.mark.parametrize("limit", [0, "10", True])
+def test_a_limit_must_be_a_positive_integer(rings, limit):
+    with pytest.raises(ValueError, match="max_rows"):
+        found("a", max_rows=limit)
+    rings(SEARCH_MAX_ROWS=limit)
+    [(problem, _)] = conf.settings_problems()
+    assert "SEARCH_MAX_ROWS" in problem
+
+
+# The admin and REST framework.
+
+
+class Searches:
+    search_fields = ["city"]
+    blind_search_fields = ["tax_id", "tax_id__last4", "born__year"]
+    decrypt_search_fields = ["name"]
+
+
+class MemberAdmin(Searches, BlindSearchMixin, admin.ModelAdmin):
+    list_display = ["city"]
+    list_filter = ["city"]
+
+
+class MemberSerializer(serializers.ModelSerializer):
+    class Meta:
+        model = Member
+        fields = ["city"]
+
+
+class MemberList(Searches, generics.ListAPIView):
+    queryset = Member.objects.all()
+    serializer_class = MemberSerializer
+    filter_backends = [EncryptedSearchFilter]
+
+
+site = admin.AdminSite("search")
+site.register(Member, MemberAdmin)
+site.register(Order, autocomplete_fields=["customer"])
+
+
+@admin.register(Customer, site=site)
+class CustomerAdmin(BlindSearchMixin, admin.ModelAdmin):
+    ordering = ["pk"]
+    decrypt_search_fields = ["notes"]
+
+
+urlpatterns = [path("admin/", site.urls)]
+LIST = "/admin/encryptionapp/member/"
+EXPECTED = {
+    "lovel": {"London"},
+    "ada": {"London", "Paris", "Adana"},
+    "ada paris": {"Paris"},
+    "6789": {"London"},
+    "1815": {"London"},
+    "555 0000": {"Paris"},
+    "678": set(),
+    "": {"London", "Paris", "Adana"},
+}
+
+
+@pytest.fixture
+def client(members, settings):
+    Member.objects.create(city="London", name="Ada Lovelace", tax_id="1-6789", born="1815-12-10")
+    Member.objects.create(city="Paris", name="Adam", tax_id="5550000")
+    Member.objects.create(city="Adana", name="Bo")
+    settings.ROOT_URLCONF = __name__
+    client = Client()
+    client.force_login(User.objects.create_superuser("root"))
+    return client
+
+
+def listed(client, text, **filters):
+    page = client.get(LIST, {"q": text, **filters})
+    warnings = [str(each) for each in page.context["messages"]]
+    return {row.city for row in page.context["cl"].result_list}, warnings
+
+
+def api(text, view=MemberList):
+    return view.as_view()(APIRequestFactory().get("/", {"search": text}))
+
+
+def test_the_admin_searches_all_three_kinds_of_fields(client):
+    assert {text: listed(client, text)[0] for text in EXPECTED} == EXPECTED
+
+
+def test_the_search_box_says_what_matches(client):
+    assert (
+        "name (any part), tax number (only the whole value or the last 4 digits), born (only the year)"
+        in client.get(LIST).text
+    )
+
+
+def test_the_admin_warns_of_too_many_rows_until_a_filter_is_chosen(client, rings):
+    rings(SEARCH_MAX_ROWS=2)
+    cities, [warning] = listed(client, "ada")
+    assert cities == {"Adana"}
+    assert "Member.name" in warning
+    assert listed(client, "ada", city="Paris", _facets="") == ({"Paris"}, [])
+    assert listed(client, "") == (EXPECTED[""], [])
+
+
+def test_an_unfinished_index_is_reported_and_the_other_index_keeps_working(client, monkeypatch):
+    monkeypatch.setattr(untagged, "LIMIT", 0)
+    with without_named_indexes("tax_id"):
+        Member.objects.create(city="Rome", tax_id="77777")
+    cities, [warning] = listed(client, "77777")
+    assert cities == {"Rome"}
+    assert "outbox_reencrypt --index" in warning
+    assert api("7777").status_code == 400
+
+
+def test_autocomplete_decrypts_and_fails_if_the_search_is_refused(client, customers, rings):
+    field = {"app_label": "encryptionapp", "model_name": "order", "field_name": "customer"}
+    with CaptureQueriesContext(connection) as queries:
+        results = client.get("/admin/autocomplete/", {**field, "term": "monday"}).json()["results"]
+    assert len(results) == 2
+    assert "monday" not in str(queries.captured_queries)
+    rings(SEARCH_MAX_MATCHES=1)
+    assert client.get("/admin/autocomplete/", {**field, "term": "monday"}).status_code == 400
+
+
+def test_checks_report_fields_that_the_admin_cannot_search():
+    class Wrong(MemberAdmin):
+        blind_search_fields = ["tax_id__last5", "email", "email__domain__exact", "city"]
+        decrypt_search_fields = ["city"]
+
+    assert list(checks._check_admin_class(MemberAdmin(Member, site))) == []
+    ids = [each.id[-4:] for each in checks._check_admin_class(Wrong(Member, site))]
+    assert ids == ["E035", "W033", "W033"]
+
+
+def test_the_api_searches_all_three_kinds_of_fields(client):
+    assert {text: {row["city"] for row in api(text).data} for text in EXPECTED} == EXPECTED
+
+
+def test_the_api_answers_a_refused_search_with_advice(client, rings):
+    rings(SEARCH_MAX_MATCHES=1)
+    response = api("ada")
+    [error] = response.data["search"]
+    assert (response.status_code, error.code) == (400, "search_refused")
+    assert "OUTBOX" not in error
+
+
+def test_the_api_needs_no_search_fields(client):
+    class OnlyEncrypted(MemberList):
+        search_fields = None
+
+    with CaptureQueriesContext(connection) as queries:
+        assert api("lovelace", OnlyEncrypted).data == [{"city": "London"}]
+    assert "lovelace" not in str(queries.captured_queries)
+    assert api("paris", OnlyEncrypted).data == []
