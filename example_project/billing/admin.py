@@ -16,10 +16,11 @@ from example_project.billing.services import WrongState, issue_invoice, record_p
 
 @admin.register(Customer)
 class CustomerAdmin(BlindSearchMixin, admin.ModelAdmin):
-    """Customers are found by their whole tax number: the other columns say nothing to a search."""
+    """Finds customers by any part of their name, and by their tax number or its last four digits."""
 
     list_display = ["__str__", "name", "email"]
-    blind_search_fields = ["tax_id"]
+    blind_search_fields = ["tax_id", "tax_id__last4"]
+    decrypt_search_fields = ["name"]
     sortable_by = ["__str__"]
 
     def get_view_on_site_url(self, obj: Customer | None = None) -> str | None:
