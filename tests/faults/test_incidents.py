@@ -44,8 +44,6 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
-from django_outbox.wakeups.waking import consumer_wakers
 from tests.support.history import recorded
 from tests.support.plants import Plant, plant
 from tests.support.registries import forget_event_type
@@ -92,14 +90,15 @@ class Stage:
     served: str
     """The queue, or the consumer if the transport has no queues."""
     consumer: str = "ledger"
+    wake: Callable[[], object] = lambda: None
+    """Tells the workers that the test's own relay has published."""
 
     def send(self, *payloads: dict[str, Any], topic: str = ISSUED, **more: Any) -> UUID:
         """Publish the events, and return the id of the first."""
         with transaction.atomic():
             sent = [enqueue(topic, payload, **more) for payload in payloads]
         Relay().drain()
-        for waker in consumer_wakers("default"):  # As a relay command does.
-            waker.run_due(Stop())
+        self.wake()
         return sent[0].message_id
 
     def running(self, *arguments: str) -> Process:
@@ -130,7 +129,7 @@ def stage(
         def worker(outbox: dict[str, Any], *more: str) -> Process:
             return woken.worker(*more, **QUICKLY)
 
-        yield Stage(transport, woken.outbox, worker, "ledger")
+        yield Stage(transport, woken.outbox, worker, "ledger", wake=woken.wake_all)
         return
     outbox, served, arguments = {"PUBLISHERS": DATABASE}, "ledger", ["--consumers", "ledger"]
     with ExitStack() as stack:

@@ -9,6 +9,7 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.jobs import Job, Work, send_wake_up
 from tests.transports import woken_app
 
 
@@ -40,6 +41,10 @@ class Woken:
     def tick(self):
         """Do what beat does every five seconds."""
         self.app.send_task("django_outbox.tasks.relay")
+
+    def wake_all(self):
+        """Make a worker look for all due work, as it does when it connects."""
+        send_wake_up(self.app, Job(Work.START))
 
     def send(self, topic, *payloads, **options):
         """Commit the events, and return their ids."""

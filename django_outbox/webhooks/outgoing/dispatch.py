@@ -8,19 +8,16 @@ The two threads share only deques and single attributes, whose operations are at
 from __future__ import annotations
 
 import asyncio
-import sys
-import threading
 from collections import deque
 from collections.abc import Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
-from importlib import import_module
+from contextlib import closing, suppress
 from time import monotonic
-from typing import Final, NamedTuple, cast
+from typing import Final, NamedTuple
 
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.webhooks.conf import WebhookSettings
 from django_outbox.webhooks.outgoing.client import KEEP_ALIVE, Client
+from django_outbox.webhooks.outgoing.event_loop import start_loop
 from django_outbox.webhooks.outgoing.policy import Result, endpoint_wait
 from django_outbox.webhooks.outgoing.results import Sent
 from django_outbox.webhooks.outgoing.targets import Target
@@ -77,22 +74,6 @@ class Channel:
         return jobs
 
 
-def _start_in_system_thread(work: Callable[[], object]) -> Callable[[], object]:
-    """Start ``work`` in a thread of the operating system, and return a function that waits for it.
-
-    Under gevent, a ``threading.Thread`` is a greenlet. Django would see its event loop from every other
-    greenlet, and refuse their queries.
-    """
-    monkey = sys.modules.get("gevent.monkey")
-    if monkey and monkey.is_module_patched("threading"):
-        pool = import_module("gevent.threadpool").ThreadPoolExecutor(1)
-        pool.submit(work)
-        return cast("Callable[[], object]", pool.shutdown)
-    thread = threading.Thread(target=work, name="webhooks", daemon=True)
-    thread.start()
-    return thread.join
-
-
 class RequestLoop:
     """Sends webhook requests from an asyncio event loop that runs in its own thread.
 
@@ -108,10 +89,8 @@ class RequestLoop:
         self._idle: dict[int, asyncio.TimerHandle] = {}
         self._closing: set[asyncio.Task[None]] = set()
         self._growing: set[Channel] = set()
-        self._loop = asyncio.new_event_loop()
-        # Names are resolved in these threads. With the default few, slow name servers would delay everybody.
-        self._loop.set_default_executor(ThreadPoolExecutor(4 * settings.concurrency, "webhook dns"))
-        self._join = _start_in_system_thread(self._loop.run_forever)
+        # With the default few lookups at once, slow name servers would delay everybody.
+        self._loop, self._join = start_loop(self._run, lookups=4 * settings.concurrency)
 
     def start(self, channel: Channel) -> None:
         """Start sending the requests that are queued for one endpoint, within its concurrency
@@ -127,10 +106,13 @@ class RequestLoop:
 
     def close(self) -> None:
         """Abort the requests in flight, close all connections and end the thread."""
-        asyncio.run_coroutine_threadsafe(self._close(), self._loop).result()
         self._loop.call_soon_threadsafe(self._loop.stop)
         self._join()
-        self._loop.close()
+
+    def _run(self, loop: asyncio.AbstractEventLoop) -> None:
+        with closing(loop):
+            loop.run_forever()
+            loop.run_until_complete(self._close())
 
     def _limit(self, channel: Channel) -> int:
         """Return how many requests to this endpoint may be in flight at once, which is at least 1.
