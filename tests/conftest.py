@@ -235,6 +235,7 @@ def pages_take_their_time() -> Iterator[None]:
             "admin.lists.SECONDS",
             "admin.search.SECONDS",
             "operations.monitoring.backlog.BROKER_TIMEOUT",
+            "brokers.rabbitmq.monitor._PATIENCE",
             "brokers.rabbitmq.dead_letters._COUNT_TIMEOUT",
             "brokers.rabbitmq.dead_letters._RETURN_TIMEOUT",
         ):

@@ -13,9 +13,11 @@ import ssl
 import threading
 from collections import deque
 from collections.abc import Callable, Iterator
-from contextlib import suppress
+from concurrent.futures import Future
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import dataclass
-from typing import Any, Final
+from functools import partial
+from typing import Any, Final, TypeAlias
 
 import pika
 from pika import exceptions, frame, spec
@@ -23,7 +25,7 @@ from pika.adapters.select_connection import IOLoop
 
 from django_outbox.brokers.rabbitmq import compat
 from django_outbox.brokers.rabbitmq.frames import RawDelivery
-from django_outbox.brokers.rabbitmq.options import ConnectionOptions, host_and_port
+from django_outbox.brokers.rabbitmq.options import Address, ConnectionOptions, host_and_port
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.publishers.base import Outcome
@@ -54,6 +56,16 @@ class CloseReason:
     """
     code: int = 0
     """The AMQP reply code, if the broker closed because of something that the client sent."""
+    is_silence: bool = False
+    """Whether a batch was abandoned because its confirms had stopped arriving."""
+
+    @property
+    def is_missing(self) -> bool:
+        """Whether RabbitMQ says that a queue or an exchange does not exist.
+
+        It uses the same reply code for a queue whose node is down.
+        """
+        return self.code == spec.NOT_FOUND and "NOT_FOUND - no " in self.text
 
 
 def refusal(error: exceptions.ConnectionClosed | exceptions.ChannelClosed) -> CloseReason:
@@ -81,7 +93,9 @@ class Connection:
         name: str,
         on_delivery: Callable[[RawDelivery], object] | None = None,
     ) -> None:
-        self._untried: deque[pika.ConnectionParameters] = deque()
+        self._untried: deque[tuple[Address, pika.ConnectionParameters]] = deque()
+        self.address: Address | None = None
+        """The address to which the connection was opened, or None if it has not opened."""
         self.close_reason: CloseReason | None = None
         """Why the connection closed, or None if it has not closed. It cannot be reopened."""
         self.loop = IOLoop()
@@ -91,7 +105,6 @@ class Connection:
         self._io = compat.IOServices(self.loop, on_delivery)
         self._lock = threading.Lock()  # guards the calls and the close reason
         self._calls: deque[Callable[[], object]] = deque()
-        self._was_opened = False
         self._reason: CloseReason | None = None
         """The reason for which the I/O thread is shutting down, or None while it should keep
         running.
@@ -107,6 +120,10 @@ class Connection:
     def is_closed(self) -> bool:
         """Whether the connection has closed and must be replaced."""
         return self.close_reason is not None
+
+    @property
+    def _was_opened(self) -> bool:
+        return self.address is not None
 
     def call(self, function: Callable[[], object]) -> None:
         """Run the function in the I/O thread as soon as the connection is open.
@@ -132,7 +149,26 @@ class Connection:
         if wait and threading.current_thread() is not self._thread:
             self._thread.join(2 * CLOSE_TIMEOUT)
 
+    def abort(self, reason: CloseReason = CLOSED_HERE) -> None:
+        """Drop the connection without waiting for a broker that may not answer."""
+
+        def drop() -> None:
+            (self.cut if self._was_opened else self._stop_connecting)(reason)
+
+        with self._lock:
+            if self.close_reason is None:
+                self.loop.add_callback_threadsafe(drop)
+
     # The methods below run only in the I/O thread.
+
+    def choosing(
+        self, options: ConnectionOptions, name: str
+    ) -> AbstractContextManager[ConnectionOptions]:
+        """Return a context manager that lasts as long as the connection, and yields its options.
+
+        A subclass can override this hook to change the order of the addresses.
+        """
+        return nullcontext(options)
 
     def on_open(self) -> None:
         """Handle the opening of the connection. Subclasses override this hook."""
@@ -161,15 +197,17 @@ class Connection:
             self._io.stream.cut()
 
     def _run(self, options: ConnectionOptions, name: str) -> None:
+        stack = ExitStack()
         try:
+            # pika has a timeout for every step except the DNS lookup.
+            self.loop.call_later(self._timeout + 0.5, self._give_up_connecting)
+            options = stack.enter_context(self.choosing(options, name))
             try:
-                self._untried += options.parameters(name)
+                self._untried += zip(options.addresses, options.parameters(name), strict=True)
             # The TLS files are read for each connection, and someone may be replacing them.
             except OSError as error:
                 self._reason = CloseReason(f"the TLS files cannot be used: {type(error).__name__}")
                 return
-            # pika has a timeout for every step except the DNS lookup.
-            self.loop.call_later(self._timeout + 0.5, self._give_up_connecting)
             self._connect()
             self.loop.start()
         except Exception as error:
@@ -181,7 +219,8 @@ class Connection:
             )
             self._end(CloseReason(f"the I/O thread failed: {type(error).__name__}"))
         finally:
-            self._finish(self._reason or CloseReason("the connection ended"))
+            with stack:
+                self._finish(self._reason or CloseReason("the connection ended"))
 
     def _finish(self, reason: CloseReason) -> None:
         with self._lock:
@@ -208,16 +247,17 @@ class Connection:
             self._calls.popleft()()
 
     def _connect(self) -> None:
+        address, parameters = self._untried.popleft()
         self.pika = pika.SelectConnection(
-            self._untried.popleft(),
-            on_open_callback=self._on_pika_open,
+            parameters,
+            on_open_callback=partial(self._on_pika_open, address),
             on_open_error_callback=self._on_pika_open_error,
             on_close_callback=self._on_pika_close,
             custom_ioloop=self._io,
         )
 
-    def _on_pika_open(self, connection: Any) -> None:
-        self._was_opened = True
+    def _on_pika_open(self, address: Address, connection: Any) -> None:
+        self.address = address
         if self.is_logged:
             logger.info(
                 "Connected to RabbitMQ at %s",
@@ -230,11 +270,7 @@ class Connection:
     def _on_pika_open_error(self, connection: Any, error: BaseException) -> None:
         reason = f"{_address(connection)}: {why_lost(error)}"
         if self._untried and not self._reason:
-            logger.info(
-                "Could not connect to %s. Trying the next host.",
-                reason,
-                extra={"event": "connection_failed", "reason": reason},
-            )
+            log_next_host(reason)
             self.loop.call_later(0, self._connect)
         else:
             self._end(CloseReason(reason))
@@ -269,6 +305,74 @@ class Connection:
         # messages return to the queue. So send Connection.Close directly.
         compat.on_close_ok(self.pika, lambda: self.cut(CLOSED_HERE))
         self.write(_GOODBYE)
+
+
+#: A function that sends a request on a channel, with its second argument as the callback.
+Question: TypeAlias = Callable[[Any, Callable[[Any], None]], object]
+
+
+class RequestConnection(Connection):
+    """A connection that sends requests and collects their answers.
+
+    Each request uses a new channel, because the broker closes the channel when it refuses a
+    request.
+    """
+
+    # A worker opens one each minute for the history, which would read like an outage in its log.
+    is_logged = False
+
+    def __init__(self, options: ConnectionOptions, name: str) -> None:
+        self._unanswered: set[Future[Any]] = set()
+        super().__init__(options, name)
+
+    def request(self, question: Question) -> Future[Any]:
+        """Send a request, and return a future for the broker's answer.
+
+        The result is a ``CloseReason`` if the broker refuses the request or the connection ends.
+        """
+        answer: Future[Any] = Future()
+        self.call(partial(self._open_channel, question, answer))
+        return answer
+
+    def on_closed(self, reason: CloseReason) -> None:
+        """Answer the open requests with the reason why the connection closed.
+
+        RabbitMQ refuses some requests by closing the connection.
+        """
+        while self._unanswered:
+            self._unanswered.pop().set_result(reason)
+
+    def _open_channel(self, question: Question, answer: Future[Any]) -> None:
+        if self.close_reason:
+            answer.set_result(self.close_reason)
+            return
+        self._unanswered.add(answer)
+
+        def resolve(result: Any) -> None:
+            if answer in self._unanswered:
+                self._unanswered.remove(answer)
+                answer.set_result(result)
+
+        def done(frame: Any) -> None:
+            resolve(frame)
+            channel.close()
+
+        def closed(channel: Any, error: BaseException) -> None:
+            if isinstance(error, exceptions.ChannelClosedByBroker):
+                resolve(refusal(error))
+
+        if self.pika.is_open:  # Otherwise on_closed() is about to be called.
+            channel = self.pika.channel(on_open_callback=lambda channel: question(channel, done))
+            channel.add_on_close_callback(closed)
+
+
+def log_next_host(reason: str) -> None:
+    """Log that one address has failed, and that the next one is used."""
+    logger.info(
+        "Could not connect to %s. Trying the next host.",
+        reason,
+        extra={"event": "connection_failed", "reason": reason},
+    )
 
 
 def _address(connection: Any) -> str:

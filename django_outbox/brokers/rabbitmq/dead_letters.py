@@ -20,7 +20,7 @@ from time import monotonic, sleep
 from typing import Any, Final, cast
 from uuid import UUID
 
-from pika.spec import ACCESS_REFUSED, NOT_FOUND, RESOURCE_LOCKED
+from pika.spec import ACCESS_REFUSED, RESOURCE_LOCKED
 
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.frames import Outgoing, parse_properties
@@ -329,7 +329,7 @@ def _count(broker: AskingConnection, queue: str) -> int:
 
 
 def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
-    if reason.code == NOT_FOUND:
+    if reason.is_missing:
         return DeadLettersUnavailable(
             f"RabbitMQ has no queue {queue!r}. Run outbox_topology to create the queues in"
             " OUTBOX['TOPOLOGY']."

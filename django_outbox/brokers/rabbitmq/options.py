@@ -101,6 +101,14 @@ class ConnectionOptions:
         """The maximum number of seconds that trying all addresses can take."""
         return sum(each.stack_timeout for each in map(self._for, self.addresses))
 
+    def starting_at(self, position: int) -> ConnectionOptions:
+        """Return these options with the addresses before ``position`` moved to the end."""
+        return replace(self, addresses=self.addresses[position:] + self.addresses[:position])
+
+    def for_each_address(self) -> list[ConnectionOptions]:
+        """Return one copy of these options for each address, with only that address."""
+        return [replace(self, addresses=(address,)) for address in self.addresses]
+
     def parameters(self, connection_name: str) -> list[pika.ConnectionParameters]:
         """Return pika's connection parameters for each address, in order.
 

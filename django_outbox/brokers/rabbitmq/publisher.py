@@ -24,8 +24,9 @@ from pika import exceptions, spec
 from pika.spec import ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED
 
 from django_outbox.brokers.rabbitmq.compat import bytes_received
-from django_outbox.brokers.rabbitmq.connection import CloseReason, Connection, refusal
+from django_outbox.brokers.rabbitmq.connection import CloseReason, refusal
 from django_outbox.brokers.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
+from django_outbox.brokers.rabbitmq.nodes import ClusterConnection
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
     ConnectionOptions,
@@ -390,7 +391,7 @@ _PROBE_AFTER: Final = 0.75
 _NO_ANSWER: Final = CloseReason("the broker does not answer")
 
 
-class ConfirmingConnection(Connection):
+class ConfirmingConnection(ClusterConnection):
     """A connection with one channel in confirm mode.
 
     Any thread may send batches, and several batches can be in progress at once. They are written

@@ -20,8 +20,9 @@ from pika import exceptions
 from pika.channel import Channel
 from pika.spec import ACCESS_REFUSED
 
-from django_outbox.brokers.rabbitmq.connection import CloseReason, Connection, refusal
+from django_outbox.brokers.rabbitmq.connection import CloseReason, refusal
 from django_outbox.brokers.rabbitmq.frames import RawDelivery, RawProperties, parse_properties
+from django_outbox.brokers.rabbitmq.nodes import ClusterConnection
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.topology import Binding, Item, Queue, send_declaration
 
@@ -107,7 +108,7 @@ class AckWindow:
         return acks + [(tag, False) for tag in done[len(in_turn) :]]
 
 
-class Subscription(Connection):
+class Subscription(ClusterConnection):
     """A connection that consumes from queues.
 
     It connects on construction and cannot be reopened.
@@ -304,7 +305,7 @@ class Subscription(Connection):
         is_forbidden = reason.code == ACCESS_REFUSED and not reason.text.endswith(
             "in exclusive use"
         )
-        if self._unchecked or is_forbidden:
+        if (self._unchecked and reason.is_missing) or is_forbidden:
             self.obstacle = reason
         text = f"the broker closed the channel: {reason.text}"
         self.cut(CloseReason(text, code=reason.code))

@@ -25,10 +25,10 @@ from functools import partial
 from typing import Any, Final, Literal, TypeAlias, assert_never
 from urllib.parse import urlsplit
 
-from pika import exceptions
-from pika.spec import COMMAND_INVALID, NOT_FOUND, PRECONDITION_FAILED
+from pika.spec import COMMAND_INVALID, PRECONDITION_FAILED
 
-from django_outbox.brokers.rabbitmq.connection import CloseReason, Connection, refusal
+from django_outbox.brokers.rabbitmq.connection import CloseReason, Question, RequestConnection
+from django_outbox.brokers.rabbitmq.nodes import ClusterConnection
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
     ConnectionOptions,
@@ -503,7 +503,7 @@ def _find(item: Item, broker: Callable[[], AskingConnection], *, dry_run: bool) 
         refused = broker().declare(item)
         return Finding(item, State.REFUSED, refused.text) if refused else Finding(item, State.BOUND)
     absent = broker().declare(item, passive=True)
-    if absent and absent.code != NOT_FOUND:
+    if absent and not absent.is_missing:
         return Finding(item, State.REFUSED, absent.text)
     if absent and dry_run:
         return Finding(item, State.MISSING)
@@ -543,7 +543,7 @@ def _is_hashed_and_in_use(queue: WorkQueue, broker: AskingConnection) -> bool:
 def _is_in_use(queue: str, broker: AskingConnection) -> bool:
     answer = broker.ask_for_queue(queue, passive=True)
     if isinstance(answer, CloseReason):
-        return answer.code != NOT_FOUND
+        return not answer.is_missing
     return bool(answer.method.message_count or answer.method.consumer_count)
 
 
@@ -570,34 +570,17 @@ def _unknown_type(item: Exchange) -> str:
     return f"the broker does not support exchanges of type {item.kind!r}"
 
 
-class AskingConnection(Connection):
-    """A connection that sends one request at a time.
+class AskingConnection(ClusterConnection, RequestConnection):
+    """A connection to a working node that sends one request at a time."""
 
-    Each request uses a new channel, because the broker closes the channel when it refuses a
-    request.
-    """
+    def ask(self, question: Question) -> Any:
+        """Send one request to RabbitMQ, and wait for the answer.
 
-    # A worker opens one each minute for the history, which would read like an outage in its log.
-    is_logged = False
-
-    def __init__(self, options: ConnectionOptions, name: str) -> None:
-        self._answer: Future[Any] = Future()
-        super().__init__(options, name)
-
-    def ask(self, question: Callable[[Any, Callable[[Any], None]], object]) -> Any:
-        """Send one request to RabbitMQ on a new channel, and wait for the answer.
-
-        ``question(channel, done)`` must send the request, with ``done`` as its callback. Return the
-        broker's answer, or a ``CloseReason`` if the broker refuses the request.
+        Return the broker's answer, or a ``CloseReason`` if the broker refuses the request.
 
         :raises BrokerUnavailable: If the connection fails.
         """
-        self._answer = Future()
-        self.call(partial(self._open_channel, question))
-        answer = self._answer.result()
-        if isinstance(answer, CloseReason) and not answer.code:
-            raise BrokerUnavailable(f"No connection to RabbitMQ: {answer.text}")
-        return answer
+        return answer_of(self.request(question))
 
     def declare(self, item: Item, *, passive: bool = False) -> CloseReason | None:
         """Declare the item, or only check that it exists if ``passive`` is true.
@@ -612,32 +595,16 @@ class AskingConnection(Connection):
         """Declare a queue with pika's options, and return the broker's answer as ``ask()`` does."""
         return self.ask(lambda channel, done: channel.queue_declare(name, callback=done, **options))
 
-    def on_closed(self, reason: CloseReason) -> None:
-        """Make a waiting ``ask()`` end with the reason why the connection closed.
 
-        RabbitMQ refuses some requests by closing the connection.
-        """
-        self._resolve(reason)
+def answer_of(request: Future[Any]) -> Any:
+    """Wait for a request, and return the broker's answer or the ``CloseReason`` of its refusal.
 
-    def _open_channel(self, question: Callable[[Any, Callable[[Any], None]], object]) -> None:
-        if self.close_reason:
-            self._resolve(self.close_reason)
-            return
-
-        def done(frame: Any) -> None:
-            self._resolve(frame)
-            channel.close()
-
-        def closed(channel: Any, error: BaseException) -> None:
-            if isinstance(error, exceptions.ChannelClosedByBroker):
-                self._resolve(refusal(error))
-
-        channel = self.pika.channel(on_open_callback=lambda channel: question(channel, done))
-        channel.add_on_close_callback(closed)
-
-    def _resolve(self, answer: Any) -> None:
-        if not self._answer.done():
-            self._answer.set_result(answer)
+    :raises BrokerUnavailable: If the connection has failed.
+    """
+    answer = request.result()
+    if isinstance(answer, CloseReason) and not answer.code:
+        raise BrokerUnavailable(f"No connection to RabbitMQ: {answer.text}")
+    return answer
 
 
 def send_declaration(channel: Any, item: Item, passive: bool, done: Callable[[Any], None]) -> None:
