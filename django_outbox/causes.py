@@ -31,9 +31,9 @@ class Cause(StrEnum):
     ACCESS_REFUSED = auto()
     """The broker's user may not publish to the destination."""
     NACKED = auto()
-    """RabbitMQ refused the message, usually because a queue is full."""
+    """RabbitMQ refused the message, because a queue is full or down."""
     UNCONFIRMED = auto()
-    """The broker did not confirm the message in time."""
+    """RabbitMQ did not confirm the message in time, usually because a queue is down."""
     PARTITION_DOWN = auto()
     """The message's Kafka partition is unavailable, although the cluster answers."""
     TOO_LARGE = auto()

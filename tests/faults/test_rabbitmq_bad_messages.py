@@ -2,6 +2,7 @@
 
 import shutil
 import subprocess
+from contextlib import closing
 from dataclasses import replace
 from urllib.parse import urlsplit, urlunsplit
 from uuid import uuid4
@@ -52,7 +53,7 @@ def test_a_message_that_no_queue_takes_is_rejected_and_no_other(rabbitmq, rabbit
 
 
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_a_full_queue_fails_the_messages_it_refuses_and_no_other(
+def test_a_full_queue_postpones_the_messages_it_refuses_and_no_other(
     rabbitmq, rabbitmq_publisher, kind
 ):
     exchange = rabbitmq.exchange()
@@ -62,12 +63,12 @@ def test_a_full_queue_fails_the_messages_it_refuses_and_no_other(
     roomy = rabbitmq.queue(exchange, "roomy.#", queue_type=kind)
     publisher = rabbitmq_publisher(exchange)
     # A quorum queue notices its length late: fill it until it refuses.
-    while outcomes(publisher.publish(make_messages(5, topic="full.x")))[Outcome.FAILED] < 5:
+    while outcomes(publisher.publish(make_messages(5, topic="full.x")))[Outcome.POSTPONED] < 5:
         pass
     sent = [make_message(n, topic="full.x" if n % 5 == 0 else "roomy.x") for n in range(100)]
     receipts = by_message(publisher.publish(sent))
     for message in sent:
-        expected = Outcome.FAILED if message.topic == "full.x" else Outcome.CONFIRMED
+        expected = Outcome.POSTPONED if message.topic == "full.x" else Outcome.CONFIRMED
         assert receipts[message.id].outcome is expected
     assert "nack" in receipts[sent[0].id].reason
     assert rabbitmq.ids(roomy) == [m.id for m in sent if m.topic == "roomy.x"]
@@ -228,33 +229,48 @@ def test_a_topic_that_the_user_may_not_write_is_rejected_and_no_other(rabbitmq, 
     assert set(rabbitmq.ids(queue)) == {m.id for i, m in enumerate(sent) if i != 5}
 
 
-def test_a_message_whose_queue_never_confirms_fails_and_no_other(rabbitmq_node):
+def test_other_queues_get_each_message_but_not_each_retry_while_a_queue_is_full(
+    rabbitmq, rabbitmq_publisher
+):
+    exchange = rabbitmq.exchange()
+    full = rabbitmq.queue(exchange, max_length=0, overflow="reject-publish")
+    roomy = rabbitmq.queue(exchange)
+    publisher = rabbitmq_publisher(exchange)
+    sent = make_messages(20)
+    for batch in (sent[:10], sent[10:], sent, sent):
+        assert outcomes(publisher.publish(batch)) == {Outcome.POSTPONED: len(batch)}
+    arrived = rabbitmq.ids(roomy)
+    assert arrived[:20] == [message.id for message in sent]
+    assert set(arrived[20:]) == {sent[0].id}
+    rabbitmq.channel.queue_delete(full)
+    wait_until(lambda: set(outcomes(publisher.publish(sent))) == {Outcome.CONFIRMED}, "all pass")
+
+
+def test_a_queue_that_never_confirms_postpones_its_messages_and_no_other(rabbitmq_node):
     broker = rabbitmq_node.broker
     exchange = broker.exchange()
     stuck = broker.queue(exchange, "stuck.#")
-    healthy = broker.queue(exchange, "healthy.#")
-    options = {"URL": broker.url, "EXCHANGE": exchange}
-    publisher = RabbitMQPublisher("test", options)
+    broker.queue(exchange, "healthy.#")
     sent = [make_message(n, topic="stuck.x" if n == 3 else "healthy.x") for n in range(20)]
-    receipts = {}
+    later = make_messages(10, topic="stuck.x")
+    publisher = RabbitMQPublisher("test", {"URL": broker.url, "EXCHANGE": exchange})
 
-    def is_judged():
-        """A broker that is slow itself has nobody charged, and a relay sends the round again."""
-        publisher.publish(make_messages(1, topic="healthy.x"))
-        broker.channel.queue_purge(healthy)
-        with impatient(publisher, confirm_timeout=4):
-            receipts.update(by_message(publisher.publish(sent)))
-        return receipts[sent[3].id].outcome not in {Outcome.NOT_SENT, Outcome.BROKER_DOWN}
+    def only_the_stuck_wait(messages):
+        """A slow broker can give other receipts at first, but none that counts an attempt."""
+        found = outcomes(publisher.publish(messages))
+        assert not {Outcome.FAILED, Outcome.REJECTED} & found.keys()
+        return found == {Outcome.CONFIRMED: 19, Outcome.POSTPONED: len(messages) - 19}
 
-    try:
+    with closing(publisher):
         with rabbitmq_node.suspended(stuck):
-            wait_until(is_judged, "the broker answers in time")
-            again = publisher.publish(make_messages(5, topic="healthy.x"))
-        assert receipts[sent[3].id].outcome is Outcome.FAILED
-        assert "no confirm within 4 s" in receipts[sent[3].id].reason
-        assert outcomes(receipts.values()) == {Outcome.CONFIRMED: 19, Outcome.FAILED: 1}
-        assert outcomes(again) == {Outcome.CONFIRMED: 5}
-        assert broker.count(healthy) == 24
-    finally:
-        publisher.close()
-        broker.disconnect()
+            with impatient(publisher, confirm_timeout=2):
+                wait_until(lambda: only_the_stuck_wait(sent), "the queue is found")
+            for _ in range(3):
+                wait_until(lambda: only_the_stuck_wait(sent + later), "the others pass")
+        # Only the first message was sent, and sent again as a trial.
+        assert set(broker.ids(stuck)) == {sent[3].id}
+        wait_until(
+            lambda: outcomes(publisher.publish(later)) == {Outcome.CONFIRMED: 10}, "they follow"
+        )
+    assert {message.id for message in later} <= set(broker.ids(stuck))
+    broker.disconnect()

@@ -36,6 +36,8 @@ logger = get_logger("django_outbox.brokers.rabbitmq")
 CLOSE_TIMEOUT: Final = 3.0
 #: Seconds to wait for pika to report an aborted connection before the thread ends anyway.
 _CUT_TIMEOUT: Final = 1.0
+#: Seconds for which ``abort()`` waits for the I/O thread to end.
+_ABORT_WAIT: Final = 0.05
 #: Reply codes with which the broker closes a connection because of something that the client sent
 #: (AMQP 0-9-1, section 1.1).
 _FAULTS: Final = frozenset({501, 502, 503, 504, 505, 540, 541})
@@ -158,6 +160,8 @@ class Connection:
         with self._lock:
             if self.close_reason is None:
                 self.loop.add_callback_threadsafe(drop)
+        # pika logs the loss as an error, and the caller may be silencing it only for now.
+        self._thread.join(_ABORT_WAIT)
 
     # The methods below run only in the I/O thread.
 

@@ -73,7 +73,7 @@ class RabbitMQMonitor:
             if self._connection.passes_again(timeout):
                 return self._connection
             self._connection.abort()
-            options = options.starting_at(options.addresses.index(self._connection.node) + 1)
+            options = options.ending_with(self._connection.node)
         timeout = options.connect_timeout + 1  # The connections report their own timeouts first.
         search = find_node(
             options, "monitor", head_start=_HEAD_START, patience=_PATIENCE, timeout=timeout

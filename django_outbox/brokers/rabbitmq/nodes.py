@@ -197,7 +197,7 @@ class ClusterConnection(Connection):
                 check.abort()
             if has_ended.is_set():
                 return
-            search = _search(options.starting_at(options.addresses.index(own)), name)
+            search = _search(options.starting_with(own), name)
             check = search.found
             if check and check.node != own:
                 self.abort(CloseReason(search.problems[0]))

@@ -101,9 +101,16 @@ class ConnectionOptions:
         """The maximum number of seconds that trying all addresses can take."""
         return sum(each.stack_timeout for each in map(self._for, self.addresses))
 
-    def starting_at(self, position: int) -> ConnectionOptions:
-        """Return these options with the addresses before ``position`` moved to the end."""
-        return replace(self, addresses=self.addresses[position:] + self.addresses[:position])
+    def starting_with(self, address: Address) -> ConnectionOptions:
+        """Return these options with the addresses rotated, so that this one is the first."""
+        return self._rotated(self.addresses.index(address))
+
+    def ending_with(self, address: Address) -> ConnectionOptions:
+        """Return these options with the addresses rotated, so that this one is the last."""
+        return self._rotated(self.addresses.index(address) + 1)
+
+    def _rotated(self, steps: int) -> ConnectionOptions:
+        return replace(self, addresses=self.addresses[steps:] + self.addresses[:steps])
 
     def for_each_address(self) -> list[ConnectionOptions]:
         """Return one copy of these options for each address, with only that address."""

@@ -2,12 +2,13 @@
 
 The publisher sends a whole batch and then waits for its confirms. All threads of a process share
 one connection. It is opened on first use, and again after it closes or the process forks.
+
+Messages for a queue that accepts nothing are postponed, and stalls.py decides when to send them again.
 """
 
 from __future__ import annotations
 
 import os
-import re
 import threading
 import weakref
 from collections import deque
@@ -15,24 +16,25 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from datetime import timedelta
 from functools import partial
-from itertools import takewhile
 from time import monotonic
 from typing import Any, ClassVar, Final, TypeVar
 from uuid import UUID, uuid4
 
 from pika import exceptions, spec
-from pika.spec import ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED
+from pika.spec import ACCESS_REFUSED, NOT_FOUND
 
 from django_outbox.brokers.rabbitmq.compat import bytes_received
+from django_outbox.brokers.rabbitmq.confirms import PendingConfirms, cause_of
 from django_outbox.brokers.rabbitmq.connection import CloseReason, refusal
 from django_outbox.brokers.rabbitmq.frames import Outgoing, encoded_properties, publish_frames, utf8
 from django_outbox.brokers.rabbitmq.nodes import ClusterConnection
 from django_outbox.brokers.rabbitmq.options import (
     CONNECTION_KEYS,
+    Address,
     ConnectionOptions,
     read_connection_options,
 )
-from django_outbox.causes import Cause
+from django_outbox.brokers.rabbitmq.stalls import Stalls
 from django_outbox.conf import (
     Problem,
     SettingsReader,
@@ -97,6 +99,10 @@ class ConfirmingPublisher:
         """
         self._lock = threading.Lock()
         self._connection: ConfirmingConnection | None = None
+        self._trials: list[ConfirmingConnection] = []
+        self._silent_node: Address | None = None
+        """The address on which confirms have last stopped. It may be at fault, so it is tried last."""
+        self._stalls = Stalls(self._start_trial, self._options.connection.connect_timeout + _GRACE)
 
     @property
     def longest_publish(self) -> timedelta:
@@ -122,13 +128,24 @@ class ConfirmingPublisher:
 
         The messages must all go to the same exchange.
         """
-        deadline = monotonic() + self._options.longest_publish - _GRACE
-        batch = PendingConfirms(outgoing, self._options.confirm_timeout)
+        began, timeout = monotonic(), self._options.confirm_timeout
+        deadline = began + self._options.longest_publish - _GRACE
+        sendable, waiting = self._stalls.admit(outgoing)
+        if not sendable:
+            return waiting
+        left = timeout - int(monotonic() - began)
+        if left < timeout / 2:
+            reason = "the time was used up by a trial message"
+            return waiting + [
+                Receipt(each.message_id, Outcome.NOT_SENT, reason) for each in sendable
+            ]
+        batch = PendingConfirms(sendable, left)
         self._send(batch, deadline)
         receipts, rejected = batch.result()
         if rejected:
             receipts += self._bisect(rejected, deadline)
-        return receipts
+        self._stalls.record(batch, receipts)
+        return waiting + receipts
 
     def probe(self) -> str:
         """Return an empty string if the broker accepts messages, and otherwise the reason.
@@ -142,8 +159,9 @@ class ConfirmingPublisher:
     def close(self) -> None:
         """Close the connection. The publisher reconnects if it is used again."""
         with self._lock:
-            connection, self._connection = self._connection, None
-        if connection is not None:
+            connections = [self._connection, *self._trials]
+            self._connection, self._trials = None, []
+        for connection in filter(None, connections):
             connection.close()
 
     def outgoing(self, message: Message) -> Outgoing:
@@ -156,13 +174,25 @@ class ConfirmingPublisher:
         """Send a batch over the shared connection, and wait until the batch has finished."""
         try:
             with self._lock:
-                if self._connection is None or self._connection.is_closed:
-                    self._connection = self._connect(self._alias)
-                connection = self._connection
+                connection = self._connection = self._usable(self._connection, self._alias)
         except (RuntimeError, OSError) as error:  # no thread or no file descriptor is left
             batch.finish(CloseReason(f"no I/O thread could be started: {type(error).__name__}"))
         else:
             self._send_over(connection, batch, deadline)
+
+    def _start_trial(self, trial: PendingConfirms) -> None:
+        """Send a trial on its own connection, because a queue that is down can block a channel."""
+        connection = self._connect(f"{self._alias} (trial)")
+        connection.send(trial)
+        connection.retire()
+        with self._lock:
+            self._trials = [*(each for each in self._trials if not each.is_closed), connection]
+
+    def _usable(self, connection: ConfirmingConnection | None, name: str) -> ConfirmingConnection:
+        """Return the connection if it takes batches, or else a new one."""
+        if connection is None or connection.is_closed or connection.is_retired:
+            return self._connect(name)
+        return connection
 
     def _send_over(
         self, connection: ConfirmingConnection, batch: PendingConfirms, deadline: float
@@ -180,8 +210,7 @@ class ConfirmingPublisher:
 
         def attempt(part: Sequence[Outgoing]) -> PendingConfirms:
             nonlocal connection
-            if connection is None or connection.is_closed:
-                connection = self._connect(f"{self._alias} (rejected)")
+            connection = self._usable(connection, f"{self._alias} (rejected)")
             left = max(deadline - monotonic(), 0.1)
             batch = PendingConfirms(part, min(self._options.confirm_timeout, left))
             self._send_over(connection, batch, deadline)
@@ -194,9 +223,16 @@ class ConfirmingPublisher:
                 connection.close(wait=False)
 
     def _connect(self, name: str) -> ConfirmingConnection:
+        options = self._options.connection
         return ConfirmingConnection(
-            self._options.connection, f"django_outbox {name}", mandatory=self._options.mandatory
+            options.ending_with(self._silent_node) if self._silent_node else options,
+            f"django_outbox {name}",
+            mandatory=self._options.mandatory,
+            on_silence=self._avoid,
         )
+
+    def _avoid(self, node: Address | None) -> None:
+        self._silent_node = node
 
 
 _publishers: weakref.WeakSet[ConfirmingPublisher] = weakref.WeakSet()
@@ -251,132 +287,6 @@ def encode_each(
     return encoded, [each for each in results if isinstance(each, Receipt)]
 
 
-class PendingConfirms:
-    """Tracks the confirms of one batch. The I/O thread updates it while the caller waits.
-
-    AMQP gives the messages on a channel consecutive delivery tags, starting at 1. RabbitMQ answers
-    each with an ack or a nack, in any order. An answer with ``multiple`` covers all tags up to the
-    given one. A mandatory message that reaches no queue is first returned (``basic.return``) and
-    then acknowledged like any other.
-    """
-
-    def __init__(self, messages: Sequence[Outgoing], confirm_timeout: float) -> None:
-        """Start tracking the confirms for these messages.
-
-        A batch without messages only tests the connection, and finishes as soon as the broker
-        responds.
-        """
-        self.messages = messages
-        self.confirm_timeout = confirm_timeout
-        """Seconds to wait for the confirms, counted from the start of sending."""
-        self.written = 0
-        """The number of messages that have been written to the socket."""
-        self.receipts: list[Receipt] = []
-        self.close_reason: CloseReason | None = None
-        """The reason why the batch ended before every message had a receipt."""
-        self._unconfirmed: dict[int, UUID] = {}
-        """The ids of the unconfirmed messages, keyed and ordered by delivery tag."""
-        self._returned: dict[UUID, str] = {}
-        self._is_over = threading.Event()
-
-    @property
-    def is_written(self) -> bool:
-        """Whether every message has been written to the socket."""
-        return self.written >= len(self.messages)
-
-    @property
-    def is_over(self) -> bool:
-        """Whether the batch has finished, successfully or not."""
-        return self._is_over.is_set()
-
-    @property
-    def waiting(self) -> int:
-        """The number of messages that have no receipt yet."""
-        return len(self.messages) - len(self.receipts)
-
-    def sent(self, tag: int) -> None:
-        """Record that the next message was written to the socket with this delivery tag."""
-        self._unconfirmed[tag] = self.messages[self.written].message_id
-        self.written += 1
-
-    def refused(self, reason: str) -> None:
-        """Reject the next message without sending it, because it is too large for AMQP's frames."""
-        message_id = self.messages[self.written].message_id
-        self.receipts.append(Receipt(message_id, Outcome.REJECTED, reason, Cause.TOO_LARGE))
-        self.written += 1
-
-    def returned(self, message_id: UUID | None, reason: str) -> None:
-        """Record that the broker returned a message as unroutable. The broker's ack is still to come.
-
-        If ``message_id`` is None, all unconfirmed messages are marked as returned.
-        """
-        for each in self._unconfirmed.values():
-            if message_id in (None, each):
-                self._returned[each] = reason
-
-    def confirmed(self, tag: int, *, multiple: bool, acked: bool) -> None:
-        """Create receipts for the messages in this batch that an answer from RabbitMQ covers.
-
-        The answer covers the delivery tag ``tag`` and, with ``multiple``, all earlier tags.
-        ``acked`` is false if RabbitMQ refused the messages.
-        """
-        if multiple:
-            tags = list(takewhile(tag.__ge__, self._unconfirmed))
-        else:
-            tags = [tag] if tag in self._unconfirmed else []
-        for each in tags:
-            self.receipts.append(self._receipt(self._unconfirmed.pop(each), acked))
-
-    def finish(self, reason: CloseReason | None = None) -> None:
-        """End the batch and wake the caller. Omit ``reason`` if every message has a receipt."""
-        if not self.is_over:
-            self.close_reason = reason
-            self._is_over.set()
-
-    def wait(self, seconds: float) -> bool:
-        """Wait for the batch to finish, and return whether it did so within ``seconds``."""
-        return self._is_over.wait(max(seconds, 0))
-
-    def result(self) -> tuple[list[Receipt], list[Outgoing]]:
-        """Return the batch's receipts, and the messages whose outcome is still unknown.
-
-        The second list is empty unless the broker closed the channel because of one message without
-        saying which. The caller sends those messages again in smaller batches to find that message.
-        """
-        receipts, reason = list(self.receipts), self.close_reason
-        if reason is None:
-            return receipts, []
-        known = {receipt.message_id for receipt in receipts}
-        left = [each for each in self.messages if each.message_id not in known]
-        is_refused = reason.outcome is Outcome.REJECTED
-        if is_refused and not _OF_THE_EXCHANGE.search(reason.text):
-            return receipts, left
-        unsent = {each.message_id for each in self.messages[self.written :]}
-        for message_id in (each.message_id for each in left):
-            has_no_part = reason.outcome is Outcome.FAILED and message_id in unsent
-            outcome = Outcome.NOT_SENT if has_no_part else reason.outcome
-            receipts.append(
-                Receipt(message_id, outcome, reason.text, _cause(reason), is_unroutable=is_refused)
-            )
-        return receipts, []
-
-    def _receipt(self, message_id: UUID, acked: bool) -> Receipt:
-        # RabbitMQ sends basic.return before the ack of the same message.
-        if self._returned and message_id in self._returned:
-            reason = self._returned.pop(message_id)
-            return Receipt(
-                message_id, Outcome.REJECTED, reason, cause=Cause.RETURNED, is_unroutable=True
-            )
-        if acked:
-            return Receipt(message_id, Outcome.CONFIRMED)
-        return Receipt(message_id, Outcome.FAILED, _NACKED, cause=Cause.NACKED)
-
-
-_NACKED: Final = "the broker refused the message (nack), because a queue is full or has failed"
-#: Matches errors about the exchange. They apply to the whole batch, because a batch goes to one
-#: exchange. Any other error may be caused by a single message, so the batch is bisected.
-_OF_THE_EXCHANGE: Final = re.compile(r"no exchange|access to exchange|to internal exchange")
-
 #: The number of bytes written per event loop iteration, so that confirms are read in between.
 _SLICE_BYTES: Final = 128 * 1024
 #: Writing pauses while more than this many bytes are waiting for the socket.
@@ -388,7 +298,7 @@ _BLOCKED_GRACE: Final = 1.0
 #: When this fraction of a batch's confirm timeout has passed, the connection tests whether the
 #: broker still responds.
 _PROBE_AFTER: Final = 0.75
-_NO_ANSWER: Final = CloseReason("the broker does not answer")
+_NO_ANSWER: Final = CloseReason("the broker does not answer", is_silence=True)
 
 
 class ConfirmingConnection(ClusterConnection):
@@ -399,8 +309,16 @@ class ConfirmingConnection(ClusterConnection):
     the channel, it is reopened.
     """
 
-    def __init__(self, options: ConnectionOptions, name: str, *, mandatory: bool) -> None:
-        self._mandatory = mandatory
+    def __init__(
+        self,
+        options: ConnectionOptions,
+        name: str,
+        *,
+        mandatory: bool,
+        on_silence: Callable[[Address | None], None],
+    ) -> None:
+        """Connect. ``on_silence`` is called with the address if a batch's confirms stop arriving."""
+        self._mandatory, self._on_silence = mandatory, on_silence
         self._batches: dict[PendingConfirms, Any] = {}
         """Unfinished batches, with their timers."""
         self._channel: Any = None
@@ -408,11 +326,18 @@ class ConfirmingConnection(ClusterConnection):
         self._last_tag = 0
         self._blocked: CloseReason | None = None
         self._is_write_scheduled = False
+        self.is_retired = False
+        """Whether the connection should get no more batches, and closes after its last one."""
         super().__init__(options, name)
 
     def send(self, batch: PendingConfirms) -> None:
         """Start sending a batch. Call ``batch.wait()`` to wait for the result."""
         self.call(partial(self._begin, batch))
+
+    def retire(self) -> None:
+        """Close the connection as soon as the batches that it has been given have finished."""
+        self.is_retired = True
+        self.call(self._close_if_done)
 
     # The methods below run only in the I/O thread.
 
@@ -444,6 +369,7 @@ class ConfirmingConnection(ClusterConnection):
         if reason:
             batch.finish(reason)
             return
+        batch.begin()
         wait = batch.confirm_timeout * _PROBE_AFTER
         self._batches[batch] = self.loop.call_later(
             wait, partial(self._probe_before_timeout, batch)
@@ -543,6 +469,11 @@ class ConfirmingConnection(ClusterConnection):
         if timer is not None:
             self.loop.remove_timeout(timer)
         batch.finish(reason)
+        self._close_if_done()
+
+    def _close_if_done(self) -> None:
+        if self.is_retired and not self._batches:
+            self.close(wait=False)
 
     def _end_batches(self, reason: CloseReason) -> None:
         for batch in list(self._batches):
@@ -551,8 +482,8 @@ class ConfirmingConnection(ClusterConnection):
     def _probe_before_timeout(self, batch: PendingConfirms) -> None:
         """Test whether the broker still responds, shortly before the batch's confirm timeout.
 
-        If the batch then times out, the test decides whether that counts as an outage, a slow
-        broker or a failed attempt.
+        If the batch then times out, the test decides whether that counts as an outage of the
+        broker, a slow broker or an outage of a queue.
         """
         probe = PendingConfirms((), 0)
         self._batches[probe] = None
@@ -560,14 +491,17 @@ class ConfirmingConnection(ClusterConnection):
         received, waiting = bytes_received(self.pika), batch.waiting
 
         def time_out() -> None:
+            is_silence = batch.waiting == waiting
+            if is_silence:
+                self._on_silence(self.address)
+                # RabbitMQ stops reading a connection that has too many unconfirmed messages.
+                self.is_retired = True
             if bytes_received(self.pika) == received:
                 self.cut(_NO_ANSWER)
                 return
-            # The messages are not at fault if confirms are still arriving or the broker is busy.
-            is_slow = not probe.is_over or batch.waiting < waiting
-            outcome = Outcome.NOT_SENT if is_slow else Outcome.FAILED
+            outcome = Outcome.POSTPONED if is_silence and probe.is_over else Outcome.NOT_SENT
             reason = f"no confirm within {batch.confirm_timeout:g} s"
-            self._end_batch(batch, CloseReason(reason, outcome))
+            self._end_batch(batch, CloseReason(reason, outcome, is_silence=is_silence))
             self._end_batch(probe)
 
         self._batches[batch] = self.loop.call_later(
@@ -657,16 +591,7 @@ def bisect_rejected(
 def _receipt(message: Outgoing, reason: CloseReason) -> Receipt:
     outcome = Outcome.FAILED if reason.code in _BROKERS_FAULT else Outcome.REJECTED
     is_unroutable = reason.code in _SETUP_CODES
-    return Receipt(message.message_id, outcome, reason.text, _cause(reason), is_unroutable)
-
-
-def _cause(reason: CloseReason) -> str:
-    if reason.outcome is Outcome.FAILED and not reason.code:
-        return Cause.UNCONFIRMED
-    if reason.code == PRECONDITION_FAILED and "message size" in reason.text:
-        return Cause.TOO_LARGE  # RabbitMQ has no reply code of its own for this.
-    causes = {NOT_FOUND: Cause.NO_DESTINATION, ACCESS_REFUSED: Cause.ACCESS_REFUSED}
-    return causes.get(reason.code, "")
+    return Receipt(message.message_id, outcome, reason.text, cause_of(reason), is_unroutable)
 
 
 _EXCHANGE_HINT: Final = "The name of a topic exchange, for example 'domain.events'."

@@ -6,9 +6,13 @@ import shutil
 import subprocess
 import threading
 from collections import Counter
+from contextlib import closing
 
 import pytest
 
+from django_outbox.brokers.rabbitmq.monitor import RabbitMQMonitor
+from django_outbox.brokers.rabbitmq.options import read_connection_options
+from django_outbox.brokers.rabbitmq.topology import Topology
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.publishers.base import Outcome
 from tests.support.publishing import make_message, make_messages, outcomes
@@ -139,6 +143,18 @@ def test_the_second_host_is_taken_when_the_first_does_not_answer(rabbitmq, rabbi
     both = rabbitmq_publisher(exchange, URL=["amqp://127.0.0.1:1", rabbitmq.url])
     assert outcomes(both.publish([make_message()])) == {Outcome.CONFIRMED: 1}
     assert rabbitmq.count(queue) == 1
+
+
+@pytest.mark.slow
+def test_the_status_asks_the_second_host_while_the_first_is_silent(rabbitmq):
+    queue = rabbitmq.queue(rabbitmq.exchange())
+    with rabbitmq.proxy() as silent:
+        silent.stall()
+        # Waiting for the first host's timeout would take longer than the test may.
+        given = {"URL": [rabbitmq.through(silent), rabbitmq.url], "STACK_TIMEOUT": 3600}
+        options, _ = read_connection_options(given, "the test")
+        with closing(RabbitMQMonitor(Topology(), options, [queue])) as monitor:
+            assert [each.backlog for each in Worker(monitor.read).result()] == [0]
 
 
 @pytest.mark.slow

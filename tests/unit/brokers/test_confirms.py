@@ -7,9 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox.brokers.rabbitmq.confirms import PendingConfirms
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.frames import Outgoing
-from django_outbox.brokers.rabbitmq.publisher import PendingConfirms
 from django_outbox.publishers.base import Outcome
 
 
@@ -42,14 +42,14 @@ def test_a_multiple_ack_confirms_everything_up_to_its_tag():
     assert outcomes(batch) == dict.fromkeys(ids[:3], Outcome.CONFIRMED)
 
 
-def test_a_nack_fails_only_its_own_messages():
+def test_a_nack_postpones_only_its_own_messages():
     batch, ids = sent(3)
     batch.confirmed(1, multiple=False, acked=True)
     batch.confirmed(2, multiple=True, acked=False)
     batch.confirmed(3, multiple=True, acked=True)
     assert outcomes(batch) == {
         ids[0]: Outcome.CONFIRMED,
-        ids[1]: Outcome.FAILED,
+        ids[1]: Outcome.POSTPONED,
         ids[2]: Outcome.CONFIRMED,
     }
 
@@ -101,7 +101,7 @@ def test_every_message_gets_exactly_one_receipt_whatever_the_broker_says(data):
         batch.confirmed(tag, multiple=multiple, acked=acked)
         for settled in [t for t in outstanding if t == tag or (multiple and t < tag)]:
             message_id = outstanding.pop(settled)
-            confirmed = Outcome.CONFIRMED if acked else Outcome.FAILED
+            confirmed = Outcome.CONFIRMED if acked else Outcome.POSTPONED
             expected[message_id] = Outcome.REJECTED if message_id in returned else confirmed
     assert outcomes(batch) == expected
     assert len(batch.receipts) == len(expected)
@@ -124,7 +124,7 @@ def result(reason):
             CloseReason("403 ACCESS_REFUSED - access to exchange 'x' refused", Outcome.REJECTED),
             {Outcome.REJECTED: 5},
         ),
-        (CloseReason("no confirm", Outcome.FAILED), {Outcome.FAILED: 3, Outcome.NOT_SENT: 2}),
+        (CloseReason("no confirm", Outcome.POSTPONED), {Outcome.POSTPONED: 3, Outcome.NOT_SENT: 2}),
         (CloseReason("closed here", Outcome.NOT_SENT), {Outcome.NOT_SENT: 5}),
         (CloseReason("lost or blocked"), {Outcome.BROKER_DOWN: 5}),
     ],
