@@ -42,12 +42,13 @@ _ADVICE: dict[str, Promise] = {
         " its sender to its recipients. Requeue the message if it is dead."
     ),
     Cause.NACKED: _(
-        "The broker rejected the message, usually because a queue has reached its length limit. Consume"
-        " messages from the queue or raise the limit, then requeue the message."
+        "A queue refuses the message, because it is full or its node is down. Consume messages from the"
+        " queue, raise its limit, or start the node. No attempts are counted, so requeue the message only"
+        " if it is dead."
     ),
     Cause.UNCONFIRMED: _(
-        "The broker did not confirm the message in time. Check the broker's disk and memory alarms and"
-        " its load, then requeue the message."
+        "A queue does not confirm the message. Check that the nodes of the cluster are running and reach"
+        " each other. No attempts are counted, so requeue the message only if it is dead."
     ),
     Cause.PARTITION_DOWN: _(
         "The message's Kafka partition is unavailable. Check the partition's leader and replicas, and wait."

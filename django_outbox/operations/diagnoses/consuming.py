@@ -326,7 +326,10 @@ def queue_unknown(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 Level.WARNING,
                 row.name,
                 _("The state of the queue '%s' is unknown.") % row.name,
-                _("Run manage.py outbox_topology, and check the permissions of the broker's user."),
+                _(
+                    "Check that all nodes of the broker are running. Run manage.py outbox_topology, and"
+                    " check the permissions of the broker's user."
+                ),
                 details=row.unknown,
             )
     if not any(stats.brokers.values()):

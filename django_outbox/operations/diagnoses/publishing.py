@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import suppress
 from datetime import timedelta
+from operator import attrgetter
 
 from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
@@ -27,6 +28,8 @@ from django_outbox.publishers.base import InProcessPublisher
 from django_outbox.startup.parts import uses_celery
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
+#: The causes which mean that one queue or partition accepts nothing. They count no attempt.
+_STALL_CAUSES = (Cause.PARTITION_DOWN, Cause.NACKED, Cause.UNCONFIRMED)
 
 
 def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -261,22 +264,44 @@ def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report an error if the oldest due message has been due for longer than ``limits.age``."""
+    """Report an error if the oldest due message has been due for longer than ``limits.age``.
+
+    A message that is postponed is never due for long, so ``_stalled()`` goes by its age instead.
+    """
     if stats.oldest_due is None or stats.oldest_due <= limits.age:
+        yield from _stalled(stats, limits)
         return
     times = {"time": in_words(stats.oldest_due), "limit": in_words(limits.age)}
     summary = _("A message has been due for %(time)s, and the limit is %(limit)s.") % times
     advice, button = "", _of_state(MessageState.READY, _("View the waiting messages"))
     if stats.oldest_blocked_by is not None:
         advice = _("It waits behind a message that failed. Requeue or discard that message.")
-        if stats.oldest_blocked_cause == Cause.PARTITION_DOWN:
-            advice = advice_for(Cause.PARTITION_DOWN)
+        if stats.oldest_blocked_cause in _STALL_CAUSES:
+            advice = advice_for(stats.oldest_blocked_cause)
         button = Button(
             _("View the failed message"), view="change", args=(stats.oldest_blocked_by,)
         )
     elif stats.relays_alive and not stats.broker_down:
         advice = _("The relays do not keep up, or none of them publishes its topic.")
     yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button)
+
+
+def _stalled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
+    """Report the oldest message that waits for a queue or a partition, if it exceeds ``limits.age``."""
+    groups = [
+        each
+        for each in stats.failures
+        if each.state is MessageState.RETRYING and each.cause in _STALL_CAUSES
+    ]
+    group = min(groups, key=attrgetter("oldest"), default=None)
+    if group is None or (age := stats.taken_at - group.oldest) <= limits.age:
+        return
+    summary = _("The broker does not accept a message of '%(topic)s' that is %(time)s old.")
+    summary %= {"topic": group.topic, "time": in_words(age)}
+    selection = Selection(state=group.state, error=group.error)
+    button = Button(_("View these messages"), selection=selection)
+    advice = advice_for(group.cause)
+    yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button, group.error)
 
 
 def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -314,11 +339,12 @@ def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def _outage_advice(stats: Stats) -> str:
-    """Return the advice to wait if messages are retrying because a Kafka partition is down, or ""."""
+    """Return the advice to wait if messages are retrying because a queue or partition is down, or ""."""
     causes = {each.cause for each in stats.failures if each.state is MessageState.RETRYING}
-    if Cause.PARTITION_DOWN not in causes:
+    stall = next((each for each in _STALL_CAUSES if each in causes), None)
+    if stall is None:
         return ""
-    advice = advice_for(Cause.PARTITION_DOWN)
+    advice = advice_for(stall)
     others = _("Messages that failed for other reasons have their own advice.")
     return f"{advice} {others}" if len(causes) > 1 else advice
 

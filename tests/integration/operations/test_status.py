@@ -235,6 +235,21 @@ def test_requeueing_old_messages_does_not_fail_the_health_check():
     assert list(health()) == ["too_old"]
 
 
+@pytest.mark.parametrize("cause", [Cause.NACKED, Cause.UNCONFIRMED, Cause.PARTITION_DOWN])
+def test_a_message_that_waits_long_for_a_queue_is_an_error(database, cause):
+    def errors():
+        found = diagnose(collect_status())
+        return {each.code: each.advice for each in found if each.level is Level.ERROR}
+
+    later = timezone.now() + hours(1)
+    make("pending", available_at=later, leased_by="relay", last_error="down", last_cause=cause)
+    assert "too_old" not in errors()
+    OutboxMessage.objects.update(created_at=timezone.now() - hours(1))
+    assert errors()["too_old"] == advice_for(cause)
+    OutboxMessage.objects.update(last_cause=Cause.HANDLER_POSTPONED)
+    assert "too_old" not in errors()
+
+
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_settings):
     def reject(message):
