@@ -428,13 +428,15 @@ def _postponed(
     else:
         age = datetime.now(UTC) - message.created_at if message.created_at else policy.base
         delay = min(max(age, policy.base), policy.cap, longest) * rng.uniform(0.5, 1)
-    refund = 0 if message.is_ordered else 1
+    # A message that some queues may have received stays attempted. It then cannot be cancelled, and
+    # the status shows it as retrying instead of scheduled.
+    holds_place = message.is_ordered or receipt.cause in (Cause.NACKED, Cause.UNCONFIRMED)
     return Retry(
         delay,
         receipt.reason,
         receipt.kind,
-        refund=refund,
-        holds_place=message.is_ordered,
+        refund=0 if holds_place else 1,
+        holds_place=holds_place,
         last_cause=receipt.cause,
     )
 

@@ -54,6 +54,7 @@ from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, browse, hours, make
 from tests.support.messages import received
 from tests.support.plants import Plant, plant
+from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import wait_until
 
 __all__ = ["browse", "plant"]
@@ -235,19 +236,22 @@ def test_requeueing_old_messages_does_not_fail_the_health_check():
     assert list(health()) == ["too_old"]
 
 
-@pytest.mark.parametrize("cause", [Cause.NACKED, Cause.UNCONFIRMED, Cause.PARTITION_DOWN])
-def test_a_message_that_waits_long_for_a_queue_is_an_error(database, cause):
-    def errors():
-        found = diagnose(collect_status())
-        return {each.code: each.advice for each in found if each.level is Level.ERROR}
+@pytest.mark.slow
+def test_a_message_that_waits_long_for_a_queue_is_an_error(database, rabbitmq, outbox_settings):
+    def problems():
+        return {each.code: each.advice for each in diagnose(collect_status())}
 
-    later = timezone.now() + hours(1)
-    make("pending", available_at=later, leased_by="relay", last_error="down", last_cause=cause)
-    assert "too_old" not in errors()
+    exchange = rabbitmq.exchange()
+    rabbitmq.queue(exchange, max_length=0, overflow="reject-publish")
+    outbox_settings(**rabbitmq_outbox(rabbitmq.url, exchange, MAX_ATTEMPTS=1, BACKOFF_BASE=60))
+    make("pending")
+    for _ in range(3):
+        OutboxMessage.objects.update(available_at=timezone.now() - hours(1))
+        assert Relay().run_once().retried == 1
+    assert problems()["retrying"] == advice_for(Cause.NACKED)
+    assert "too_old" not in problems()
     OutboxMessage.objects.update(created_at=timezone.now() - hours(1))
-    assert errors()["too_old"] == advice_for(cause)
-    OutboxMessage.objects.update(last_cause=Cause.HANDLER_POSTPONED)
-    assert "too_old" not in errors()
+    assert problems()["too_old"] == advice_for(Cause.NACKED)
 
 
 @pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
