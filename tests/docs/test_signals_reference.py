@@ -57,7 +57,7 @@ def test_the_causes_in_the_reference_are_those_of_the_code() -> None:
     causes = PAGE.split("## Causes")[1]
     listed = set(re.findall(r"^\| `(\w+)` \|", causes, re.M))
     in_code = {"rejected", "failed", "postponed"}  # outcomes that are their own cause
-    for path in ("brokers/rabbitmq/publisher.py", "publishers/local.py", "relay/policy.py"):
+    for path in ("brokers/rabbitmq/confirms.py", "publishers/local.py", "relay/policy.py"):
         source = (ROOT / "django_outbox" / path).read_text("utf-8")
         in_code |= {Cause[name].value for name in re.findall(r"\bcause=Cause\.(\w+)", source)}
     assert listed == in_code
