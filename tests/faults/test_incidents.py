@@ -224,7 +224,8 @@ def test_a_handler_hangs_in_one_of_two_threads(stage: Stage, workers: Workers, o
     hanging = stage.send({"do": "wait", "file": str(released)}, aggregate=INVOICE)
     found = diagnosed("handler_hangs", "warning")
     assert (found.subject, found.message) == (stage.consumer, hanging)
-    assert f":{process.pid}" in found.details
+    pid = workers.diary.entries("handling")[0]["pid"] if stage.transport == "woken" else process.pid
+    assert f":{pid}" in found.details
     assert_told_everywhere("handler_hangs")
     assert stage.row().running == 1
     assert "consumer_behind" not in problems()  # Nothing waits yet.

@@ -329,7 +329,7 @@ def _count(broker: AskingConnection, queue: str) -> int:
 
 
 def _refused(queue: str, reason: CloseReason) -> DeadLettersUnavailable:
-    if reason.code == spec.NOT_FOUND:
+    if reason.is_missing:
         return DeadLettersUnavailable(
             f"RabbitMQ has no queue {queue!r}. Run outbox_topology to create the queues in"
             " OUTBOX['TOPOLOGY']."
