@@ -15,10 +15,12 @@ from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from django_outbox.context import current_context
+    from django_outbox.databases import current_outbox
     from django_outbox.keys import Cancellation, KeyOutcome, Replace, Unique
     from django_outbox.messages import Message, TypedMessage
     from django_outbox.producer import Event, enqueue, enqueue_many
     from django_outbox.producer.cancelling import cancel
+    from django_outbox.producer.placement import using_outbox
 
 __version__ = "0.3.0"
 
@@ -32,8 +34,10 @@ _HOMES = {
     "Unique": "django_outbox.keys",
     "cancel": "django_outbox.producer.cancelling",
     "current_context": "django_outbox.context",
+    "current_outbox": "django_outbox.databases",
     "enqueue": "django_outbox.producer",
     "enqueue_many": "django_outbox.producer",
+    "using_outbox": "django_outbox.producer.placement",
 }
 
 __all__ = [
@@ -46,8 +50,10 @@ __all__ = [
     "Unique",
     "cancel",
     "current_context",
+    "current_outbox",
     "enqueue",
     "enqueue_many",
+    "using_outbox",
 ]
 
 

@@ -52,6 +52,7 @@ class OutboxSettings:
     """``settings.OUTBOX`` with every default filled in. See docs/reference/settings.md."""
 
     database: str | None = None
+    databases: tuple[str, ...] = ()
     source: str = ""
     publishers: Mapping[str, PublisherConfig] = field(
         default_factory=lambda: {"default": PublisherConfig(LOCAL_PUBLISHER)}
@@ -420,6 +421,18 @@ def _alias(value: Any) -> str | None:
     return None if value is None else text(value)
 
 
+def _databases(value: Any) -> tuple[str, ...]:
+    if not isinstance(value, list | tuple) or not all(isinstance(each, str) for each in value):
+        raise WrongValue(
+            "must be a list of database aliases.", 'For example, write ["default", "billing"].'
+        )
+    for alias in value:
+        if alias not in django_settings.DATABASES:
+            known = ", ".join(django_settings.DATABASES)
+            raise WrongValue(f"names {alias!r}, which is not in DATABASES.", f"Use these: {known}.")
+    return tuple(dict.fromkeys(value))
+
+
 def _count(value: Any) -> int:
     if isinstance(value, bool) or not isinstance(value, int) or value < 1:
         raise WrongValue(
@@ -485,6 +498,7 @@ def _one_of(choices: Collection[T], hint: str = "") -> Callable[[Any], T]:
 #: setting's name in lower case.
 _PLAIN: Mapping[str, Callable[[Any], Any]] = {
     "DATABASE": _alias,
+    "DATABASES": _databases,
     "REQUIRE_EVENT_TYPES": flag,
     "SEAL_RESPONSES": flag,
     "SEAL_OUTCOMES": flag,
@@ -741,6 +755,11 @@ def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None
             f"OUTBOX['ROUTES'] uses Debezium with several publishers: {names}.",
             "A Debezium connector has only one destination. Set 'published_by': 'relay' on"
             " the routes of the other publishers.",
+        )
+    if parsed.databases and parsed.database and parsed.database not in parsed.databases:
+        reader.add(
+            f"OUTBOX['DATABASE'] is {parsed.database!r}, which is not in OUTBOX['DATABASES'].",
+            "Add it to the list, or remove OUTBOX['DATABASE'].",
         )
     if parsed.begin_anew_topic and parsed.begin_anew_topic == parsed.erasure_topic:
         reader.add(

@@ -41,6 +41,10 @@ class NotInTransaction(OutboxError):
         super().__init__(f"{topic!r} was enqueued on database {alias!r} {where}.")
 
 
+class WrongDatabase(OutboxError):
+    """The message would go to an outbox that cannot commit it with the business change. Nothing was written."""
+
+
 class RefusedMessage(OutboxError):
     """The message is invalid. Nothing was written, and the transaction can continue."""
 

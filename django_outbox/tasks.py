@@ -12,7 +12,6 @@ functions. A project's ``celery.py`` may import it before Django is set up.
 from __future__ import annotations
 
 from collections.abc import Callable
-from contextlib import nullcontext
 from dataclasses import asdict
 from time import time
 from typing import TYPE_CHECKING, Any
@@ -51,18 +50,25 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     from django_outbox.conf import celery_app_path
     from django_outbox.history.recorder import recording
     from django_outbox.operations.monitoring.measuring import measure
+    from django_outbox.relay.periodic import in_each_listed
+    from django_outbox.relay.settle import Totals
     from django_outbox.relay.threads import RelayWithMail
 
     global _measured_in
     earlier, _measured_in = _measured_in, int(time() // 60)
-    measuring = recording(measure=measure, at_once=earlier != _measured_in)
     if celery_app_path():
         from django_outbox.wakeups.running import tick
 
-        with measuring if earlier != _measured_in else nullcontext():
-            return asdict(tick(max_seconds))
-    with measuring:
-        return asdict(RelayWithMail(is_task=True).drain(max_seconds))
+        return asdict(tick(max_seconds, measures=earlier != _measured_in))
+
+    def drain(seconds: float) -> Totals:
+        with recording(measure=measure, at_once=earlier != _measured_in):
+            return RelayWithMail(is_task=True).drain(seconds)
+
+    totals = Totals()
+    for each in in_each_listed("relay", drain, max_seconds):
+        totals.add(each)
+    return asdict(totals)
 
 
 #: The project's task class and its defaults for tasks are meant for its own tasks.
@@ -90,13 +96,15 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     """Delete the rows that are older than ``OUTBOX["RETENTION"]`` allows.
 
     :param max_seconds: How long to keep deleting. The next run deletes any remaining rows.
-    :returns: A report of what was deleted, as a dictionary.
+    :returns: A report of what was deleted, as a dictionary. Of several outboxes, it covers the first.
     """
     from django_outbox.conf import celery_app_path
     from django_outbox.operations.prune import prune as prune_now
+    from django_outbox.relay.periodic import in_each_listed
 
     if celery_app_path():
         from django_outbox.wakeups.running import prune_outboxes
 
         return prune_outboxes(max_seconds)
-    return asdict(prune_now(max_seconds=max_seconds))
+    reports = in_each_listed("prune", lambda seconds: prune_now(max_seconds=seconds), max_seconds)
+    return asdict(reports[0]) if reports else {}

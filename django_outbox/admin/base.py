@@ -10,7 +10,6 @@ from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
 from django.contrib.admin.views.main import ORDER_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
-from django.db import router
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -19,8 +18,9 @@ from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_outbox.admin.display import keeping_direction, with_times
+from django_outbox.admin.outboxes import patterns_for_outboxes
 from django_outbox.admin.paginator import CappedPaginator
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
@@ -72,7 +72,7 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
         for each in patterns:
             if each.callback is not None:  # An include() has none.
                 each.callback = keeping_direction(each.callback)
-        return patterns
+        return [*patterns_for_outboxes(self.admin_site, patterns), *patterns]
 
     def get_list_display(self, request: HttpRequest) -> Any:
         """Return the list's columns."""
@@ -102,7 +102,7 @@ class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):
 
     def get_queryset(self, request: HttpRequest) -> QuerySet[Row]:
         """Return the rows from the primary database, because a replica could be out of date."""
-        return super().get_queryset(request).using(router.db_for_write(self.model))
+        return super().get_queryset(request).using(alias_for(self.model))
 
     def get_changelist(self, request: HttpRequest, **kwargs: Any) -> type[ChangeList]:
         """Return the change list class that cannot be sorted by other columns."""

@@ -8,6 +8,7 @@ the list.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any
 
 from django.http import HttpRequest, HttpResponse
@@ -17,24 +18,30 @@ from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
 from django_outbox.admin.menu import other_pages
+from django_outbox.admin.outboxes import in_outbox
 from django_outbox.admin.problems import problems
 from django_outbox.admin.steps import Step, steps_of, totals, visible_status
 from django_outbox.conf import outbox_settings
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.logs.times import in_words
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses import diagnose, headline
+from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose, headline
 from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.backlog import broker_name
 from django_outbox.operations.monitoring.flow import ConsumerSeen
+from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
 from django_outbox.operations.monitoring.stats import (
     FailureGroup,
     RelaySeen,
     Stats,
 )
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.runtime.visiting import read_each
 
 #: Seconds between two refreshes of a visible page.
 SECONDS = 5
@@ -51,6 +58,7 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         "title": _("Outbox dashboard"),
         "panel_seconds": SECONDS,
         "other_pages": other_pages(admin.admin_site, request),
+        "left_out": left_out_note(left_out()),
     }
     return admin.respond(request, "dashboard.html", context | _figures(admin, request))
 
@@ -61,7 +69,7 @@ def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     With the query parameter ``brief``, render only the status sentence that the message list shows.
     """
     if "brief" in request.GET:
-        level, sentence = headline(diagnose(visible_status()))
+        level, sentence = _headline(diagnose(visible_status()), _other_outboxes())
         context = {"level": level, "sentence": sentence, "is_brief": True}
         return admin.respond(request, "status.html", context)
     return admin.respond(request, "panel.html", _figures(admin, request))
@@ -70,10 +78,15 @@ def panel(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
 def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
     stats, links = visible_status(), Links(admin.admin_site, request)
     diagnoses = diagnose(stats)
-    level, sentence = headline(diagnoses)
+    others = _other_outboxes()
+    level, sentence = _headline(diagnoses, others)
     outbox, *steps = steps_of(stats, diagnoses, links)
     return {
         "stats": stats,
+        "other_outboxes": [
+            (alias, in_outbox(admin.admin_site, links.page("dashboard"), alias), *headline(found))
+            for alias, found in others.items()
+        ],
         "level": level,
         "sentence": sentence,
         "diagnoses": diagnoses,
@@ -101,6 +114,26 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "consumers": _recent(stats.consumers),
         "can_requeue": admin.may(request, REQUEUE.name),
     }
+
+
+def _other_outboxes() -> dict[str, list[Diagnosis]]:
+    """Return the problems of each listed outbox, except for the one that the page shows."""
+    aliases = [each for each in listed_aliases() if each != outbox_alias()]
+    found = read_each(aliases, lambda alias: diagnose(collect_status(database=alias)))
+    return {
+        alias: [unreadable(alias, each)] if isinstance(each, Exception) else each
+        for alias, each in found.items()
+    }
+
+
+def _headline(own: list[Diagnosis], others: dict[str, list[Diagnosis]]) -> tuple[Level | None, str]:
+    text = _("In %(alias)s: %(problem)s")
+    named = [
+        replace(each, summary=text % {"alias": alias, "problem": each.summary})
+        for alias, found in others.items()
+        for each in found
+    ]
+    return headline(sorted([*own, *named], key=lambda each: list(Level).index(each.level)))
 
 
 _OF_THE_RELAYS = ("no_relay", "relay_missing")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
+from functools import partial
 from uuid import UUID
 
 from django.apps import apps
@@ -14,6 +16,9 @@ from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
+from django_outbox.admin.outboxes import in_outbox
+from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption.conf import INDEX, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.event_types.registry import all_event_types
@@ -55,18 +60,9 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     text = request.POST.get("text", "").strip()
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
-    among, nothing = admin.get_queryset(request), admin.list_address(_NOTHING)
-    is_address = bool(_ADDRESS.fullmatch(text))
+    nothing, is_address = admin.list_address(_NOTHING), bool(_ADDRESS.fullmatch(text))
     try:
-        pk = _by_message_id(among, text)
-        if pk is not None:
-            return HttpResponseRedirect(admin.page_address(pk))
-        # The search by aggregate sends the text to the database, which may log it.
-        is_withheld = is_address and people_can_be_searched()
-        selection = (
-            None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
-        )
-        selection = selection or _by_person(admin, request, among, text)
+        address = _in_any_outbox(admin, partial(_search, admin, request, text))
     except DatabaseError as error:
         # Do not re-raise, because an error report would show the search term in Django's frames.
         kind = type(error).__name__
@@ -79,9 +75,43 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
         return admin.redirect_with_message(
             request, words % {"error": kind}, nothing, level=messages.ERROR
         )
-    if selection is None:
+    if address is None:
         return admin.redirect_with_message(request, _not_found(is_address=is_address), nothing)
-    return HttpResponseRedirect(admin.list_address(query_string(selection)))
+    return HttpResponseRedirect(address)
+
+
+@sensitive_variables()
+def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None:
+    """Return the URL of what the text finds in the current outbox, or None."""
+    among = admin.get_queryset(request)
+    if (pk := _by_message_id(among, text)) is not None:
+        return admin.page_address(pk)
+    # The search by aggregate sends the text to the database, which may log it.
+    is_withheld = _ADDRESS.fullmatch(text) and people_can_be_searched()
+    selection = None if is_withheld else _by_aggregate_or_correlation(admin, request, among, text)
+    selection = selection or _by_person(admin, request, among, text)
+    return None if selection is None else admin.list_address(query_string(selection))
+
+
+@sensitive_variables()
+def _in_any_outbox(admin: MessagesAdmin, find: Callable[[], str | None]) -> str | None:
+    """Return the first URL that ``find`` returns, in the page's own outbox and then in the others.
+
+    :raises DatabaseError: Nothing was found, and a database could not be searched.
+    """
+    if address := find():
+        return address
+    errors = []
+    for alias in [each for each in listed_aliases() if each != outbox_alias()]:
+        try:
+            with serving(alias):
+                if address := find():
+                    return in_outbox(admin.admin_site, address, alias)
+        except DatabaseError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return None
 
 
 def _not_found(*, is_address: bool) -> str:
@@ -103,12 +133,16 @@ def _not_found(*, is_address: bool) -> str:
 
 def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse:
     """Redirect to the page of the message with this message id."""
-    pk = _by_message_id(admin.get_queryset(request), str(key))
-    if pk is None:
+
+    def find() -> str | None:
+        pk = _by_message_id(admin.get_queryset(request), str(key))
+        return None if pk is None else admin.page_address(pk)
+
+    if (address := _in_any_outbox(admin, find)) is None:
         return admin.redirect_with_message(
             request, _("There is no such message."), admin.list_address(_NOTHING)
         )
-    return HttpResponseRedirect(admin.page_address(pk))
+    return HttpResponseRedirect(address)
 
 
 def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:

@@ -8,7 +8,7 @@ only after it has found that part in the settings.
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from functools import cache, wraps
+from functools import cache, partial, wraps
 from typing import Any, Final
 
 from django.core import checks
@@ -55,6 +55,7 @@ _WITH_VALID_SETTINGS: Final = (
     "checks.deliveries.check_routes",
     "checks.databases.check_database",
     "checks.databases.check_business_models",
+    "checks.databases.check_list",
 )
 _FOR_DEPLOYMENT: Final = (
     "checks.settings.check_publishers_for_production",
@@ -76,6 +77,16 @@ _WITH_DATABASE: Final = (
 _FOR_DEPLOYMENT_WITH_DATABASE: Final = (
     "checks.deliveries.check_stored_consumers",
     "checks.databases.check_operation",
+)
+#: The checks that look at one outbox, and are repeated for each of ``OUTBOX["DATABASES"]``.
+_OF_ONE: Final = (
+    "checks.databases.check_database",
+    "checks.databases.check_server",
+    "checks.databases.check_operation",
+    "checks.deliveries.check_routes",
+    "checks.deliveries.check_relays",
+    "checks.deliveries.check_stored_consumers",
+    "checks.event_types.check_index_tags",
 )
 #: The checks in these modules are skipped unless the function returns something true.
 _ONLY_IF: Final[Mapping[str, Callable[[], object]]] = {
@@ -115,8 +126,10 @@ def _if_it_applies(path: str) -> Callable[..., list[CheckMessage]]:
     check = on_use(path)
     is_in_use = _ONLY_IF.get(path.rpartition(".")[0], lambda: True)
 
+    run = partial(on_use("checks.databases.in_each_outbox"), check) if path in _OF_ONE else check
+
     @wraps(check)
     def checked(**kwargs: Any) -> list[CheckMessage]:
-        return [] if settings_problems() or not is_in_use() else list(check(**kwargs))
+        return [] if settings_problems() or not is_in_use() else list(run(**kwargs))
 
     return checked

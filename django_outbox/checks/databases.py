@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, Final
@@ -17,10 +17,20 @@ from django.db import connections, router
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import KNOWN_VENDORS, compat, database_for, outbox_alias
+from django_outbox.databases import (
+    KNOWN_VENDORS,
+    Choice,
+    chosen,
+    compat,
+    database_for,
+    outbox_alias,
+    set_to,
+)
 from django_outbox.databases.base import AUTOCOMMIT_IS_OFF
+from django_outbox.encryption.scanning.locations import database_identity
 from django_outbox.encryption.tenancy import detected
 from django_outbox.logs.times import in_words
+from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, RelayProcess
 
 if TYPE_CHECKING:
@@ -33,6 +43,48 @@ if TYPE_CHECKING:
 _NOT_BUSINESS = ("django.contrib.", "django_outbox")
 #: The default isolation level of Django's MySQL backend, as it is spelled in OPTIONS.
 _READ_COMMITTED = "read committed"
+
+
+def in_each_outbox(
+    check: Callable[..., Iterable[CheckMessage]], **kwargs: Any
+) -> list[CheckMessage]:
+    """Run a check of one outbox for each listed one, and return its messages without repetitions."""
+    found: list[CheckMessage] = []
+    for alias in outbox_settings().databases or [None]:
+        # Unlike serving(), this does not look for tenants, which would need a database.
+        with set_to(chosen, Choice(alias, is_named=True) if alias else None):
+            found += [each for each in check(**kwargs) if each not in found]
+    return found
+
+
+def check_list(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check that ``OUTBOX["DATABASES"]`` names different databases, and that they can be used together."""
+    settings, seen = outbox_settings(), dict[tuple[str, ...], str]()
+    for alias in settings.databases:
+        connection = connections[alias]
+        other = connection.settings_dict["TEST"].get("MIRROR")
+        if not (connection.vendor == "sqlite" and compat.is_in_memory(connection)):
+            # Two schemas of one database can each have an outbox.
+            identity = (
+                *database_identity(alias),
+                str(connection.settings_dict["OPTIONS"].get("options")),
+            )
+            other = other or seen.setdefault(identity, alias)
+        if other != alias and other in settings.databases:
+            yield Error(
+                f"OUTBOX['DATABASES'] lists {alias!r}, which has the same data as {other!r}.",
+                hint="List each database once, and leave out replicas.",
+                id="django_outbox.E230",
+            )
+    has_mongodb = any(connections[each].vendor == "mongodb" for each in settings.databases)
+    if len(settings.databases) > 1 and (
+        has_mongodb or settings.routes.of_kind(Kind.DEBEZIUM).routes
+    ):
+        yield Error(
+            f"OUTBOX['DATABASES'] lists several outboxes, which does not work with {'MongoDB' if has_mongodb else 'Debezium'}.",
+            hint="Remove the setting, and give each database its own processes and settings.",
+            id="django_outbox.E231",
+        )
 
 
 def check_database(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -78,7 +130,9 @@ def check_business_models(**kwargs: Any) -> Iterator[CheckMessage]:
             for model in app.get_models():
                 if model._meta.managed and not model._meta.proxy:
                     written_to[router.db_for_write(model)].append(model._meta.label)
-    beside = written_to.pop(alias, None)
+    beside = [
+        it for each in outbox_settings().databases or [alias] for it in written_to.pop(each, ())
+    ]
     if written_to and not beside:
         yield no_business_beside_the_outbox(alias, sorted(written_to))
     else:
@@ -228,8 +282,8 @@ def business_elsewhere(alias: str, other: str, labels: Sequence[str]) -> checks.
         f"{', '.join(labels[:5])}{more} are written to the database {other!r}, but the "
         f"outbox is in {alias!r}. A change to these models and its event cannot share a "
         "transaction.",
-        hint="If you enqueue events for these models, put them and the outbox in the same "
-        "database. Otherwise, silence this warning.",
+        hint="If you enqueue events for these models, list both databases in "
+        "OUTBOX['DATABASES']. Otherwise, silence this warning.",
         id="django_outbox.W010",
     )
 

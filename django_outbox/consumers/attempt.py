@@ -39,6 +39,7 @@ from django_outbox.consumers.lost_connections import (
     CountingLosses,
     record_success,
 )
+from django_outbox.consumers.other_databases import in_database
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
     Ack,
@@ -301,7 +302,7 @@ def apply_once(
                         effect.prepared(consumer, new) as handler,
                         CountingLosses(consumer.name, database.alias, new),
                     ):
-                        with keeping_tenant():
+                        with keeping_tenant(), in_database(database.alias, consumer.name, new[0]):
                             returned = guarded(consumer, new, handler, on_abandon=effect.on_abandon)
                         effect.store(returned)
                     handled += new

@@ -7,10 +7,10 @@ from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import cache, lru_cache
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
 
 from django.apps import apps
-from django.db import NotSupportedError, connections, router
+from django.db import DEFAULT_DB_ALIAS, NotSupportedError, connections, router
 from django.db.models import Model
 
 from django_outbox.conf import outbox_settings
@@ -42,6 +42,20 @@ __all__ = [
 
 #: Set by ``serving``: the alias that the routers give for the outbox, and the alias that replaces it.
 _replaced: ContextVar[tuple[str, str] | None] = ContextVar("django_outbox_alias", default=None)
+#: Set by ``serving`` if ``OUTBOX["DATABASES"]`` is set: the alias that has all of this package's tables.
+_served: ContextVar[str | None] = ContextVar("django_outbox_served", default=None)
+_T = TypeVar("_T")
+
+
+class Choice(NamedTuple):
+    """The outbox to which messages are written instead of the usual one."""
+
+    alias: str
+    is_named: bool
+    """True if the project has named the database, and False if it is that of a handler's transaction."""
+
+
+chosen: ContextVar[Choice | None] = ContextVar("django_outbox_chosen", default=None)
 
 
 def database_for(alias: str) -> Database:
@@ -55,9 +69,51 @@ def database_for(alias: str) -> Database:
 def outbox_alias() -> str:
     """Return the alias of the outbox's database.
 
-    This is ``OUTBOX["DATABASE"]`` if it is set, and otherwise the database routers' choice.
+    Inside ``using_outbox()``, a handler or ``serving()``, that block decides. Elsewhere, this is
+    ``routed_alias()``.
     """
-    return outbox_settings().database or alias_for(_outbox_model())
+    choice = chosen.get()
+    return choice.alias if choice else _served_alias() or routed_alias()
+
+
+def routed_alias() -> str:
+    """Return ``OUTBOX["DATABASE"]`` if it is set, and otherwise the database routers' choice."""
+    return outbox_settings().database or _routed(_outbox_model())
+
+
+def main_alias() -> str:
+    """Return the alias of the outbox that has what exists only once, such as the schedules."""
+    settings = outbox_settings()
+    if not (listed := settings.databases):
+        return outbox_alias()
+    return settings.database or (DEFAULT_DB_ALIAS if DEFAULT_DB_ALIAS in listed else listed[0])
+
+
+def is_secondary(alias: str) -> bool:
+    """Return whether ``OUTBOX["DATABASES"]`` is set, and this is not its main outbox."""
+    return bool(outbox_settings().databases) and alias != main_alias()
+
+
+def current_outbox() -> str | None:
+    """Return the alias of the outbox that the running code works for, or None.
+
+    It is set in a handler, inside ``using_outbox()``, and while a command works on one of
+    ``OUTBOX["DATABASES"]``. A database router can use it to send a handler's queries to the shard that
+    its message came from.
+    """
+    choice = chosen.get()
+    return choice.alias if choice else _served.get()
+
+
+def _served_alias() -> str | None:
+    alias = _served.get()
+    return None if alias is None or _has_own_outbox() else alias
+
+
+def _has_own_outbox() -> bool:
+    """Return whether a tenant is active that has an outbox for itself."""
+    hook = configured()
+    return hook is not None and hook.current() is not None and not hook.is_shared(_outbox_model())
 
 
 def alias_for(model: type[Model]) -> str:
@@ -65,7 +121,13 @@ def alias_for(model: type[Model]) -> str:
 
     Inside a ``serving()`` block that replaces that alias, return the replacement.
     """
-    alias = router.db_for_write(model)
+    return _served_alias() or _routed(model)
+
+
+def _routed(model: type[Model]) -> str:
+    alias, listed = router.db_for_write(model), outbox_settings().databases
+    if listed and alias not in listed and not _has_own_outbox():
+        return main_alias()
     replaced = _replaced.get()
     return replaced[1] if replaced is not None and replaced[0] == alias else alias
 
@@ -80,19 +142,39 @@ def serving(alias: str) -> AbstractContextManager[object]:
     of other tenants are refused. If tenants share the outbox, no tenant is active, so that a
     message without a tenant does not run in the caller's tenant.
 
-    If ``OUTBOX_TENANTS`` is not set, the database routers may currently choose a different database
+    If ``OUTBOX["DATABASES"]`` is set, all of this package's tables are used in ``alias``. If neither
+    that nor ``OUTBOX_TENANTS`` is set, the database routers may currently choose a different database
     for the outbox than ``alias``. Inside the block, ``alias`` then replaces their choice for this
     package's tables, such as the inbox. Nothing is replaced if both aliases lead to the same
     database, because the inbox has to use the same connection as the handlers.
     """
+    if outbox_settings().databases:
+        return _serving_listed(alias)
     hook, routed = configured(), outbox_alias()
     if hook is None:
         is_routed = bool(router.routers) and not outbox_settings().database
         is_elsewhere = is_routed and alias != routed and not database_for(alias).is_same_as(routed)
-        return _replacing(routed, alias) if is_elsewhere else nullcontext()
+        return set_to(_replaced, (routed, alias)) if is_elsewhere else nullcontext()
     if alias == routed:
         return _bound(hook.activate(None) if hook.is_shared(_outbox_model()) else nullcontext())
     return _bound(hook.activate(_owner(hook, alias)))
+
+
+@contextmanager
+def _serving_listed(alias: str) -> Iterator[None]:
+    hook = configured()
+    with set_to(_served, alias), set_to(chosen, None):
+        if hook is None:
+            yield
+            return
+        is_active = _has_own_outbox() and routed_alias() == alias
+        with _bound(nullcontext() if is_active else hook.activate(_listed_owner(hook, alias))):
+            yield
+
+
+def _listed_owner(hook: Tenants, alias: str) -> str | None:
+    with hook.activate(None):
+        return None if routed_alias() == alias else _owner(hook, alias, must_own=True)
 
 
 @contextmanager
@@ -106,23 +188,24 @@ def _outbox_model() -> type[Model]:
     return apps.get_model("django_outbox", "OutboxMessage")
 
 
-def _owner(hook: Tenants, alias: str) -> str | None:
+def _owner(hook: Tenants, alias: str, *, must_own: bool = False) -> str | None:
     """Return the tenant whose outbox is in this database, or None if there is not exactly one."""
     owners = []
     for name in list(hook.names()):
         with hook.activate(name):
-            if outbox_alias() == alias:
+            if outbox_alias() == alias and (not must_own or _has_own_outbox()):
                 owners.append(name)
     return owners[0] if len(owners) == 1 else None
 
 
 @contextmanager
-def _replacing(routed: str, alias: str) -> Iterator[None]:
-    token = _replaced.set((routed, alias))
+def set_to(variable: ContextVar[_T], value: _T) -> Iterator[None]:
+    """Give a context variable this value during the block."""
+    token = variable.set(value)
     try:
         yield
     finally:
-        _replaced.reset(token)
+        variable.reset(token)
 
 
 @lru_cache(maxsize=64)

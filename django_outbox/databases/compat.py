@@ -336,3 +336,8 @@ def with_index_hint(sql: str, table: str, hint: str) -> str:
 def is_in_memory(connection: Any) -> bool:
     """Return whether the SQLite database has no file."""
     return bool(connection.is_in_memory_db())
+
+
+def blocks_outside_tests(connection: BaseDatabaseWrapper) -> int:
+    """Return the number of open ``atomic()`` blocks, without those that a ``TestCase`` has opened."""
+    return sum(not getattr(each, "_from_testcase", False) for each in connection.atomic_blocks)

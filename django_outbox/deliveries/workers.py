@@ -3,8 +3,15 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Collection, Sequence
-from contextlib import AbstractContextManager, closing, nullcontext, suppress
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import (
+    AbstractContextManager,
+    ExitStack,
+    closing,
+    contextmanager,
+    nullcontext,
+    suppress,
+)
 from functools import partial
 from typing import TYPE_CHECKING, Final
 
@@ -19,7 +26,8 @@ from django_outbox.runtime.limits import Call
 from django_outbox.runtime.recycling import Quota, Recycling, Until
 from django_outbox.runtime.stuck import StuckHandlers
 from django_outbox.runtime.threads import in_parallel
-from django_outbox.transports import Worker
+from django_outbox.runtime.visiting import read_each
+from django_outbox.transports import SourceUnavailable, Worker
 from django_outbox.transports.turns import Turns
 
 if TYPE_CHECKING:
@@ -44,6 +52,8 @@ class Workers:
         """
         self.owns_process = False
         """Whether the process may be ended if a handler cannot be interrupted. Commands set this."""
+        self.failures: dict[str, Exception] = {}
+        """The outages that ``run_due()`` has met among several outboxes, by alias."""
         self._quota = quota or Quota()
 
     @property
@@ -76,7 +86,7 @@ class Workers:
             first = Until(stop, is_spent) if quota.has_limits else stop
             stuck.workers[threading.current_thread()] = worker.on_turn, partial(finish, worker)
             try:
-                with self._around_thread():
+                with self._around_thread(worker):
                     ended[worker] = worker.run(first, max_messages=most, until_empty=until_empty)
                     while not until_empty and (again := recycling.wait_for_others(worker)):
                         ended[worker] += worker.run(again)
@@ -84,7 +94,7 @@ class Workers:
                 del stuck.workers[threading.current_thread()]
 
         def finish(worker: Worker, call: Call) -> None:
-            with self._around_thread():
+            with self._around_thread(worker):
                 worker.finish_for(call)
 
         with stuck.watching() if self.owns_process else nullcontext():
@@ -94,7 +104,7 @@ class Workers:
             stop.set(quota.reached)
         return sum(ended.values())
 
-    def _around_thread(self) -> AbstractContextManager[object]:
+    def _around_thread(self, worker: Worker) -> AbstractContextManager[object]:
         return nullcontext()
 
 
@@ -103,7 +113,7 @@ class DeliveryWorkers(Workers):
 
     def __init__(
         self,
-        alias: str,
+        alias: str | Sequence[str],
         consumers: Sequence[Consumer],
         *,
         task_queues: Collection[str] = (),
@@ -113,23 +123,27 @@ class DeliveryWorkers(Workers):
     ) -> None:
         """Create the workers. Nothing is connected yet.
 
-        :param alias: The outbox's database.
+        :param alias: The outbox's database, or those of several outboxes. Each gets its own threads.
         :param consumers: The consumers to run.
         :param task_queues: The queues whose Django tasks are run. The default is all queues.
-        :param concurrency: The number of threads.
+        :param concurrency: The number of threads for each outbox.
         :param quota: The limits at which the process stops.
         :param on_turn: Called between messages and regularly while idle, by every thread.
         """
-        self._alias = alias
-        self._claimer = Claimer(store_for(alias), consumers, task_queues)
-        turns = Turns() if concurrency > 1 else None
-        self._sources = [DatabaseSource(self._claimer, turns=turns) for _ in range(concurrency)]
-        workers = [Worker(each, consumers, on_turn=on_turn) for each in self._sources]
-        super().__init__(workers, quota)
+        aliases = [alias] if isinstance(alias, str) else alias
+        self._claimers = {it: Claimer(store_for(it), consumers, task_queues) for it in aliases}
+        self._alias_of: dict[Worker, str] = {}
         self._spare: list[Worker] = []
-        if concurrency > 1 and len(consumers) > 1:
-            source = DatabaseSource(self._claimer, skipping=self._not_for_spare, turns=turns)
-            self._spare.append(Worker(source, consumers))
+        for each, claimer in self._claimers.items():
+            turns = Turns() if concurrency > 1 else None
+            sources = [DatabaseSource(claimer, turns=turns) for _ in range(concurrency)]
+            self._alias_of |= {Worker(it, consumers, on_turn=on_turn): each for it in sources}
+            if concurrency > 1 and len(consumers) > 1:
+                skipping = partial(_not_for_spare, claimer, sources)
+                source = DatabaseSource(claimer, skipping=skipping, turns=turns)
+                self._spare.append(Worker(source, consumers))
+                self._alias_of[self._spare[-1]] = each
+        super().__init__([it for it in self._alias_of if it not in self._spare], quota)
 
     def store_consumers(self) -> None:
         """Save the consumers' names and topic patterns, so that a relay creates deliveries for
@@ -138,33 +152,49 @@ class DeliveryWorkers(Workers):
         Call this before a relay starts in this process. A database error is ignored, because the
         workers try again.
         """
-        with serving(self._alias), suppress(DatabaseError):
-            self._claimer.store_consumers()
+        if len(self._claimers) > 1:  # A database that hangs must not delay the others for long.
+            read_each(self._claimers, lambda alias: self._claimers[alias].store_consumers())
+            return
+        [(alias, claimer)] = self._claimers.items()
+        with serving(alias), suppress(DatabaseError):
+            claimer.store_consumers()
 
     def run(self, stop: Stop) -> None:
         """Handle deliveries until ``stop`` is set. Using up the quota sets it too."""
-        self._claimer.is_draining = False
-        with closing(self._claimer):
+        with ExitStack() as stack:
+            for claimer in self._claimers.values():
+                stack.enter_context(closing(claimer)).is_draining = False
             self._run([*self.workers, *self._spare], stop, until_empty=False)
 
     def run_due(self, stop: Stop) -> int:
         """Handle deliveries until none is due or ``stop`` is set. Return how many were attempted."""
-        self._claimer.is_draining = True
-        self._claimer.pauses.forget()
-        return super().run_due(stop)
+        for claimer in self._claimers.values():
+            claimer.is_draining = True
+            claimer.pauses.forget()
+        workers = [each for each in self.workers if self._alias_of[each] not in self.failures]
+        return self._run(workers, stop, until_empty=True) if workers else 0
 
-    def _around_thread(self) -> AbstractContextManager[object]:
-        return serving(self._alias)
+    @contextmanager
+    def _around_thread(self, worker: Worker) -> Iterator[None]:
+        alias = self._alias_of[worker]
+        try:
+            with serving(alias):
+                yield
+        except SourceUnavailable as error:
+            if len(self._claimers) == 1 or not self._claimers[alias].is_draining:
+                raise
+            self.failures[alias] = error
 
-    def _not_for_spare(self) -> Collection[str]:
-        """Return the names of the consumers for which the extra thread must not claim deliveries.
 
-        The extra thread exists because a consumer that hangs would soon occupy every regular
-        thread. If all regular threads have been in a handler for more than ``OCCUPIED_AFTER``
-        seconds, return the consumers of those handlers. Otherwise return all names, so that the
-        extra thread is idle.
-        """
-        calls = [each.busy_with for each in self._sources]
-        if all(call and call[1] > OCCUPIED_AFTER for call in calls):
-            return {call[0] for call in calls if call}
-        return self._claimer.consumers.keys()
+def _not_for_spare(claimer: Claimer, sources: Sequence[DatabaseSource]) -> Collection[str]:
+    """Return the names of the consumers for which the extra thread must not claim deliveries.
+
+    The extra thread exists because a consumer that hangs would soon occupy every regular
+    thread. If all regular threads have been in a handler for more than ``OCCUPIED_AFTER``
+    seconds, return the consumers of those handlers. Otherwise return all names, so that the
+    extra thread is idle.
+    """
+    calls = [each.busy_with for each in sources]
+    if all(call and call[1] > OCCUPIED_AFTER for call in calls):
+        return {call[0] for call in calls if call}
+    return claimer.consumers.keys()

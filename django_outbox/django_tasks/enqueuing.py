@@ -6,7 +6,6 @@ from contextlib import nullcontext
 from datetime import timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
-from django_outbox.databases import database_for, outbox_alias
 from django_outbox.django_tasks.compat import (
     framework_of,
 )
@@ -20,6 +19,7 @@ from django_outbox.keys import Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
 from django_outbox.models import OutboxMessage
 from django_outbox.producer import enqueue, uuid7
+from django_outbox.producer.placement import database_to_write
 from django_outbox.producer.validation import refuse_oversized
 from django_outbox.tenants import (
     scoped_id,
@@ -61,7 +61,7 @@ def enqueue_task(
     if lock := options.get("lock"):
         given = arguments["args"], arguments["kwargs"]
         aggregate = lock_aggregate(lock, task, backend, topic, *given)
-    database = database_for(outbox_alias())
+    database = database_to_write()
     with nullcontext() if database.is_in_transaction else database.atomic():
         if seal:
             arguments = sealed(arguments, topic, message_id, "arguments", database.alias)

@@ -10,6 +10,7 @@ from uuid import UUID
 from django.utils.module_loading import import_string
 
 from django_outbox.databases import alias_for, outbox_alias
+from django_outbox.databases.outboxes import serving_message
 from django_outbox.django_tasks.compat import (
     FAILED,
     READY,
@@ -50,6 +51,11 @@ def find_result(result_id: str, framework: Framework) -> TaskResult[..., Any]:
         message_id = UUID(str(result_id))
     except ValueError:
         raise framework.no_result(result_id) from None
+    with serving_message(message_id):
+        return _find_result(message_id, result_id, framework)
+
+
+def _find_result(message_id: UUID, result_id: str, framework: Framework) -> TaskResult[..., Any]:
     messages = OutboxMessage.objects.using(outbox_alias())
     message = messages.filter(message_id=message_id, topic__startswith=f"{DJANGO_TASKS}.").first()
     tenant = current_tenant()

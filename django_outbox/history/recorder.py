@@ -10,8 +10,8 @@ import os
 import random
 import threading
 from collections import defaultdict, deque
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import closing, contextmanager, nullcontext
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import ExitStack, closing, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import lru_cache, partial
 from itertools import count
@@ -22,7 +22,7 @@ from typing import Final, TypeAlias, TypeVar
 
 from django.db import connections
 
-from django_outbox.databases import database_for, outbox_alias, serving
+from django_outbox.databases import database_for, outbox_alias, serving, set_to
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
@@ -54,8 +54,12 @@ _TASK_PREFIX: Final = f"{DJANGO_TASKS}."
 #: The names of the Django tasks, by topic.
 _tasks: dict[str, str] = {}
 _current: ContextVar[Recorder | None] = ContextVar("django_outbox_recorder", default=None)
+#: The recorders of a process that serves several outboxes, by database alias.
+_several: ContextVar[Mapping[str, Recorder] | None] = ContextVar(
+    "django_outbox_recorders", default=None
+)
 if hasattr(os, "register_at_fork"):  # A child has no thread that writes, and the lock may be held.
-    os.register_at_fork(after_in_child=lambda: _current.set(None))
+    os.register_at_fork(after_in_child=lambda: (_current.set(None), _several.set(None)))
 
 
 def _by_minute_and_series(new: Callable[[], _T]) -> dict[int, dict[Series, _T]]:
@@ -212,7 +216,7 @@ def recording(
     ``at_once``, measure when the block begins, because it may end before the first regular write.
     """
     alias = alias or outbox_alias()
-    if _current.get() is not None or database_for(alias).is_in_transaction:
+    if _recorder() is not None or database_for(alias).is_in_transaction:
         yield
         return
     recorder = Recorder(alias, measure)
@@ -222,6 +226,26 @@ def recording(
             yield
     finally:
         _current.set(None)
+
+
+@contextmanager
+def recording_each(aliases: Sequence[str], measure: Measure | None = None) -> Iterator[None]:
+    """Do what ``recording()`` does, and record each attempt for the outbox that its thread is serving."""
+    if len(aliases) == 1:
+        with recording(aliases[0], measure):
+            yield
+        return
+    recorders = {alias: Recorder(alias, measure) for alias in aliases}
+    with ExitStack() as stack:
+        stack.enter_context(set_to(_several, recorders))
+        for recorder in recorders.values():
+            stack.enter_context(recorder.running())
+        yield
+
+
+def _recorder() -> Recorder | None:
+    several = _several.get()
+    return _current.get() or (several.get(outbox_alias()) if several else None)
 
 
 @contextmanager
@@ -236,20 +260,20 @@ def recording_in(recorder: Recorder) -> Iterator[None]:
 
 def count_attempts(series: Series, *, handled: int, failed: int) -> None:
     """Count attempts in one series, if this code runs inside ``recording()``."""
-    if (handled or failed) and (recorder := _current.get()):
+    if (handled or failed) and (recorder := _recorder()):
         recorder.add(series, handled=handled, failed=failed)
 
 
 def count_attempt(queue: str, consumer: str, message: Message | None, *, has_failed: bool) -> None:
     """Count one attempt of a consumer, if this code runs inside ``recording()``."""
-    if recorder := _current.get():
+    if recorder := _recorder():
         task = task_in(message) if message else ""
         recorder.add_attempt(queue, consumer, task, has_failed=has_failed)
 
 
 def count_running_time(consumer: str, message: Message, seconds: float) -> None:
     """Record how long one call of a handler took, if this code runs inside ``recording()``."""
-    if recorder := _current.get():
+    if recorder := _recorder():
         recorder.add_running_time(consumer, task_in(message), seconds)
 
 

@@ -24,6 +24,7 @@ from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.mysql_json import is_short
+from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.exceptions import (
     CallInProgress,
@@ -491,7 +492,7 @@ def outcome_in(call: ExternalCall) -> Any:
 def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
     """Yield the external requests whose outcome is unknown, as one queryset for each database."""
     aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
-    for alias in sorted(aliases):
+    for alias in sorted({*aliases, *listed_aliases()} - other_listed()):
         # While a tenant is active, django-tenants allows no migration of a table that tenants share.
         if router.allow_migrate_model(alias, ExternalCall) or (
             is_configured(alias) and has_table(ExternalCall, alias)

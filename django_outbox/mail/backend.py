@@ -13,7 +13,7 @@ from django.core.mail.backends.base import BaseEmailBackend
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases import Database
 from django_outbox.encryption.conf import keyring_if_configured
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge
 from django_outbox.logs import class_name
@@ -24,6 +24,7 @@ from django_outbox.mail.options import UnstorableOption
 from django_outbox.mail.recipients import stored_form, tags_to_store
 from django_outbox.messages.routing import Kind
 from django_outbox.producer.packed import write_document
+from django_outbox.producer.placement import database_to_write
 from django_outbox.startup.parts import DEFAULT_MAILER
 
 logger = get_logger("django_outbox.mail")
@@ -105,7 +106,7 @@ class EmailBackend(BaseEmailBackend):
                 " 'django_outbox.mail.EmailBackend'. Name it there, or set OUTBOX['MAIL'] to a dict."
             )
         backend = real_backend_class(self._mailer)
-        database = database_for(outbox_alias())
+        database = database_to_write()
         is_joining = database.is_in_transaction
         try:
             for message in messages:

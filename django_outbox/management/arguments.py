@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, ArgumentTypeError, _ArgumentGroup
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager
 from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
@@ -17,12 +17,13 @@ from django.db import Error as DatabaseError
 from django.db import InterfaceError, OperationalError, connections
 from django.db.models import Q
 
-from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
 from django_outbox.logs import messages_in_words
 from django_outbox.logs.times import moment_or_age
+from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
 from django_outbox.messages.routing import pattern_regex
 from django_outbox.models import AuditEntry, Status
@@ -42,8 +43,11 @@ def database_errors_in_words() -> Iterator[None]:
         yield
     except DatabaseError as error:
         if is_unmigrated(error):
+            where = [note for note in getattr(error, "__notes__", ()) if "The outbox is" in note]
             raise CommandError(
-                "The outbox tables are missing or out of date. Run manage.py migrate."
+                " ".join(
+                    ["The outbox tables are missing or out of date. Run manage.py migrate.", *where]
+                )
             ) from error
         is_away = isinstance(error, OperationalError | InterfaceError)
         if not (is_away or is_denied(error) or is_transient(error)):
@@ -79,13 +83,10 @@ def errors_in_words() -> Iterator[None]:
 def add_database_argument(parser: ArgumentParser) -> None:
     """Add the option ``--database``."""
     parser.add_argument(
-        "--database", choices=list(connections), help="The alias of the outbox's database."
+        "--database",
+        choices=list(connections),
+        help="The alias of the outbox's database. Default: all of OUTBOX['DATABASES'].",
     )
-
-
-def chosen_database(options: Mapping[str, Any]) -> AbstractContextManager[object]:
-    """Return a context manager that directs queries to the outbox in ``--database``, if it is given."""
-    return serving(options["database"]) if options["database"] else nullcontext()
 
 
 # The options that select messages.
@@ -295,7 +296,9 @@ class ActionCommand(OutboxCommand):
             help="Show how many messages match, without changing them.",
         )
         parser.add_argument("--reason", default="", help=self.reason_help)
+        add_database_argument(parser)
 
+    @in_each_outbox
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = selection_from(options, self.action.statuses)

@@ -11,12 +11,12 @@ from typing import Any, ClassVar
 from django_outbox.logs.times import with_zone
 from django_outbox.management.arguments import (
     add_database_argument,
-    chosen_database,
     database_errors_in_words,
     not_empty,
     outbox_errors_in_words,
     topic_pattern,
 )
+from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
@@ -57,10 +57,11 @@ class PauseCommand(OutboxCommand, ABC):
         )
         add_database_argument(parser)
 
+    @in_each_outbox
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         target = {kind: options[kind] for kind in PauseKind.values if options[kind] is not None}
-        with outbox_errors_in_words(), chosen_database(options):
+        with outbox_errors_in_words():
             actor = Actor.of_command()
             self.run(target, replace(actor, name=options["by"] or actor.name), options)
 

@@ -4,22 +4,26 @@ from __future__ import annotations
 
 import logging
 from argparse import ArgumentParser, ArgumentTypeError
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, ExitStack, contextmanager
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
 from typing import Any, Final
 
 from django.conf import settings
 from django.core.management.base import CommandError
 
-from django_outbox.conf import celery_app_path, task_backends
+from django_outbox.conf import celery_app_path, outbox_settings, task_backends
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
+from django_outbox.databases import database_for
 from django_outbox.databases.connecting import without_pools
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.runners import Runner
-from django_outbox.history.recorder import recording
+from django_outbox.history.recorder import recording_each
 from django_outbox.logs.safety import get_logger
 from django_outbox.management.output import OutboxCommand
 from django_outbox.operations.pruner import Pruner
+from django_outbox.publishers.base import Publisher
+from django_outbox.publishers.registry import close_publishers, make_publisher
+from django_outbox.relay.loop import Relay
 from django_outbox.startup.lazy import on_use
 
 _LEVELS: Final = {0: logging.ERROR, 1: logging.INFO, 2: logging.DEBUG, 3: logging.DEBUG}
@@ -98,9 +102,36 @@ def add_prune_argument(parser: ArgumentParser) -> None:
     )
 
 
-def pruners(options: Mapping[str, Any]) -> list[Runner]:
+def pruners(options: Mapping[str, Any], alias: str) -> list[Runner]:
     """Return a list with the runner that prunes if ``--prune`` was given, or else an empty list."""
-    return [Pruner(options["database"])] if options["prune"] else []
+    is_named = options["database"] or outbox_settings().databases
+    return [Pruner(alias if is_named else None)] if options["prune"] else []
+
+
+@contextmanager
+def relays_for(
+    aliases: Sequence[str], create: Callable[..., Relay]
+) -> Iterator[Mapping[str, Relay]]:
+    """Yield a relay for each outbox. ``create`` takes the database, and options of ``Relay``.
+
+    Several relays get their own publishers, because not every publisher can be shared by threads.
+    """
+    with ExitStack() as stack:
+        stack.callback(close_publishers)
+
+        def own_publisher(name: str) -> Publisher:
+            return stack.enter_context(closing(make_publisher(name)))
+
+        if len(aliases) == 1:
+            yield {aliases[0]: create(database_for(aliases[0]))}
+        else:
+            yield {it: create(database_for(it), publisher_for=own_publisher) for it in aliases}
+
+
+def refuse_unpublished(relays: Iterable[Relay]) -> None:
+    """Raise ``CommandError`` if one of these relays has left due messages unpublished."""
+    if any(not each.totals.is_clean or each.is_any_broker_down for each in relays):
+        raise CommandError("Some due messages could not be published. See the log for the reasons.")
 
 
 def celery_wakers(alias: str) -> list[Runner]:
@@ -108,10 +139,9 @@ def celery_wakers(alias: str) -> list[Runner]:
     return on_use("wakeups.waking.consumer_wakers")(alias) if celery_app_path() else []
 
 
-def recording_history(alias: str | None) -> AbstractContextManager[None]:
+def recording_history(aliases: Sequence[str]) -> AbstractContextManager[None]:
     """Return a context manager that records the attempts and the backlogs for the admin's charts."""
-
-    return recording(alias, on_use("operations.monitoring.measuring.measure"))
+    return recording_each(aliases, on_use("operations.monitoring.measuring.measure"))
 
 
 def add_metrics_arguments(parser: ArgumentParser) -> None:

@@ -6,6 +6,8 @@ from functools import partial
 
 from django.apps import apps
 
+from django_outbox.conf import outbox_settings, settings_problems
+from django_outbox.databases import serving
 from django_outbox.models import DeadLetterStatus
 from django_outbox.operations.dead_letters.status import StoredLettersStatus
 from django_outbox.operations.monitoring.extensions import add_extension
@@ -33,10 +35,13 @@ def install() -> None:
 def _install_encryption() -> None:
     from django_outbox.encryption.audit import action_starting
     from django_outbox.encryption.rotation import register_source
+    from django_outbox.encryption.shards import shards
     from django_outbox.operations.personal_data import erasure
     from django_outbox.operations.personal_data.answer_reencryption import SOURCES
     from django_outbox.operations.personal_data.reencryption import PayloadSource
 
+    shards.listed = lambda: () if settings_problems() else outbox_settings().databases
+    shards.serving = serving
     register_source(PayloadSource())
     for source in SOURCES:
         register_source(source)

@@ -26,6 +26,7 @@ from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for, database_for, outbox_alias
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.outboxes import other_listed
 from django_outbox.databases.partitioning import Partitions, month_of, partitions_of
 from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.lifecycle import has_none, may_be_pruned
@@ -260,9 +261,10 @@ def _aliases() -> list[str]:
     process may not have imported that code.
     """
     known = {outbox_alias(), *map(alias_for, _INBOX), *map(inbox_alias, all_consumers())}
+    known -= (elsewhere := other_listed())
     if current_tenant() is not None:
         return sorted(known)
-    servers = {database_identity(alias) for alias in known}
+    servers = {database_identity(alias) for alias in known | elsewhere}
     others = [
         alias
         for alias in filter(is_configured, connections)

@@ -26,6 +26,7 @@ from django_outbox.models import OutboxMessage
 from django_outbox.producer.draft import Draft, encrypt_again
 from django_outbox.producer.draft import uuid7 as uuid7
 from django_outbox.producer.event import NO_PAYLOAD, Event, EventOptions, named_by_class, version_of
+from django_outbox.producer.placement import check_aggregate, named
 from django_outbox.producer.storing import (
     OnConflict,
     Prepared,
@@ -48,13 +49,19 @@ def enqueue(
     payload: Any,
     *,
     on_conflict: Literal["raise"] = "raise",
+    using: str | None = None,
     **options: Unpack[EventOptions],
 ) -> OutboxMessage: ...
 
 
 @overload
 def enqueue(
-    topic: str, payload: Any, *, on_conflict: OnConflict, **options: Unpack[EventOptions]
+    topic: str,
+    payload: Any,
+    *,
+    on_conflict: OnConflict,
+    using: str | None = None,
+    **options: Unpack[EventOptions],
 ) -> OutboxMessage | None: ...
 
 
@@ -63,13 +70,18 @@ def enqueue(
     topic: EventInstance,
     *,
     on_conflict: Literal["raise"] = "raise",
+    using: str | None = None,
     **options: Unpack[EventOptions],
 ) -> OutboxMessage: ...
 
 
 @overload
 def enqueue(
-    topic: EventInstance, *, on_conflict: OnConflict, **options: Unpack[EventOptions]
+    topic: EventInstance,
+    *,
+    on_conflict: OnConflict,
+    using: str | None = None,
+    **options: Unpack[EventOptions],
 ) -> OutboxMessage | None: ...
 
 
@@ -88,6 +100,7 @@ def enqueue(
     schema_version: int | None = None,
     key: Key | None = None,
     on_conflict: OnConflict = "raise",
+    using: str | None = None,
 ) -> OutboxMessage | None:
     """Write one event to the outbox in the current transaction.
 
@@ -118,8 +131,10 @@ def enqueue(
         result says what happened.
     :param on_conflict: What to do if ``message_id`` is already in the outbox: ``"raise"`` or
         ``"ignore"``.
+    :param using: The alias of the outbox's database, which is one of ``OUTBOX["DATABASES"]``.
     :returns: The saved ``OutboxMessage``, or the waiting one if ``Unique`` dropped this event. None
         if the message id already exists and ``on_conflict`` is ``"ignore"``.
+    :raises WrongDatabase: ``using`` has no outbox, or the business change is in another database.
     :raises NotInTransaction: No transaction is open on the outbox's database.
     :raises DuplicateMessageId: The message id already exists and ``on_conflict`` is ``"raise"``.
     :raises RefusedMessage: An argument is invalid. The error names it. No event was written, and
@@ -133,25 +148,27 @@ def enqueue(
     topic = topic_of(topic)
     if schema_version is None:
         schema_version = version_of(topic, payload)
-    database = require_transaction(topic)
-    draft = Draft(
-        database.alias,
-        topic,
-        payload,
-        aggregate,
-        sequence,
-        message_id,
-        headers,
-        correlation_id,
-        causation_id,
-        available_at,
-        delay,
-        schema_version,
-    )
-    draft.convert()
-    draft.validate()
-    draft.encrypt()
-    return store(database, draft.finish(), on_conflict, key)
+    with named(using):
+        database = require_transaction(topic)
+        check_aggregate(aggregate, database.alias)
+        draft = Draft(
+            database.alias,
+            topic,
+            payload,
+            aggregate,
+            sequence,
+            message_id,
+            headers,
+            correlation_id,
+            causation_id,
+            available_at,
+            delay,
+            schema_version,
+        )
+        draft.convert()
+        draft.validate()
+        draft.encrypt()
+        return store(database, draft.finish(), on_conflict, key)
 
 
 @overload
@@ -160,6 +177,7 @@ def enqueue_many(
     *,
     on_conflict: OnConflict = "raise",
     returning: Literal["rows"] = "rows",
+    using: str | None = None,
 ) -> list[OutboxMessage]: ...
 
 
@@ -169,6 +187,7 @@ def enqueue_many(
     *,
     on_conflict: OnConflict = "raise",
     returning: Literal["count"],
+    using: str | None = None,
 ) -> int: ...
 
 
@@ -177,6 +196,7 @@ def enqueue_many(
     *,
     on_conflict: OnConflict = "raise",
     returning: Literal["rows", "count"] = "rows",
+    using: str | None = None,
 ) -> list[OutboxMessage] | int:
     """Write any number of events to the outbox in the current transaction.
 
@@ -192,8 +212,10 @@ def enqueue_many(
         ``"raise"``, or ``"ignore"`` to skip it.
     :param returning: ``"rows"`` or ``"count"``. With ``"count"`` no rows are kept, so memory use
         stays constant for a generator, and ``message_enqueued`` is sent after each statement.
+    :param using: The alias of the outbox's database, which is one of ``OUTBOX["DATABASES"]``.
     :returns: The rows that were written, or their number. The rows are in the order given, which is
         also the order of their primary keys.
+    :raises WrongDatabase: ``using`` has no outbox, or the business change is in another database.
     :raises NotInTransaction: No transaction is open on the outbox's database.
     :raises RefusedMessage: An event is invalid, or its message id already exists and
         ``on_conflict`` is ``"raise"``.
@@ -207,24 +229,25 @@ def enqueue_many(
     if first is None:
         return [] if keeps_rows else 0
     _check_on_conflict(on_conflict)
-    database = require_transaction(first.topic)
-    batches = _batches(chain([first], checked), database.alias)
-    begun = list(islice(batches, 2))
-    # A savepoint is needed if an error can be raised after some rows were written. That can happen
-    # if there are several statements, or if one of the caller's message ids already exists.
-    brings_ids = any(not row.is_fresh for row, _ in begun[0])
-    needs_savepoint = len(begun) > 1 or (brings_ids and on_conflict == "raise")
-    kept: list[OutboxMessage] = []
-    count = 0
-    with database.savepoint() if needs_savepoint else nullcontext():
-        for batch in chain(begun, batches):
-            written = store_many(database, batch, on_conflict)
-            count += len(written)
-            if keeps_rows:
-                kept += written
-            else:
-                send_enqueued(database, written)
-    send_enqueued(database, kept)
+    with named(using):
+        database = require_transaction(first.topic)
+        batches = _batches(chain([first], checked), database.alias)
+        begun = list(islice(batches, 2))
+        # A savepoint is needed if an error can be raised after some rows were written. That can happen
+        # if there are several statements, or if one of the caller's message ids already exists.
+        brings_ids = any(not row.is_fresh for row, _ in begun[0])
+        needs_savepoint = len(begun) > 1 or (brings_ids and on_conflict == "raise")
+        kept: list[OutboxMessage] = []
+        count = 0
+        with database.savepoint() if needs_savepoint else nullcontext():
+            for batch in chain(begun, batches):
+                written = store_many(database, batch, on_conflict)
+                count += len(written)
+                if keeps_rows:
+                    kept += written
+                else:
+                    send_enqueued(database, written)
+        send_enqueued(database, kept)
     return kept if keeps_rows else count
 
 
@@ -256,6 +279,7 @@ def _batches(events: Iterable[Event], alias: str) -> Iterator[list[Prepared]]:
     without_key: dict[int, Draft] = {}
     size = 0
     for position, event in enumerate(events):
+        check_aggregate(event.aggregate, alias)
         try:
             draft = Draft(alias, *_FIELDS(event))
             draft.convert()

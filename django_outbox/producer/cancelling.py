@@ -25,7 +25,7 @@ from django.db.models import F, Q, QuerySet
 from django.utils.crypto import salted_hmac
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Database, database_for, lifecycle, outbox_alias
+from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_utc
 from django_outbox.databases.features import uses_sql
@@ -45,6 +45,7 @@ from django_outbox.keys import (
 from django_outbox.messages.deadlines import expires_before
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, Ordering
 from django_outbox.models import MessageKey, OutboxMessage, Status
+from django_outbox.producer.placement import database_to_write, named
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]
@@ -66,7 +67,10 @@ class _State(Enum):
 
 
 def cancel(
-    message: OutboxMessage | UUID | str | None = None, *, key: Key | str | None = None
+    message: OutboxMessage | UUID | str | None = None,
+    *,
+    key: Key | str | None = None,
+    using: str | None = None,
 ) -> Cancellation:
     """Cancel a message or a Django task that has never been attempted.
 
@@ -78,8 +82,11 @@ def cancel(
     :param key: Instead of ``message``, the ``Replace`` or ``Unique`` object that was passed to
         ``enqueue`` as ``key``, or that object's name. The latest message that was enqueued under
         this name is cancelled.
+    :param using: The alias of the outbox's database, which is one of ``OUTBOX["DATABASES"]``. For an
+        ``OutboxMessage``, the default is the listed database that it is in.
     :returns: ``Cancellation.CANCELLED``, which is true, or ``TOO_LATE`` or ``NOT_FOUND``, which are
         false.
+    :raises WrongDatabase: ``using`` has no outbox, or the business change is in another database.
     :raises TypeError: Both arguments or neither were given, or one has the wrong type.
     :raises ValueError: The id is not a UUID, or the key is empty.
     :raises django.db.NotSupportedError: The outbox is on MongoDB.
@@ -89,10 +96,14 @@ def cancel(
         raise TypeError("Pass either a message or key=… to cancel(), but not both.")
     if key is None:
         message_id = _message_id_of(message)
-        return in_transaction(lambda database: _cancel_own(database, message_id))
+        if isinstance(message, OutboxMessage) and message._state.db in outbox_settings().databases:
+            using = using or message._state.db
+        with named(using):
+            return in_transaction(lambda database: _cancel_own(database, message_id))
     name = key.name if isinstance(key, Replace | Unique) else key
     check_key_name(name)
-    return in_transaction(lambda database: _cancel_by_key(database, name))
+    with named(using):
+        return in_transaction(lambda database: _cancel_by_key(database, name))
 
 
 def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
@@ -101,7 +112,7 @@ def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
     It runs in the caller's transaction, or in a new one if none is open. Raise
     ``NotSupportedError`` on MongoDB, where messages cannot be cancelled.
     """
-    database = database_for(outbox_alias())
+    database = database_to_write()
     if not uses_sql(database.connection):
         raise NotSupportedError(_NOT_ON_MONGODB)
     with nullcontext() if database.is_in_transaction else database.atomic():

@@ -2,15 +2,13 @@
 
 from __future__ import annotations
 
-import traceback
 from collections.abc import Callable, Sequence
 from typing import Any, Literal, NoReturn, TypeAlias, cast
 
 from django.db import DatabaseError
-from django.db.backends.base.base import BaseDatabaseWrapper
 from django.utils.asyncio import async_unsafe
 
-from django_outbox.databases import Database, compat, database_for, outbox_alias
+from django_outbox.databases import Database, compat
 from django_outbox.databases.base import NewMessage
 from django_outbox.exceptions import DuplicateMessageId, EffectUndone, NotInTransaction
 from django_outbox.keys import Key
@@ -18,6 +16,7 @@ from django_outbox.messages import HeaderValue
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer.cancelling import write_with_key
+from django_outbox.producer.placement import database_to_write, runs_commit_hooks
 from django_outbox.signals import message_enqueued
 
 OnConflict = Literal["raise", "ignore"]
@@ -34,7 +33,7 @@ def require_transaction(topic: str) -> Database:
     ``topic`` is used only in the error message. In async code, which never has a transaction, the
     error is Django's ``SynchronousOnlyOperation`` instead.
     """
-    database = database_for(outbox_alias())
+    database = database_to_write()
     if not database.is_in_transaction:
         _refuse(database, topic)
     return database
@@ -45,22 +44,9 @@ def require_transaction(topic: str) -> Database:
     " sync_to_async to call the function that opens transaction.atomic()."
 )
 def _refuse(database: Database, topic: str) -> NoReturn:
-    in_on_commit = _runs_commit_hooks(database.connection)
+    in_on_commit = runs_commit_hooks(database.connection)
     raise NotInTransaction(
         topic, database.alias, in_on_commit=in_on_commit, atomic=database.atomic_name
-    )
-
-
-def _runs_commit_hooks(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether the caller is an ``on_commit`` callback of this connection.
-
-    This inspects the stack, which is acceptable because it only runs before an error is raised.
-    Django has a flag for the same purpose, but the flag stays set after a callback has raised.
-    """
-    hooks = getattr(BaseDatabaseWrapper.run_and_clear_commit_hooks, "__code__", None)
-    return any(
-        frame.f_code is hooks and frame.f_locals.get("self") is connection
-        for frame, _ in traceback.walk_stack(None)
     )
 
 

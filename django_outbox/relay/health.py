@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 import socket
+import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -211,6 +212,23 @@ class Condition:
 
 #: A function that receives the relay's condition after each loop iteration. It must not raise.
 Watcher: TypeAlias = Callable[[Condition], object]
+
+
+class JointCondition:
+    """Tells one watcher the worst condition among the relays of a process, one call at a time."""
+
+    def __init__(self, watcher: Watcher) -> None:
+        self._watcher, self._lock = watcher, threading.Lock()
+        self._conditions: dict[str, Condition] = {}
+
+    def report(self, alias: str, condition: Condition) -> None:
+        """Take the condition of the relay of this database, and call the watcher."""
+        with self._lock:
+            self._conditions[alias] = condition
+            known = self._conditions.values()
+            down = tuple(dict.fromkeys(name for each in known for name in each.brokers_down))
+            answers = all(each.database_answers for each in known)
+            self._watcher(Condition(answers, down, any(each.is_stopping for each in known)))
 
 
 class _MarkerFile:

@@ -56,8 +56,8 @@ from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.runtime.liveness import Progress
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.threads import start_thread
-from django_outbox.schedules.registry import all_schedules
 from django_outbox.schedules.scheduler import Scheduler
+from django_outbox.schedules.store import has_schedules
 from django_outbox.tenants import claiming
 
 logger = get_logger(__name__)
@@ -151,8 +151,8 @@ class Relay:
             else Heartbeat(self.database, self._name, topics, probes)
         )
         self._watcher = watcher
-        has_schedules = runs_schedules and all_schedules()
-        self._scheduler = Scheduler(self.database.alias) if has_schedules else None
+        runs_schedules = runs_schedules and has_schedules(self.database.alias)
+        self._scheduler = Scheduler(self.database.alias) if runs_schedules else None
         self._progress = Progress()
         self._may_find_more = True
         self._blocked_at = inf

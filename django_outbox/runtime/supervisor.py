@@ -104,6 +104,8 @@ class Supervisor:
         """
         settings = outbox_settings()
         self._threads, self._work, self._metrics = threads, work, metrics
+        self.outboxes = 1
+        """The number of outboxes that a child serves, each with that many threads."""
         self._has_leases = has_leases
         self._longest_call = settings.consumers.consumer_timeout.total_seconds()
         self._patience = (
@@ -164,7 +166,7 @@ class Supervisor:
     def _start(self) -> int:
         leaving = len(self._children) - sum(each.pid is not None for each in self._slots)
         ours, theirs = socket.socketpair()
-        board = Board(self._threads + _OTHER_HANDLERS)
+        board = Board((self._threads + _OTHER_HANDLERS) * self.outboxes)
         snapshot = self._metrics.snapshot if self._metrics else None
         may_linger = leaving < _MOST_RECYCLED * len(self._slots)
         child = Child(theirs, board, snapshot, may_linger)

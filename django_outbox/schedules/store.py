@@ -10,8 +10,16 @@ from uuid import UUID
 
 from django.db.models import QuerySet
 
+from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
-from django_outbox.databases import database_for, outbox_alias, serving
+from django_outbox.databases import (
+    database_for,
+    is_secondary,
+    main_alias,
+    outbox_alias,
+    routed_alias,
+    serving,
+)
 from django_outbox.databases.clock import DatabaseNow, as_parameter, read_clock
 from django_outbox.encryption.tenancy import Tenants, UnknownTenant, configured
 from django_outbox.models import OutboxMessage, RelayProcess, Schedule, ScheduleTiming
@@ -29,10 +37,14 @@ REMOVED_AFTER: Final = timedelta(hours=1)
 def store_for(alias: str) -> Iterator[Store]:
     """Yield the store of the schedules that a relay for this database runs.
 
-    Without tenants, that is the outbox to which ``enqueue()`` writes, so that an occurrence happens
-    once however many outboxes a project has.
+    Without tenants, that is the main outbox, so that an occurrence happens once however many outboxes
+    a project has.
     """
     hook, routed = configured(), outbox_alias()
+    if outbox_settings().databases:
+        with serving(alias := alias if hook else main_alias()):
+            yield Store(alias)
+        return
     if hook is None:
         yield Store(routed)
         return
@@ -41,6 +53,11 @@ def store_for(alias: str) -> Iterator[Store]:
         alias = routed
     with serving(alias):
         yield Store(alias)
+
+
+def has_schedules(alias: str) -> bool:
+    """Return whether the relay and the status of this outbox cover any schedules."""
+    return bool(all_schedules()) and (configured() is not None or not is_secondary(alias))
 
 
 def _has_tenants(hook: Tenants, alias: str) -> bool:
@@ -81,7 +98,7 @@ class Store:
         """Return the declared schedules that belong to this outbox."""
         if self._owner is not None:
             return [each for each in all_schedules() if each.per_tenant]
-        is_main = outbox_alias() == self.database.alias
+        is_main = main_alias() == self.database.alias
         return [each for each in all_schedules() if each.per_tenant or is_main]
 
     def main_row(self, name: str) -> QuerySet[Schedule]:
@@ -176,7 +193,7 @@ class Store:
             with hook.activate(tenant):
                 is_active = True
                 is_shared = sharing_tenant(OutboxMessage) is not None
-                yield is_shared and outbox_alias() == self.database.alias
+                yield is_shared and routed_alias() == self.database.alias
         except UnknownTenant:
             if is_active:
                 raise

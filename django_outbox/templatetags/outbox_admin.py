@@ -6,19 +6,27 @@ Django imports this module in every project that renders templates, so it must w
 
 from __future__ import annotations
 
+import re
 from datetime import datetime, timedelta
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
+from urllib.parse import quote
 
 from django import template
 from django.utils import formats
 from django.utils.html import format_html
 from django.utils.translation import gettext as _
 
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import current_outbox, outbox_alias
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.logs.times import as_element, in_words
 
 if TYPE_CHECKING:
     from django_outbox.admin.steps import Figure
     from django_outbox.operations.monitoring.figures import Count
+
+#: The path of a page: the part up to the model, and the part after the database.
+_PAGE = re.compile(r"(.*?/django_outbox\w*/\w+/|)(?:in/[^/]+/)?(.*)", re.DOTALL)
 
 register = template.Library()
 register.filter("outbox_time", as_element)
@@ -67,3 +75,17 @@ def outbox_relative(moment: datetime, now: datetime) -> str:
     """Format a timestamp as its distance from ``now``, such as "in 5 min" or "2 h ago"."""
     words = _("in %(time)s") if moment > now else _("%(time)s ago")
     return words % {"time": outbox_figure(moment - now)}
+
+
+@register.inclusion_tag("admin/django_outbox/databases.html", takes_context=True)
+def outbox_databases(context: Any) -> dict[str, Any]:
+    """Show which of several outboxes the page is about, with links to the others."""
+    aliases, request = outbox_settings().databases, context.get("request")
+    is_served = current_outbox() is not None
+    if not (aliases and request and (is_served or listed_aliases())):
+        return {}
+    # A page about one row has no counterpart in another database, so the links lead to a list.
+    start, rest = _PAGE.fullmatch(request.path).groups()  # type: ignore[union-attr]  # It matches any path.
+    rest = rest if re.fullmatch(r"[a-z_-]+/", rest) and request.method == "GET" else ""
+    links = [(alias, f"{start}in/{quote(alias, safe='')}/{rest}") for alias in aliases]
+    return {"databases": links, "current": outbox_alias()}

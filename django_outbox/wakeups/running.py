@@ -7,7 +7,6 @@ measured how fast their handlers are.
 
 from __future__ import annotations
 
-import random
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Mapping
@@ -19,27 +18,28 @@ from time import monotonic, time
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
-from django.db import connections, router
+from django.db import connections
 
 from django_outbox.brokers.celery.jobs import Job, Work, task_of
+from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.presence import report_attempts
 from django_outbox.brokers.celery.sender import flush_wake_ups
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat, until_shutdown
 from django_outbox.brokers.celery.task import is_from_pool
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
-from django_outbox.databases import database_for, outbox_alias, serving
+from django_outbox.databases import database_for
 from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.outboxes import Outbox, all_outboxes, listed_aliases
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.deliveries.runners import runner_named
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.encryption.scanning.locations import is_configured
-from django_outbox.encryption.tenancy import UnknownTenant, configured
-from django_outbox.history.recorder import Recorder, recording_in
+from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.history.recorder import Recorder, recording, recording_in
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
-from django_outbox.models import OutboxMessage
+from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
@@ -47,8 +47,9 @@ from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import mail_relays, without_mail
 from django_outbox.runtime.stop import Stop
 from django_outbox.runtime.ticker import Ticker
+from django_outbox.runtime.visiting import take_turns
 from django_outbox.signals import consumer_failed
-from django_outbox.tenants import claiming
+from django_outbox.tenants import claiming, current_tenant
 from django_outbox.transports import SourceUnavailable, Worker
 from django_outbox.wakeups import counting
 from django_outbox.wakeups.waking import Waker, wake_when_due
@@ -63,6 +64,13 @@ _LONG_SLICE: Final = 5.0
 #: The seconds between two writes of the history, which happen only if there is a new minute to add.
 _HISTORY_INTERVAL: Final = 10.0
 
+#: The seconds after which a tick goes on to the next database, and leaves the slow one to its thread.
+_PATIENCE: Final = 2.0
+#: The seconds for which a worker that has connected looks for work. The next tick finds the rest.
+_LONGEST_START: Final = 60.0
+
+#: The monotonic time until which this process ignores the wake-ups for a database that was unavailable.
+_down_until: dict[str, float] = {}
 #: The monotonic time at which this process last finished a tick.
 _ticked_at = -inf
 
@@ -89,11 +97,7 @@ def receive(task: Any, wake_up: Mapping[str, Any]) -> None:
 def run_job(job: Job, number: int, seconds: float) -> None:
     """Work on the job for about ``seconds``. ``number`` is that of its wake-up, or 0."""
     if job.work is Work.START:
-        for each in outboxes():
-            with _opened(each) as outbox:
-                if outbox:
-                    outbox.run_relay(SLICE)
-                    outbox.waker.wake_all(is_forced=True)
+        _visit_each("start", _resume, _LONGEST_START)
         return
     with _opened(job) as outbox:
         if outbox is None:
@@ -105,81 +109,81 @@ def run_job(job: Job, number: int, seconds: float) -> None:
             outbox.run(job, seconds)
 
 
-def tick(max_seconds: float) -> Totals:
-    """Enqueue due schedules, publish, and wake every job that has due work, on each outbox."""
+def _resume(outbox: _Outbox) -> None:
+    outbox.run_relay(SLICE)
+    outbox.waker.wake_all(is_forced=True)
+
+
+def tick(max_seconds: float, *, measures: bool = False) -> Totals:
+    """Enqueue due schedules, publish, and wake every job that has due work, on each outbox.
+
+    With ``measures``, also record the backlogs for the charts.
+    """
     global _ticked_at
-    totals, ends = Totals(), monotonic() + max_seconds
+    totals = Totals()
     if is_worker_or_beat() and monotonic() < _ticked_at + 1:
         return totals  # The ticks have piled up while the workers were down.
-    for job in outboxes():
-        with _opened(job) as outbox:
-            if outbox:
-                with recording_in(outbox.recorder):
-                    totals.add(outbox.run_relay(min(SLICE, max_seconds), is_tick=True))
-                outbox.waker.wake_all()
-        if monotonic() > ends:
-            break
+
+    def relay(outbox: _Outbox) -> None:
+        is_measured = measures and current_tenant() is None
+        with (
+            recording(measure=measure, at_once=True) if is_measured else nullcontext(),
+            recording_in(outbox.recorder),
+        ):
+            totals.add(outbox.run_relay(min(SLICE, max_seconds), is_tick=True))
+        outbox.waker.wake_all()
+
+    _visit_each("tick", relay, max_seconds)
     _ticked_at = monotonic()
     return totals
 
 
 def prune_outboxes(max_seconds: float) -> dict[str, Any]:
     """Prune the outboxes for about ``max_seconds`` in total, and return the report of the first."""
-    reports, ends = [], monotonic() + max_seconds
-    for job in outboxes():
-        with _opened(job) as outbox:
-            if outbox:
-                reports.append(asdict(prune(max_seconds=max(ends - monotonic(), SLICE))))
-        if monotonic() > ends:
-            break
+    reports: list[dict[str, Any]] = []
+    share, ends = max_seconds / max(len(listed_aliases()), 1), monotonic() + max_seconds
+
+    def work(outbox: _Outbox) -> None:
+        reports.append(asdict(prune(max_seconds=max(min(ends - monotonic(), share), SLICE))))
+
+    _visit_each("prune", work, max_seconds, patience=share + _PATIENCE)
     return reports[0] if reports else {}
 
 
-def outboxes() -> Iterator[Job]:
-    """Yield the relay job of the project's outbox, and then of each tenant that has its own.
+def _visit_each(
+    purpose: str, work: Callable[[_Outbox], object], seconds: float, patience: float = _PATIENCE
+) -> None:
+    """Call ``work`` for each outbox that is available. Start on no tenant's outbox after ``seconds``."""
+    ends = monotonic() + seconds
 
-    The tenants come in a random order, so that all get their turn if the time is not enough for all.
-    """
-    hook = configured()
-    with hook.activate(None) if hook else nullcontext():
-        alias = outbox_alias()
-        has_outbox = is_configured(alias) and router.allow_migrate_model(alias, OutboxMessage)
-    if has_outbox:
-        yield Job(Work.RELAY, alias)
-    names = [] if hook is None else [str(each) for each in hook.names()]
-    for name in random.sample(names, len(names)):
-        if hook and (job := _own_outbox(hook, name)):
-            yield job
+    def visit(each: Outbox) -> None:
+        if each.tenant is None or monotonic() < ends:
+            with _opened(Job(Work.RELAY, *each), is_probe=True) as outbox:
+                if outbox:
+                    work(outbox)
 
-
-@cache  # Activating a tenant may take queries, and a tenant's outbox does not move.
-def _own_outbox(hook: Any, tenant: str) -> Job | None:
-    with hook.activate(tenant):
-        return None if hook.is_shared(OutboxMessage) else Job(Work.RELAY, outbox_alias(), tenant)
+    take_turns(purpose, all_outboxes(), visit, patience if is_worker_or_beat() else seconds)
 
 
 @contextmanager
-def on_outbox(job: Job) -> Iterator[None]:
-    """Serve the job's outbox during the block, with its tenant active."""
-    hook = configured()
-    with hook.activate(job.tenant) if hook else nullcontext(), serving(job.database):
-        yield
-
-
-@contextmanager
-def _opened(job: Job) -> Iterator[_Outbox | None]:
+def _opened(job: Job, *, is_probe: bool = False) -> Iterator[_Outbox | None]:
     """Yield the loops of the job's outbox, or None if it cannot be served now.
 
-    An outage is logged and not raised, so that it does not hold up the other outboxes.
+    An outage is logged and not raised, so that it does not hold up the other outboxes. With several
+    of them, only ``is_probe`` tries the database again soon afterwards.
     """
     is_entered = False
     try:
-        if job.database in connections:
-            with on_outbox(job):
+        is_down = not is_probe and monotonic() < _down_until.get(job.database, -inf)
+        if job.database in connections and not is_down:
+            if outbox_settings().databases and is_worker_or_beat():
+                database_for(job.database).notice_lost_server()
+            with Outbox(job.database, job.tenant).served():
                 outbox = _outbox_of(job)
                 outbox.waker.store_consumers()
                 is_entered = True
                 yield outbox
+            _down_until.pop(job.database, None)
     except UnknownTenant:
         pass  # It was deleted after the wake-up was sent.
     except (DatabaseError, SourceUnavailable) as error:
@@ -187,6 +191,8 @@ def _opened(job: Job) -> Iterator[_Outbox | None]:
         if is_database and not (is_transient(error) or is_unmigrated(error)):
             raise
         connections[job.database].close()
+        if outbox_settings().databases:
+            _down_until[job.database] = monotonic() + TICK
         advice = "Run migrate." if is_unmigrated(error) else "The work continues when it is back."
         logger.warning(
             "The outbox in the database %r is unavailable (%s). %s",
@@ -341,7 +347,7 @@ class _ConsumerLoop:
         finally:
             consumer_failed.disconnect(note_failure)
             before, [self._reported] = self._reported, worker.activity.reports()
-            report_attempts(before, self._reported)
+            report_attempts(Outbox(self._job.database, self._job.tenant), before, self._reported)
         if ending:  # The attempt is stored, and the pool may now end the call or the process.
             raise ending[0]
         wait = self._waker.waits([self._job.name]).get(self._job, inf)

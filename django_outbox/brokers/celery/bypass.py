@@ -15,10 +15,11 @@ from django.db import Error as DatabaseError
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for
 from django_outbox.exceptions import InvalidKey
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
+from django_outbox.producer.placement import database_to_write
 from django_outbox.producer.storing import require_transaction
 
 logger = get_logger("django_outbox.contrib.celery")
@@ -84,7 +85,7 @@ def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | 
             reason = "the task is listed in OUTBOX['CELERY']['EXCLUDE']. Remove it there, or omit the key."
             raise InvalidKey(fitting_topic(CELERY_TASKS, task), "key", reason)
         return Bypass.EXCLUDED
-    alias, outside = outbox_alias(), outbox_settings().celery.outside_transaction
+    alias, outside = database_to_write().alias, outbox_settings().celery.outside_transaction
     if database_for(alias).is_in_transaction or outside == "enqueue" or has_key:
         # If the database is down, storing the call fails too, and the caller handles that.
         with suppress(DatabaseError):

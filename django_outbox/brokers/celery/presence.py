@@ -16,33 +16,41 @@ from time import monotonic, time
 from typing import Any, Final
 
 from celery import bootsteps
+from django.db import Error as DatabaseError
+from django.db import connections
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.heartbeat import DATAGRAM_BYTES, datagram_pair
 from django_outbox.brokers.celery.jobs import Job, Work, jobs_of, queue_of, task_of
-from django_outbox.brokers.celery.names import WAKE_UP_TASK
+from django_outbox.brokers.celery.names import TICK, WAKE_UP_TASK
 from django_outbox.brokers.celery.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.connecting import without_pools
+from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.deliveries.runners import needed_runners
+from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs.safety import get_logger
+from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.contrib.celery")
 
 _ERROR_LENGTH: Final = 200
+#: The seconds between two searches for the outboxes of new tenants.
+_SEARCH_INTERVAL: Final = 60.0
 #: The socket to the worker's main process. It is None in a process that was not forked from one.
 _to_worker: socket.socket | None = None
 
 
-def report_attempts(before: Report, after: Report) -> None:
+def report_attempts(outbox: Outbox, before: Report, after: Report) -> None:
     """Send the attempts of one consumer between these two reports to the worker's heartbeat."""
     handled, failed = after.handled - before.handled, after.failed - before.failed
     if handled or failed:
         streak, error = min(after.streak, failed), after.error[:_ERROR_LENGTH]
-        _send([after.consumer, failed - streak, handled, streak, after.cause, error])
+        _send([outbox, after.consumer, failed - streak, handled, streak, after.cause, error])
 
 
 def _send(counts: list[Any] | None) -> None:
@@ -101,6 +109,48 @@ def _runs(request: Any, consumer: str) -> bool:
     return bool(request.type == WAKE_UP_TASK and request.kwargs.get("name") == consumer)
 
 
+class _Heartbeats:
+    """The worker's heartbeat in each outbox, with the attempts that it has made there."""
+
+    def __init__(self, worker: Any) -> None:
+        self._worker, self._is_connected, self._lock = worker, False, threading.Lock()
+        self.activities: dict[Outbox, _JobActivity] = {}
+        self._running: dict[Outbox, ExitStack] = {}
+
+    def follow_outboxes(self) -> float:
+        """Start and stop heartbeats to match the outboxes. Return the seconds until the next call."""
+        try:
+            with without_pools():
+                outboxes = all_outboxes()
+                for gone in self._running.keys() - set(outboxes):
+                    self._running.pop(gone).close()
+                for each in outboxes:
+                    if each not in self._running:
+                        self._start(each)
+        except (DatabaseError, UnknownTenant):
+            return TICK  # The tasks report an outage.
+        finally:
+            connections.close_all()  # The pool forks from this process.
+        return _SEARCH_INTERVAL
+
+    def _start(self, outbox: Outbox) -> None:
+        activity, running = _JobActivity(self._worker), ExitStack()
+        with outbox.served(), self._lock:
+            activity.set_connected(self._is_connected)
+            running.enter_context(heartbeat(activity))
+            self.activities[outbox], self._running[outbox] = activity, running
+
+    def set_connected(self, is_connected: bool) -> None:
+        with self._lock:
+            self._is_connected = is_connected
+            for each in self.activities.values():
+                each.set_connected(is_connected)
+
+    def close(self) -> None:
+        while self._running:
+            self._running.popitem()[1].close()
+
+
 class ReportsJobs(bootsteps.StartStopStep):
     """A Celery bootstep that sends the worker's heartbeats, with the attempts of its consumers."""
 
@@ -110,14 +160,17 @@ class ReportsJobs(bootsteps.StartStopStep):
         """Open the socket before the pool starts, so that its processes inherit it."""
         global _to_worker
         self._running = ExitStack()
-        self._activity = worker.outbox_jobs = _JobActivity(worker)
+        self._heartbeats = worker.outbox_jobs = _Heartbeats(worker)
         self._reading, _to_worker = datagram_pair()
         self._reading.settimeout(None)  # The project may have set a default timeout.
         self._running.enter_context(_to_worker).setblocking(False)
 
     def start(self, worker: Any) -> None:
-        _warn_of_weak_limits(worker.pool_cls, self._activity.served())
-        self._running.enter_context(heartbeat(self._activity))
+        _warn_of_weak_limits(worker.pool_cls, _JobActivity(worker).served())
+        self._running.callback(self._heartbeats.close)
+        self._running.enter_context(
+            Ticker("outbox heartbeats", self._heartbeats.follow_outboxes, 0, timeout=1)
+        )
         counting = threading.Thread(target=self._count, name="outbox attempts", daemon=True)
         counting.start()
         self._running.callback(counting.join, 1)
@@ -132,9 +185,10 @@ class ReportsJobs(bootsteps.StartStopStep):
     def _count(self) -> None:
         with self._reading:
             while counts := json.loads(self._reading.recv(DATAGRAM_BYTES)):
-                consumer, earlier, handled, streak, cause, error = counts
-                for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
-                    self._activity.count("", consumer, outcome, error)
+                outbox, consumer, earlier, handled, streak, cause, error = counts
+                if activity := self._heartbeats.activities.get(Outbox(*outbox)):
+                    for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
+                        activity.count("", consumer, outcome, error)
 
 
 class ResumesJobs(bootsteps.StartStopStep):

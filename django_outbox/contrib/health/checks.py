@@ -22,7 +22,7 @@ class Outbox(HealthCheck):  # type: ignore[misc] # it has no types
     """
 
     database: str | None = None
-    """The database alias. If it is None, the database that the outbox writes to is used."""
+    """The database alias. If it is None, the check covers the outbox, or all of ``OUTBOX["DATABASES"]``."""
     max_age: timedelta | None = None
     """How long a due message may wait before the check fails. The default is
     ``OUTBOX["ALERT_AGE"]``.

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
@@ -12,12 +14,15 @@ from django.utils.log import log_response
 from django.views import View
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import main_alias, outbox_alias
 from django_outbox.databases.connecting import outside_transactions, temporary_connection
+from django_outbox.databases.outboxes import listed_aliases, serving_if_listed
 from django_outbox.operations.diagnoses import Diagnosis, Level, diagnose
 from django_outbox.operations.diagnoses.absence import Absence
+from django_outbox.operations.monitoring.outboxes import unreadable
 from django_outbox.operations.monitoring.stats import Stats, collect_stats
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.runtime.visiting import read_each
 
 #: The codes of the problems that fail the health check by default, in the order in which the
 #: response lists them.
@@ -39,17 +44,39 @@ def stats_and_problems(
 
     The positional arguments mean the same as the attributes of ``HealthView``. With
     ``with_all_stats``, the statistics cover consumers and their queues even without ``whole_flow``.
-    If the database cannot be read, the statistics are None and that is the only problem.
+    If the database cannot be read, the statistics are None and that is the only problem. With
+    several outboxes, the problems are those of all, and the statistics are those of the main one.
     """
-    alias = database or outbox_alias()
     collect = collect_status if whole_flow or with_all_stats else collect_stats
+    failing = partial(_failing, max_age, max_dead, require_relay, whole_flow)
+    if database is None and listed_aliases():
+        found = read_each(listed_aliases(), lambda it: collect(database=it))
+        problems = []
+        for name, result in found.items():
+            if isinstance(result, Exception):
+                problems.append(unreadable(name, result))
+            else:
+                problems += [
+                    replace(it, summary=f"In {name}: {it.summary}") for it in failing(result)
+                ]
+        main = found[main_alias()]
+        return main if isinstance(main, Stats) else None, problems
+    alias = database or outbox_alias()
     try:
-        with temporary_connection(alias):
+        with temporary_connection(alias), serving_if_listed(alias):
             stats = collect(database=alias)
     except DatabaseError as error:
-        kind = type(error.__cause__ or error).__name__
-        text = f"The outbox in the database {alias!r} cannot be read ({kind})."
-        return None, [Diagnosis("database", Level.ERROR, alias, text)]
+        return None, [unreadable(alias, error)]
+    return stats, failing(stats)
+
+
+def _failing(
+    max_age: timedelta | None,
+    max_dead: int | None,
+    require_relay: bool,
+    whole_flow: bool,
+    stats: Stats,
+) -> list[Diagnosis]:
     ignored = set(_HARMLESS)
     if not (require_relay and outbox_settings().routes.are_relayed):
         ignored |= {"no_relay", "relay_missing"}
@@ -64,7 +91,7 @@ def stats_and_problems(
         and (each.code, each.level) != ("calls_unresolved", Level.WARNING)
     ]
     basic = [each for code in _BASIC for each in found if each.code == code]
-    return stats, basic + [each for each in found if whole_flow and each.code not in _BASIC]
+    return basic + [each for each in found if whole_flow and each.code not in _BASIC]
 
 
 def public_text(diagnosis: Diagnosis) -> str:
@@ -86,7 +113,7 @@ class HealthView(View):
     http_method_names = ["get", "head", "options"]
 
     database: str | None = None
-    """The database alias. If it is None, the database that the outbox writes to is used."""
+    """The database alias. If it is None, the check covers the outbox, or all of ``OUTBOX["DATABASES"]``."""
     max_age: timedelta | None = None
     """How long a due message may wait before the check fails. The default is
     ``OUTBOX["ALERT_AGE"]``.

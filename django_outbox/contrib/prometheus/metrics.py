@@ -30,6 +30,7 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.contrib.prometheus.gauges import described, gauges
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import temporary_connection
+from django_outbox.databases.outboxes import listed_aliases, serving_if_listed
 from django_outbox.event_types.registry import latest_version
 from django_outbox.exceptions import PostponeMessage, UnknownTask
 from django_outbox.history.recorder import task_in
@@ -44,7 +45,9 @@ from django_outbox.observers import (
     remove_observer,
 )
 from django_outbox.operations.monitoring import extensions
+from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.runtime.visiting import read_each
 
 logger = get_logger("django_outbox.contrib.prometheus.metrics")
 
@@ -298,9 +301,24 @@ def _family(gauge: extensions.Gauge, *, with_values: bool = True) -> Metric:
     return family
 
 
+_UP: Final = "1 if the outbox tables could be read, otherwise 0."
+
+
 def _database_up(value: float | None) -> Metric:
-    text = "1 if the outbox tables could be read, otherwise 0."
-    return GaugeMetricFamily("django_outbox_database_up", text, value=value)
+    return GaugeMetricFamily("django_outbox_database_up", _UP, value=value)
+
+
+def _of_each(found: dict[str, Stats | Exception]) -> list[Metric]:
+    """Return the gauges of several outboxes, with the label ``database``."""
+    merged: dict[str, extensions.Gauge] = {}
+    for alias, stats in found.items():
+        up = extensions.Gauge("database_up", _UP, (), {(): int(isinstance(stats, Stats))})
+        for each in (up, *(gauges(stats) if isinstance(stats, Stats) else ())):
+            values = {(*labels, alias): value for labels, value in each.values.items()}
+            values |= merged[each.name].values if each.name in merged else {}
+            labels = (*each.labels, "database")
+            merged[each.name] = extensions.Gauge(each.name, each.description, labels, values)
+    return [_family(each) for each in merged.values()]
 
 
 class OutboxCollector(Collector):
@@ -308,7 +326,8 @@ class OutboxCollector(Collector):
 
     You can add it to any registry, for example with ``REGISTRY.register(OutboxCollector())``.
 
-    :param database: The database alias. The default is the database that the outbox writes to.
+    :param database: The database alias. The default is the database that the outbox writes to, or
+        all of ``OUTBOX["DATABASES"]``. In that case, each gauge gets the label ``database``.
     :param max_age: The number of seconds for which the values are cached.
     """
 
@@ -332,7 +351,7 @@ class OutboxCollector(Collector):
         returned.
         """
         families = self._families()
-        return [_database_up(0)] if families is None else [_database_up(1), *families]
+        return [_database_up(0)] if families is None else families
 
     def _families(self) -> list[Metric] | None:
         if not self._lock.acquire(blocking=False):
@@ -348,10 +367,12 @@ class OutboxCollector(Collector):
 
     def _read(self) -> list[Metric] | None:
         try:
+            if self._database is None and listed_aliases():
+                return _of_each(read_each(listed_aliases(), lambda it: collect_status(database=it)))
             alias = self._database or outbox_alias()
-            with temporary_connection(alias):
+            with temporary_connection(alias), serving_if_listed(alias):
                 stats = collect_status(database=alias)
-            families = [_family(each) for each in gauges(stats)]
+            families = [_database_up(1), *(_family(each) for each in gauges(stats))]
         except Exception as error:  # No error may break the /metrics endpoint.
             if not self._has_failed:
                 logger.warning(

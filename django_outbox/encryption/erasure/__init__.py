@@ -12,6 +12,7 @@ from __future__ import annotations
 import json
 import logging
 from base64 import b64encode
+from collections import Counter
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -29,6 +30,7 @@ from django_outbox.encryption.erasure.places import Erasure, Person, Place
 from django_outbox.encryption.erasure.uncovered import report_uncovered, uncovered
 from django_outbox.encryption.exceptions import InvalidSubject, JournalError, erasures_made
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
+from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import (
@@ -108,7 +110,8 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
 
     The erasure joins the open transaction, or else commits by itself. It can be repeated. Erasing
     an unknown person prevents data from being stored for them later. In a project with tenants, the
-    person is looked up in the active tenant.
+    person is looked up in the active tenant. Otherwise, they are erased in each database of
+    ``OUTBOX["DATABASES"]`` that has a key of theirs.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :param dry_run: If true, only report what would be erased.
@@ -119,7 +122,18 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         rows. Nothing has changed, and the message says how to resolve the doubt.
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
     """
-    return erase_in_tenant(Subject.of(subject), dry_run=dry_run, is_repeat=False)
+    person, reports = Subject.of(subject), []
+    for alias in subject_keys.databases_with_keys(person):
+        with in_shard(alias):
+            reports.append(erase_in_tenant(person, dry_run=dry_run, is_repeat=False))
+    report, *others = reports
+    for other in others:
+        report.had_key |= other.had_key
+        report.is_journalled &= other.is_journalled
+        report.erased = dict(Counter(report.erased) + Counter(other.erased))
+        report.not_reached |= other.not_reached
+        report.uncovered |= other.uncovered
+    return report
 
 
 def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Erasure:
@@ -307,7 +321,20 @@ def export_subject(subject: SubjectLike) -> dict[str, Any]:
     :raises EncryptionError: If a value cannot be decrypted.
     """
     __traceback_hide__ = True
-    subject, using = Subject.of(subject), subject_keys.keys_alias()
+    person, documents = Subject.of(subject), []
+    for alias in subject_keys.databases_with_keys(person):
+        with in_shard(alias):
+            documents.append(_export(person, alias))
+    document, *others = documents
+    for other in others:
+        document["erased"] &= other["erased"]
+        for name, records in other["data"].items():
+            document["data"].setdefault(name, []).extend(records)
+    return document
+
+
+def _export(subject: Subject, using: str) -> dict[str, Any]:
+    __traceback_hide__ = True
     subject_keys.refuse_database(using)
     rows = _rows_of(subject, using)
     person = _person(subject, rows, using)

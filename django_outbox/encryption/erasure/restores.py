@@ -37,6 +37,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import has_table, in_tenant, is_configured
 from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Subject, has_uuid
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import (
@@ -98,6 +99,8 @@ def undone(entries: list[Entry], also: Collection[str] = ()) -> tuple[list[Undon
     for entry in entries:
         by_tenant[entry.tenant].append(entry)
     own, foreign = list[Undone](), list[Undone]()
+    # Each shard repeats its own erasures.
+    of_shards = {it for alias in shard_aliases() if entries for it in addresses.labels(alias)}
     for tenant, recorded in by_tenant.items():
         with in_tenant_if_known(tenant):
             using = keys_alias()
@@ -112,6 +115,8 @@ def undone(entries: list[Entry], also: Collection[str] = ()) -> tuple[list[Undon
             family = family_of(entry.key_id)
             if entry.is_of(trusted):
                 groups[family, ""].append(entry)
+            elif entry.label in of_shards and not stored[family]:
+                continue
             elif family not in ours and not entry.dismissed_by & labels:
                 groups[family, entry.label].append(entry)
         for (family, other), group in groups.items():

@@ -19,6 +19,7 @@ from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.locations import database_identity, tenants_to_check
 from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.subjects import ids
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import subject_fields
@@ -109,6 +110,15 @@ def check_journal(databases: Sequence[str] | None = None, **kwargs: Any) -> list
     """
     if not databases or conf.settings_problems() or not conf.encryption_settings().erasure_journal:
         return []
+    found: list[CheckMessage] = []
+    home = subject_keys.keys_alias()
+    for alias in dict.fromkeys([home, *(each for each in shard_aliases() if each in databases)]):
+        with in_shard(alias):
+            found += [each for each in _check_journal(databases) if each not in found]
+    return found
+
+
+def _check_journal(databases: Sequence[str]) -> list[CheckMessage]:
     if detected() is None and not _has_keys_in(databases, None):
         return []
     try:

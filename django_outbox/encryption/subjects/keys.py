@@ -13,10 +13,12 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Collection, Iterable, Iterator
+from contextlib import suppress
 from functools import cache, partial
 from typing import Any
 
-from django.db import connections, router
+from django.db import Error as DatabaseError
+from django.db import connections
 from django.db.models import QuerySet
 
 from django_outbox.encryption import conf, crypto
@@ -34,6 +36,8 @@ from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning import locations
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, has_table
+from django_outbox.encryption.shards import keys_alias as keys_alias
+from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import detected
 
@@ -50,11 +54,6 @@ RETIRED = " (retired "
 _CHUNK = 900
 
 
-def keys_alias() -> str:
-    """Return the alias of the database that holds the persons' keys."""
-    return router.db_for_write(SubjectKey)
-
-
 def key_rows(using: str | None = None) -> QuerySet[SubjectKey]:
     """Return all rows of the table of persons' keys."""
     return all_rows(SubjectKey, using or keys_alias())
@@ -64,6 +63,19 @@ def has_keys(using: str) -> bool:
     """Return whether this database has a usable table of persons' keys."""
     is_usable = locations.is_configured(using) and database_problem(using) is None
     return is_usable and has_table(SubjectKey, using)
+
+
+def databases_with_keys(subject: Subject | None = None) -> list[str]:
+    """Return the shards that have a key of this person, or else the database that the routers choose.
+
+    Without a person, return that database and every shard that has any key.
+    """
+    home, aliases = keys_alias(), shard_aliases()
+    if set(aliases) <= {home}:
+        return [home]
+    wanted = {} if subject is None else {"digest": subject.digest(active_tenant())}
+    found = [it for it in aliases if has_keys(it) and key_rows(it).filter(**wanted).exists()]
+    return found if subject and found else list(dict.fromkeys([home, *found]))
 
 
 def active_tenant() -> str:
@@ -203,6 +215,11 @@ def secret_by_id(key_id: str, using: str | None = None) -> SubjectSecret:
 def _wrapped_by_id(key_id: str, using: str | None) -> str:
     for wrapped in key_rows(using).filter(pk=key_id).values_list("wrapped", flat=True):
         return wrapped
+    # A handler does not run in the request whose shard has the key. Ids are random, so they are unique.
+    for alias in shard_aliases() if using is None else ():
+        with suppress(DatabaseError):  # The message is retried.
+            for wrapped in key_rows(alias).filter(pk=key_id).values_list("wrapped", flat=True):
+                return wrapped
     raise UnknownKey(
         "is a person's key that is missing from the table of SubjectKey. Load the dump of that"
         " table, or activate the person's tenant.",

@@ -17,7 +17,7 @@ from django.core.management.base import CommandError
 from django_outbox import __version__
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, consumer_named
-from django_outbox.databases import database_for, is_on_mongodb, outbox_alias
+from django_outbox.databases import database_for, is_on_mongodb
 from django_outbox.deliveries.destinations import (
     database_publishers,
     delivering_publishers,
@@ -34,10 +34,10 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import messages_in_words
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import (
-    add_database_argument,
     database_errors_in_words,
     outbox_errors_in_words,
 )
+from django_outbox.management.outboxes import Outboxes, add_databases_argument, served_aliases
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
@@ -48,9 +48,11 @@ from django_outbox.management.process import (
     positive,
     pruners,
     recording_history,
+    refuse_unpublished,
+    relays_for,
     task_consumer,
 )
-from django_outbox.publishers.registry import close_publishers, receiver_for
+from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.runner import RelayRunner
@@ -122,7 +124,8 @@ class Command(ProcessCommand):
             type=positive,
             default=1,
             metavar="THREADS",
-            help="How many handlers each process runs at the same time, in threads. Default: 1.",
+            help="How many handlers each process runs at the same time, in threads for each outbox."
+            " Default: 1.",
         )
         parser.add_argument(
             "--max-messages",
@@ -146,7 +149,7 @@ class Command(ProcessCommand):
         parser.add_argument(
             "--once", action="store_true", help="Handle the messages that are due, then exit."
         )
-        add_database_argument(parser)
+        add_databases_argument(parser)
         parser.add_argument(
             "--prefetch",
             type=int,
@@ -187,64 +190,66 @@ class Command(ProcessCommand):
                 self._start(options, on_turn)
 
     def _start(self, options: Mapping[str, Any], on_turn: Callable[[], object]) -> None:
-        alias = options["database"] or outbox_alias()
+        aliases = served_aliases(options)
         quota = Quota(options["max_messages"], options["max_memory"])
-        workers = _workers(alias, options, quota, on_turn)  # Nothing is connected yet.
+        workers = _workers(aliases, options, quota, on_turn)  # Nothing is connected yet.
         first = workers.workers[0]
         names = ", ".join(consumer.name for consumer in first.consumers) or "no consumer"
         self.stderr.write(_introduction(first, options))
-        self.stderr.write(f"Receiving from {first.source.name} for {names}.")
+        sources = ", ".join(dict.fromkeys(each.source.name for each in workers.workers))
+        self.stderr.write(f"Receiving from {sources} for {names}.")
         if options["processes"] is None:
             with metrics_port(options), _stop(options) as stop:
-                self._work(alias, workers, options, stop)
+                self._work(aliases, workers, options, stop)
             return
 
         def work(child: Child) -> None:
             quota.is_replaced_at_once = child.may_linger
             process.stop = child.stop if _loses_nothing_by_exiting(first) else None
             with database_errors_in_words(), outbox_errors_in_words():
-                self._work(alias, _workers(alias, options, quota, on_turn), options, child.stop)
+                self._work(aliases, _workers(aliases, options, quota, on_turn), options, child.stop)
 
         with metrics_port(options, of_children=True) as metrics:
             size = options["processes"], options["concurrency"]
             supervisor = Supervisor(*size, work, metrics, has_leases=_uses_database(options))
+            supervisor.outboxes = len(aliases)
             with _stop(options, supervisor.kill) as stop:
                 supervisor.run(stop)
 
-    def _work(self, alias: str, workers: Workers, options: Mapping[str, Any], stop: Stop) -> None:
-        workers.owns_process = True
-        database_for(alias).notice_lost_server()
-        with reporting_waits(stop), recording_history(alias), ExitStack() as stack:
-            relay = None
+    def _work(
+        self, aliases: Sequence[str], workers: Workers, options: Mapping[str, Any], stop: Stop
+    ) -> None:
+        workers.owns_process, outboxes = True, Outboxes(aliases)
+        for alias in aliases:
+            database_for(alias).notice_lost_server()
+        with reporting_waits(stop), recording_history(aliases), ExitStack() as stack:
+            relays: Mapping[str, Relay] = {}
+            others: list[Runner] = []
             if options["relay"]:
-                stack.callback(close_publishers)
-                relay = RelayWithMail(database_for(alias))
-            others = [RelayRunner(relay), *registered_runners(alias)] if relay else []
-            if relay and isinstance(workers, DeliveryWorkers):
-                workers.store_consumers()
+                relays = stack.enter_context(relays_for(aliases, RelayWithMail))
+                others += outboxes.runners(
+                    lambda it: [
+                        RelayRunner(relays[it]),
+                        *registered_runners(it),
+                        *celery_wakers(it),
+                    ]
+                )
             if not isinstance(workers, DeliveryWorkers):
                 from django_outbox.operations.dead_letters.mover import movers
 
                 others += movers()
-            if relay:
-                others += celery_wakers(alias)
-            others += pruners(options)
-            if options["once"]:
-                self._drain(workers, others, relay, stop)
-            else:
+            elif relays:
+                workers.store_consumers()
+            others += outboxes.runners(partial(pruners, options))
+            if not options["once"]:
                 run_together([workers, *others], stop)
-
-    def _drain(
-        self, workers: Workers, others: Sequence[Runner], relay: Relay | None, stop: Stop
-    ) -> None:
-        drain_together([*others, workers], stop)
-        self.stdout.write(f"Attempted {messages_in_words(workers.count)}.")
-        if stop.is_set and not workers.is_spent:
-            raise CommandError(f"Stopped by {stop.reason} before everything was handled.")
-        if relay and (not relay.totals.is_clean or relay.is_any_broker_down):
-            raise CommandError(
-                "Some due messages could not be published. See the log for the reasons."
-            )
+                return
+            drain_together([*others, workers], stop)
+            self.stdout.write(f"Attempted {messages_in_words(workers.count)}.")
+            if stop.is_set and not workers.is_spent:
+                raise CommandError(f"Stopped by {stop.reason} before everything was handled.")
+            outboxes.refuse_failures(workers.failures)
+            refuse_unpublished(relays.values())
 
 
 def _introduction(worker: Worker, options: Mapping[str, Any]) -> str:
@@ -279,12 +284,12 @@ def _stop(
 
 
 def _workers(
-    alias: str, options: Mapping[str, Any], quota: Quota, on_turn: Callable[[], object]
+    aliases: Sequence[str], options: Mapping[str, Any], quota: Quota, on_turn: Callable[[], object]
 ) -> Workers:
     names = [name.strip() for name in options["consumers"].split(",") if name.strip()]
     if _uses_database(options):
         return DeliveryWorkers(
-            alias,
+            aliases,
             _selected(names, options),
             task_queues=options["tasks"] or (),
             concurrency=options["concurrency"],

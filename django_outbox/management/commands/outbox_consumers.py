@@ -13,11 +13,11 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,
-    chosen_database,
     errors_in_words,
     not_empty,
     topic_pattern,
 )
+from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import DestinationKind
 from django_outbox.operations import sequences
@@ -102,24 +102,24 @@ class Command(OutboxCommand):
         )
         add_database_argument(parser)
 
+    @in_each_outbox
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         for name, needed in _NEEDS.items():
             if options[name] and not any(options[each] for each in needed):
                 flags = " or ".join(map(_flag, needed))
                 raise CommandError(f"{_flag(name)} can only be used with {flags}.")
-        with chosen_database(options):
-            if options["reset_sequences"]:
-                self._reset(options["reset_sequences"].strip(), options)
-                return
-            alias = store_for(options["database"] or outbox_alias()).database.alias
-            if options["store"]:
-                with audited("consumers.store", "all declared consumers"):
-                    store_consumers(using=alias)
-            if options["remove"]:
-                self._remove(_named(options["remove"].strip(), alias), options)
-            else:
-                self._list(alias)
+        if options["reset_sequences"]:
+            self._reset(options["reset_sequences"].strip(), options)
+            return
+        alias = store_for(options["database"] or outbox_alias()).database.alias
+        if options["store"]:
+            with audited("consumers.store", "all declared consumers"):
+                store_consumers(using=alias)
+        if options["remove"]:
+            self._remove(_named(options["remove"].strip(), alias), options)
+        else:
+            self._list(alias)
 
     def _reset(self, name: str, options: dict[str, Any]) -> None:
         kind, identifier = options["aggregate_type"], options["aggregate_id"]

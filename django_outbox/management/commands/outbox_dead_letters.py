@@ -14,15 +14,18 @@ from typing import Any, Final
 
 from django.core.management.base import CommandError
 
+from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import messages_in_words
 from django_outbox.logs.times import in_words, shown
 from django_outbox.management.arguments import (
     ProgressLine,
+    add_database_argument,
     add_shared_filters,
     errors_in_words,
     shared_selection,
 )
+from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited, described
@@ -116,19 +119,26 @@ class Command(OutboxCommand):
             default="",
             help="A note that is logged with the action. Do not include personal data.",
         )
+        add_database_argument(parser)
 
+    @in_each_outbox
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
         selection = _selection(options)
         names = options["queue"] or ()
+        self._has_written, is_main = False, not is_secondary(outbox_alias())
         if options["move"]:
-            self._move(names, selection, options)
+            if is_main:
+                self._move(names, selection, options)
             return
         is_named = any(
             name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
             for name in names
         )
         stores = AllDeadLetters(needs_database=is_named)
+        if not is_main and not (names := stores.in_tables(names)):
+            self.stdout.write("No such dead letters are stored here.")
+            return
         queues = stores.queues(names)
         if not queues:
             raise CommandError(

@@ -10,9 +10,9 @@ from django.core.management.base import BaseCommand
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,
-    chosen_database,
     errors_in_words,
 )
+from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.models import AuditOutcome
 from django_outbox.operations.audit import audited
 from django_outbox.operations.prune import Pruned, prune
@@ -35,10 +35,10 @@ class Command(BaseCommand):
         )
         add_database_argument(parser)
 
+    @in_each_outbox
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        with chosen_database(options):
-            pruned = prune(dry_run=True) if options["dry_run"] else self._prune(options)
+        pruned = prune(dry_run=True) if options["dry_run"] else self._prune(options)
         verb = "Due" if options["dry_run"] else "Deleted"
         self.stdout.write(
             f"{verb}: {pruned.published} published, {pruned.discarded} discarded, {pruned.dead} dead;"

@@ -14,18 +14,18 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.conf import OutboxSettings, outbox_settings
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import Database
 from django_outbox.deliveries.destinations import routed_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
-from django_outbox.deliveries.runners import Runner, drain_together, run_together
+from django_outbox.deliveries.runners import drain_together, run_together
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import (
-    add_database_argument,
     database_errors_in_words,
     topic_pattern,
 )
+from django_outbox.management.outboxes import Outboxes, add_databases_argument, served_aliases
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
@@ -36,6 +36,8 @@ from django_outbox.management.process import (
     positive,
     pruners,
     recording_history,
+    refuse_unpublished,
+    relays_for,
     task_consumer,
 )
 from django_outbox.messages.routing import (
@@ -50,6 +52,7 @@ from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.relay.health import (
     BrokerProbes,
     Condition,
+    JointCondition,
     LivenessFile,
     ReadinessFile,
     ServiceManager,
@@ -57,6 +60,7 @@ from django_outbox.relay.health import (
 )
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.runner import RelayRunner
+from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import RelayWithMail, without_mail
 from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import Stop, stop_on_signals
@@ -76,7 +80,7 @@ class Command(ProcessCommand):
             help="Publish the messages that are due, then exit. The exit code is 1 if any of them"
             " could not be published.",
         )
-        add_database_argument(parser)
+        add_databases_argument(parser)
         parser.add_argument(
             "--batch-size", type=positive, help="The maximum number of messages in one batch."
         )
@@ -120,8 +124,8 @@ class Command(ProcessCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         runs_tasks = options["tasks"] is not None
         try:
-            settings, alias = outbox_settings(), options["database"] or outbox_alias()
-            workers = _task_workers(alias, options["tasks"]) if runs_tasks else None
+            settings, outboxes = outbox_settings(), Outboxes(served_aliases(options))
+            workers = _task_workers(outboxes.aliases, options["tasks"]) if runs_tasks else None
             if options["batch_size"] is not None:
                 settings = replace(settings, batch_size=options["batch_size"])
             elif runs_tasks and (workers is None or _runs_handlers(settings, _topics(options))):
@@ -133,58 +137,74 @@ class Command(ProcessCommand):
                 stop_on_signals() as stop,
                 closing(_probes(options, without_mail(settings))) as probes,
                 _watchers(options, settings, probes) as watchers,
-                recording_history(alias),
+                recording_history(outboxes.aliases),
             ):
-                relay = RelayWithMail(
-                    database_for(alias),
-                    settings,
-                    topics=_topics(options),
-                    by_priority=runs_tasks,
-                    watcher=partial(_report, watchers, settings),
-                    probes=probes,
-                )
-                if workers:
-                    workers.owns_process = True
-                    workers.store_consumers()
-                wakers = celery_wakers(alias)
-                if options["once"]:
-                    drain_together(pruners(options), stop)
-                    self._drain(relay, stop, workers, wakers)
-                else:
-                    first = [workers] if workers else []
-                    run_together([*first, RelayRunner(relay), *wakers, *pruners(options)], stop)
+                joint = JointCondition(partial(_report, watchers, settings))
+
+                def create(database: Database, **more: Any) -> Relay:
+                    return RelayWithMail(
+                        database,
+                        settings,
+                        topics=_topics(options),
+                        by_priority=runs_tasks,
+                        watcher=partial(joint.report, database.alias),
+                        probes=probes,
+                        **more,
+                    )
+
+                with relays_for(outboxes.aliases, create) as relays:
+                    self._work(outboxes, relays, workers, options, stop)
         except (ImproperlyConfiguredOutbox, HandlerStuck) as error:
             raise CommandError(str(error)) from error
         finally:
             close_publishers()
 
-    def _drain(
-        self, relay: Relay, stop: Stop, workers: DeliveryWorkers | None, wakers: Sequence[Runner]
+    def _work(
+        self,
+        outboxes: Outboxes,
+        relays: Mapping[str, Relay],
+        workers: DeliveryWorkers | None,
+        options: Mapping[str, Any],
+        stop: Stop,
     ) -> None:
-        relay.database.notice_lost_server()
         if workers:
-            drain_together([RelayRunner(relay), workers], stop)
+            workers.owns_process = True
+            workers.store_consumers()
+        first = [workers] if workers else []
+        publishing = outboxes.runners(lambda alias: [RelayRunner(relays[alias])])
+        wakers, pruning = (
+            outboxes.runners(it) for it in (celery_wakers, partial(pruners, options))
+        )
+        if not options["once"]:
+            run_together([*first, *publishing, *wakers, *pruning], stop)
+            return
+        drain_together(pruning, stop)
+        for relay in relays.values():
+            relay.database.notice_lost_server()
+        if workers:
+            drain_together([*publishing, workers], stop)
         else:
-            relay.drain(stop=stop)
+            for each in publishing:
+                each.run_due(stop)
         drain_together(wakers, stop)
-        totals = relay.totals
+        totals = Totals()
+        for relay in relays.values():
+            totals.add(relay.totals)
         self.stdout.write(f"{totals}." if totals.claimed else "Nothing was claimed.")
         if stop.is_set:
             raise CommandError(f"Stopped by {stop.reason} before everything was published.")
-        if not totals.is_clean or relay.is_any_broker_down:
-            raise CommandError(
-                "Some due messages could not be published. See the log for the reasons."
-            )
+        outboxes.refuse_failures(workers.failures if workers else None)
+        refuse_unpublished(relays.values())
 
 
-def _task_workers(alias: str, queues: Sequence[str]) -> DeliveryWorkers | None:
+def _task_workers(aliases: Sequence[str], queues: Sequence[str]) -> DeliveryWorkers | None:
     """Return the workers that run Django tasks from the database transport in this relay's process.
 
     Return None if no task is routed to the database transport.
     """
     if all(each.name != TASK_CONSUMER for each in routed_consumers()):
         return None
-    return DeliveryWorkers(alias, [task_consumer(queues)], task_queues=queues)
+    return DeliveryWorkers(aliases, [task_consumer(queues)], task_queues=queues)
 
 
 def _runs_handlers(settings: OutboxSettings, topics: TopicSelection) -> bool:

@@ -14,6 +14,7 @@ from django.core.management.base import CommandError
 from django.db import connections
 
 from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.logs.text import printable
 from django_outbox.logs.times import duration, in_words, with_zone
 from django_outbox.management.arguments import database_errors_in_words
@@ -22,11 +23,15 @@ from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Level, diagnose, headline
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
 from django_outbox.operations.monitoring.stats import FailureGroup, Stats
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.runtime.visiting import read_each
 
 #: The exit code if a message or an external request has waited longer than --max-age.
 TOO_OLD: Final = 2
+#: The seconds for which the command waits for one of several databases.
+_PATIENCE: Final = 20.0
 _CLEAR: Final = Verbatim("\x1b[H\x1b[2J")
 
 
@@ -60,7 +65,10 @@ class Command(OutboxCommand):
             help="Exit with code 2 if a message has been due, or the outcome of an external"
             " request has been unknown, for longer than this. Examples: 90s, 15m, 2h.",
         )
-        parser.add_argument("--database", help="The alias of the outbox's database.")
+        parser.add_argument(
+            "--database",
+            help="The alias of the outbox's database. Default: all of OUTBOX['DATABASES'].",
+        )
 
     @database_errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
@@ -69,34 +77,65 @@ class Command(OutboxCommand):
             raise CommandError(f"DATABASES has no {alias!r}. It has: {', '.join(connections)}.")
         if seconds is not None and seconds <= 0:
             raise CommandError("--watch takes a number of seconds above 0.")
-        stats = self._show(alias, options)
+        omitted = [] if alias else left_out()
+        found = self._show(alias, omitted, options)
         try:
             while seconds is not None:
                 sleep(seconds)
-                stats = self._show(alias, options)
+                found = self._show(alias, omitted, options)
         except KeyboardInterrupt:
             self.stdout.write("")
-        if options["max_age"] is not None:
-            _fail_if_too_old(stats, options["max_age"])
+        for name, each in found.items():
+            if isinstance(each, Exception):
+                raise CommandError(unreadable(name, each).summary)
+        for name, each in found.items():
+            if options["max_age"] is not None and isinstance(each, Stats):
+                _fail_if_too_old(each, options["max_age"], f"In {name}: " if name else "")
 
-    def _show(self, alias: str | None, options: dict[str, Any]) -> Stats:
-        with serving(alias or outbox_alias()):
-            stats = collect_status(database=alias)
+    def _show(
+        self, alias: str | None, omitted: list[str], options: dict[str, Any]
+    ) -> dict[str, Stats | Exception]:
+        """Print and return the statistics by alias. That of a single outbox is an empty string."""
+        found: dict[str, Stats | Exception]
+        if alias is None and listed_aliases():
+            found = read_each(listed_aliases(), lambda it: collect_status(database=it), _PATIENCE)
+        else:
+            with serving(alias or outbox_alias()):
+                found = {"": collect_status(database=alias)}
         if options["json"]:
-            problems = [each.as_json() for each in diagnose(stats)]
-            self.stdout.write(json.dumps(stats.as_json() | {"problems": problems}))
+            self.stdout.write(
+                json.dumps(_as_json(found) | ({"left_out": omitted} if omitted else {}))
+            )
         else:
             if options["watch"] is not None and self.stdout.isatty():
                 self.stdout.write(_CLEAR, ending="")
-            self.stdout.write(stats_text(stats))
+            for name, each in found.items():
+                if name:
+                    self.stdout.write(lines(["", f"Database {name}:"]))
+                self.stdout.write(
+                    stats_text(each) if isinstance(each, Stats) else unreadable(name, each).summary
+                )
+            if omitted:
+                self.stdout.write(lines(["", *_wrapped(left_out_note(omitted), 0)]))
         self.stdout.flush()
-        return stats
+        return found
 
 
-def _fail_if_too_old(stats: Stats, max_age: timedelta) -> None:
+def _as_json(found: dict[str, Stats | Exception]) -> dict[str, Any]:
+    parts: dict[str, dict[str, Any]] = {
+        alias: each.as_json() | {"problems": [it.as_json() for it in diagnose(each)]}
+        if isinstance(each, Stats)
+        else {"problems": [unreadable(alias, each).as_json()]}
+        for alias, each in found.items()
+    }
+    problems = [it | {"database": alias} for alias in parts for it in parts[alias]["problems"]]
+    return parts.get("") or {"databases": parts, "problems": problems}
+
+
+def _fail_if_too_old(stats: Stats, max_age: timedelta, prefix: str) -> None:
     for each in diagnose(stats, max_age=max_age):
         if each.code in ("too_old", "calls_unresolved") and each.level is Level.ERROR:
-            raise CommandError(each.summary, returncode=TOO_OLD)
+            raise CommandError(prefix + each.summary, returncode=TOO_OLD)
 
 
 # The stats as plain text of at most 80 columns.

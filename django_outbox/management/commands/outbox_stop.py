@@ -8,10 +8,11 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.databases import serving
+from django_outbox.databases.outboxes import serving_message
 from django_outbox.logs.times import duration
 from django_outbox.management.arguments import (
     add_database_argument,
-    chosen_database,
     errors_in_words,
     message_id,
     not_empty,
@@ -53,7 +54,8 @@ class Command(OutboxCommand):
 
     @errors_in_words()
     def handle(self, *args: Any, **options: Any) -> None:
-        with chosen_database(options):
+        alias = options["database"]
+        with serving(alias) if alias else serving_message(options["message_id"]):
             outcome = stop(
                 options["message_id"],
                 by=Actor.of_command(),

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.exceptions import DeadLettersUnavailable, OutboxError
 from django_outbox.operations.dead_letters.actions import (
@@ -38,6 +38,7 @@ class AllDeadLetters:
     def __init__(
         self, *, needs_database: bool = False, is_bounded: bool = False, with_brokers: bool = True
     ) -> None:
+        with_brokers &= not is_secondary(outbox_alias())  # The main outbox covers them.
         delivers = uses_deliveries(outbox_settings())
         self._tables: list[SearchableStore] = []
         if delivers or needs_database:
@@ -64,6 +65,10 @@ class AllDeadLetters:
         if not names:
             return (*self._in_tables, *(self._brokers.queues() if self._brokers else ()))
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
+
+    def in_tables(self, names: Sequence[str] = ()) -> list[str]:
+        """Return the queues that are stored in the database, or those of them that ``names`` refers to."""
+        return [queue for store in self._tables for queue in store.queues(names)]
 
     def count(self, queues: Sequence[str]) -> dict[str, int | None]:
         """Return the number of dead letters in each queue, or None if it is unknown."""

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -66,6 +66,7 @@ def with_flow(stats: Stats, alias: str, *, with_brokers: bool) -> Stats:
     The dashboard and the history both get their backlogs and waiting times from these rows.
     """
     reported = reported_queues(stats.consumers, stats.taken_at)
+    with_brokers &= not is_secondary(alias)  # The brokers' consumers report to the main outbox.
     brokers = read_brokers(reported) if with_brokers else BrokerReadings()
     found = with_reports([*delivery_rows(stats), *brokers.rows], stats.consumers, stats.taken_at)
     rows = with_configured_queues(list(found), alias, stats.taken_at)

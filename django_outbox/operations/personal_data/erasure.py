@@ -21,7 +21,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext, gettext_lazy, gettext_noop
 
 from django_outbox.consumers.failures import forget_tracebacks
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import main_alias, outbox_alias
 from django_outbox.encryption import erasure
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.erasure.deleted_tenants import is_retired_name
@@ -419,11 +419,16 @@ def _may_name_a_person() -> Q:
     return Q(status=DeadLetterStatus.DEAD) & ~Q(topic__in=others)
 
 
+def _dead_letters_alias() -> str:
+    """Return the database that stores the brokers' dead letters, which a tenant may have for itself."""
+    return outbox_alias() if subject_keys.active_tenant() else main_alias()
+
+
 def _dead_letters_of(
     person: Person, unread: list[int]
 ) -> Iterator[tuple[StoredEvent, OutboxMessage]]:
     __traceback_hide__ = True
-    using = outbox_alias()
+    using = _dead_letters_alias()
     has_events = any(each.kind == person.subject.kind for each in topic_subjects.values())
     if not has_events or not has_table(StoredDeadLetter, using):
         return
@@ -468,5 +473,5 @@ def _scrub_dead_letter(
         return False
     if not dry_run:
         _mark_erased(message, readable, outbox_alias())
-        event.save(message.payload, outbox_alias())
+        event.save(message.payload, _dead_letters_alias())
     return True

@@ -14,9 +14,9 @@ from django_outbox.databases.clock import as_moment
 from django_outbox.logs.times import in_words
 from django_outbox.models import Schedule
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
-from django_outbox.schedules.registry import DeclaredSchedule, all_schedules
+from django_outbox.schedules.registry import DeclaredSchedule
 from django_outbox.schedules.scheduler import next_due
-from django_outbox.schedules.store import Store, store_for
+from django_outbox.schedules.store import Store, has_schedules, store_for
 from django_outbox.schedules.timing import Interval, as_datetime
 
 #: The most rows of tenants with a skipped occurrence that one snapshot reads.
@@ -48,7 +48,7 @@ class ScheduleSeen:
 
 def schedules_seen(alias: str) -> tuple[ScheduleSeen, ...]:
     """Return a snapshot of the schedules of this outbox. Without schedules, no query runs."""
-    if not all_schedules():
+    if not has_schedules(alias):
         return ()
     with store_for(alias) as store:
         declared = store.schedules()

@@ -18,6 +18,7 @@ from django_outbox.encryption.erasure import (
     leftovers,
     restores,
 )
+from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.erasure.restores import ID_IN_USE
 from django_outbox.encryption.exceptions import EncryptionError, one_line
@@ -28,8 +29,9 @@ from django_outbox.encryption.management import (
     errors_in_words,
 )
 from django_outbox.encryption.scanning.locations import every_tenant, in_tenant
+from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject
-from django_outbox.encryption.subjects.keys import key_rows
+from django_outbox.encryption.subjects.keys import databases_with_keys, key_rows
 from django_outbox.encryption.tenancy import detected
 
 #: The maximum number of persons to list for another database.
@@ -120,17 +122,22 @@ class Command(BaseCommand):
         if subject is None:
             which = "erasures that a restore has undone"
             with audited("persons.erase", which, dry_run=dry_run) as action:
-                self.again(action, apply, dismiss, dry_run=dry_run)
+                self.again_everywhere(action, apply, dismiss, dry_run=dry_run)
             return
         person = Subject.of(subject)
         with chosen_tenant(options):
+            others = left_out(person)
             if options["interactive"] and not dry_run:
                 confirm(f"This erases {person} permanently.")
             with audited("persons.erase", f"one {person.kind}", dry_run=dry_run) as action:
                 report = erase(person, dry_run=dry_run)
                 action.count = 1
+        if others:
+            report.not_reached["other databases"] = f"Not searched: {', '.join(others)}. {ADVICE}"
         self.show(report)
         _require_journal(report)
+        if holding := [alias for alias, has_key in others.items() if has_key]:
+            raise CommandError(f"{person} is NOT erased in: {', '.join(holding)}. {ADVICE}")
 
     def erase_deleted(self, name: str, subject: Subject | None, options: dict[str, Any]) -> None:
         """Erase one person, or all persons, of the deleted tenants that had this name."""
@@ -183,6 +190,30 @@ class Command(BaseCommand):
             self.stdout.write("Not reached:")
         for place, explanation in report.not_reached.items():
             self.stdout.write(f"  {place}: {explanation}")
+
+    def again_everywhere(
+        self, action: Report, apply: set[str], dismiss: set[str], *, dry_run: bool
+    ) -> None:
+        """Call ``again()`` in each shard, and raise the errors of all at the end."""
+        aliases, problems = databases_with_keys(), []
+        if len(aliases) > 1 and apply:
+            raise CommandError(
+                "--apply-from cannot tell which shard replaces that database. Run it with settings in"
+                ' which OUTBOX["DATABASES"] and the routers name only that shard.'
+            )
+        for alias in aliases:
+            if len(aliases) > 1:
+                self.stdout.write(f"Database {alias}:")
+            own = Report(action.action, action.selection)
+            try:
+                with in_shard(alias):
+                    self.again(own, apply, dismiss, dry_run=dry_run)
+            except CommandError as error:
+                problems.append(str(error))
+            finally:
+                action.count += own.count
+        if problems:
+            raise CommandError("\n".join(dict.fromkeys(problems)))
 
     def again(self, action: Report, apply: set[str], dismiss: set[str], *, dry_run: bool) -> None:
         """Repeat the erasures that a restore has undone, and add missing ones to the journal.

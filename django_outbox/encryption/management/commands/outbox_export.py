@@ -10,6 +10,7 @@ from django.core.management.base import BaseCommand
 
 from django_outbox.encryption.audit import audited
 from django_outbox.encryption.erasure import export_subject
+from django_outbox.encryption.erasure.left_out import ADVICE, left_out
 from django_outbox.encryption.management import (
     add_tenant_arguments,
     chosen_tenant,
@@ -36,6 +37,11 @@ class Command(BaseCommand):
         with chosen_tenant(options), audited("persons.export", which) as action:
             exported = export_subject(subject)
             action.count = 1
+            if others := left_out(Subject.of(subject)):
+                exported["not_searched"] += [f"the database {alias}" for alias in others]
+                self.stderr.write(
+                    f"Databases that were not searched: {', '.join(others)}. {ADVICE}"
+                )
         if not exported["data"] and not exported["erased"]:
             self.stderr.write("Nothing was found. Check the id, and the stores in 'not_searched'.")
         self.stdout.write(json.dumps(exported, indent=2))

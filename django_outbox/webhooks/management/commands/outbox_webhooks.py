@@ -7,10 +7,10 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
-from django.db import connections
-
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for
+from django_outbox.deliveries.runners import run_together
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
+from django_outbox.management.outboxes import Outboxes, add_databases_argument, served_aliases
 from django_outbox.management.process import (
     ProcessCommand,
     add_metrics_arguments,
@@ -37,9 +37,7 @@ class Command(ProcessCommand):
         parser.add_argument(
             "--once", action="store_true", help="Send the webhooks that are due, then exit."
         )
-        parser.add_argument(
-            "--database", choices=list(connections), help="The alias of the outbox's database."
-        )
+        add_databases_argument(parser)
         parser.add_argument(
             "--liveness-file",
             type=Path,
@@ -56,13 +54,22 @@ class Command(ProcessCommand):
 
             path = options["liveness_file"]
             alive = stack.enter_context(closing(LivenessFile(path))) if path else lambda: None
-            sender = Sender(options["database"], on_turn=alive)
+            outboxes = Outboxes(served_aliases(options))
+            senders = {alias: Sender(alias, on_turn=alive) for alias in outboxes.aliases}
             stack.enter_context(console_log(self.stderr, options["verbosity"]))
             stack.enter_context(metrics_port(options))
-            stack.enter_context(recording_history(options["database"]))
+            stack.enter_context(recording_history(outboxes.aliases))
             if options["verbosity"] and not options["once"]:
                 self.stderr.write("Sending webhooks.", style_func=str)
-            database_for(options["database"] or outbox_alias()).notice_lost_server()
-            sender.run(stack.enter_context(stop_on_signals()), until_empty=options["once"])
+            for alias in senders:
+                database_for(alias).notice_lost_server()
+            stop = stack.enter_context(stop_on_signals())
+            runners = outboxes.runners(lambda alias: [senders[alias]])
+            if options["once"]:
+                for each in runners:
+                    each.run_due(stop)
+                outboxes.refuse_failures()
+            else:
+                run_together(runners, stop)
         if options["verbosity"]:
-            self.stdout.write(f"Requests made: {sender.sent:,}.")
+            self.stdout.write(f"Requests made: {sum(each.sent for each in senders.values()):,}.")

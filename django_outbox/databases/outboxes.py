@@ -1,0 +1,97 @@
+"""List a project's outboxes: those of ``OUTBOX["DATABASES"]``, and those that tenants have for themselves."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
+from functools import cache
+from typing import NamedTuple
+from uuid import UUID
+
+from django.apps import apps
+from django.db import Error as DatabaseError
+from django.db import router
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import current_outbox, outbox_alias, serving
+from django_outbox.encryption.scanning.locations import is_configured
+from django_outbox.encryption.tenancy import Tenants, configured
+from django_outbox.tenants import current_tenant
+
+
+class Outbox(NamedTuple):
+    """One outbox table."""
+
+    database: str
+    tenant: str | None = None
+    """The tenant that has the outbox for itself, if any."""
+
+    @contextmanager
+    def served(self) -> Iterator[None]:
+        """Serve this outbox during the block, with its tenant active."""
+        hook = configured()
+        with hook.activate(self.tenant) if hook else nullcontext(), serving(self.database):
+            yield
+
+
+def listed_aliases() -> tuple[str, ...]:
+    """Return the databases that a command or a page covers unless it is given one.
+
+    The result is empty without ``OUTBOX["DATABASES"]``, and while a tenant is active. Only the outbox of
+    ``outbox_alias()`` is then covered.
+    """
+    listed = outbox_settings().databases
+    return listed if listed and current_tenant() is None else ()
+
+
+def serving_if_listed(alias: str) -> AbstractContextManager[object]:
+    """Return ``serving(alias)`` if the alias is in ``OUTBOX["DATABASES"]``, or else a block that changes nothing."""
+    return serving(alias) if alias in outbox_settings().databases else nullcontext()
+
+
+def other_listed() -> set[str]:
+    """Return the listed databases that have their own turn, while one of them is being served."""
+    return set(outbox_settings().databases) - {outbox_alias()} if current_outbox() else set()
+
+
+def serving_message(message_id: UUID) -> AbstractContextManager[object]:
+    """Return a block that serves the listed outbox that has this message, or that changes nothing.
+
+    :raises DatabaseError: No reachable outbox has the message, and one is unreachable.
+    """
+    rows = apps.get_model("django_outbox", "OutboxMessage").objects.filter(message_id=message_id)
+    errors = []
+    for alias in sorted(listed_aliases(), key=lambda each: each != outbox_alias()):
+        try:
+            if rows.using(alias).exists():
+                return serving(alias)
+        except DatabaseError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
+    return nullcontext()
+
+
+def all_outboxes() -> list[Outbox]:
+    """Return the project's outboxes, and then that of each tenant that has its own.
+
+    The tenants come in a random order, so that all get their turn if the time is not enough for all.
+    """
+    hook, model = configured(), apps.get_model("django_outbox", "OutboxMessage")
+    with hook.activate(None) if hook else nullcontext():
+        routed, aliases = outbox_alias(), outbox_settings().databases
+        if not aliases and is_configured(routed) and router.allow_migrate_model(routed, model):
+            aliases = (routed,)
+    names = [] if hook is None else [str(each) for each in hook.names()]
+    found = (_own_outbox(hook, name) for name in random.sample(names, len(names)))
+    own = [each for each in found if each]
+    owned = {each.database for each in own} - {routed}
+    return [*(Outbox(alias) for alias in aliases if alias not in owned), *own]
+
+
+@cache  # Activating a tenant may take queries, and a tenant's outbox does not move.
+def _own_outbox(hook: Tenants, tenant: str) -> Outbox | None:
+    with hook.activate(tenant):
+        is_shared = hook.is_shared(apps.get_model("django_outbox", "OutboxMessage"))
+        return None if is_shared else Outbox(outbox_alias(), tenant)

@@ -1,0 +1,56 @@
+"""The status of several outboxes: which cannot be read, and which databases were left out."""
+
+from __future__ import annotations
+
+from django.db import connections, router
+from django.utils.translation import gettext as _
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import KNOWN_VENDORS, outbox_alias
+from django_outbox.encryption.scanning.locations import (
+    database_identity,
+    has_table,
+    is_configured,
+    is_replica,
+)
+from django_outbox.encryption.tenancy import configured
+from django_outbox.logs import class_name
+from django_outbox.models import OutboxMessage
+from django_outbox.operations.diagnoses import Diagnosis, Level
+from django_outbox.runtime.visiting import read_each
+from django_outbox.tenants import current_tenant
+
+
+def unreadable(alias: str, error: Exception) -> Diagnosis:
+    """Return the problem that reading the outbox in this database has raised this error."""
+    text = _("The outbox in the database %(alias)r cannot be read (%(error)s).")
+    values = {"alias": alias, "error": class_name(error.__cause__ or error)}
+    return Diagnosis("database", Level.ERROR, alias, text % values)
+
+
+def left_out() -> list[str]:
+    """Return the other databases that have an outbox table, and that the status does not cover."""
+    if current_tenant() is not None:
+        return []
+    covered = {database_identity(each) for each in outbox_settings().databases or [outbox_alias()]}
+    others = [
+        alias
+        for alias in connections
+        if database_identity(alias) not in covered
+        and is_configured(alias)
+        and connections[alias].vendor in KNOWN_VENDORS
+        and not connections[alias].settings_dict["TEST"].get("MIRROR")
+        # With tenants, a router's answer may depend on the active one.
+        and (configured() or router.allow_migrate_model(alias, OutboxMessage))
+    ]
+    found = read_each(others, lambda it: has_table(OutboxMessage, it) and not is_replica(it))
+    return [alias for alias, result in found.items() if result is True]
+
+
+def left_out_note(aliases: list[str]) -> str:
+    """Return the sentences that name the result of ``left_out()``, or "" if it is empty."""
+    text = _(
+        "This status leaves out other databases that have outbox tables: %(aliases)s. If they get"
+        ' messages, list all outboxes in OUTBOX["DATABASES"].'
+    )
+    return text % {"aliases": ", ".join(aliases)} if aliases else ""

@@ -1,0 +1,162 @@
+"""Choose the outbox for a message, and notice if that is beside the business transaction."""
+
+from __future__ import annotations
+
+import traceback
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
+from functools import cache
+from typing import Final
+
+from django.db import Error as DatabaseError
+from django.db import connections, router
+from django.db.backends.base.base import BaseDatabaseWrapper
+from django.db.models import Model
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import (
+    Choice,
+    Database,
+    chosen,
+    compat,
+    database_for,
+    outbox_alias,
+    routed_alias,
+    set_to,
+)
+from django_outbox.databases.features import uses_sql
+from django_outbox.encryption.databases import server_is_replica
+from django_outbox.exceptions import WrongDatabase
+from django_outbox.logs.safety import get_logger
+
+logger = get_logger("django_outbox.producer")
+
+_UNCHANGED: Final = nullcontext()
+#: The packages whose frames lie between the project's code and this module.
+_LIBRARIES: Final = {"django_outbox", "django", "django_tasks", "celery", "asgiref", "contextlib"}
+#: The files and line numbers that this process has warned about.
+_warned: set[tuple[str, int]] = set()
+
+
+@contextmanager
+def using_outbox(alias: str) -> Iterator[None]:
+    """Write the block's events, Django tasks, Celery calls and mail to the outbox in this database.
+
+    The block does not open a transaction. Use it together with ``transaction.atomic(using=alias)``.
+
+    :param alias: One of ``OUTBOX["DATABASES"]``.
+    :raises WrongDatabase: The alias is not listed there, so no relay would publish the messages.
+    """
+    listed = outbox_settings().databases
+    if alias not in listed and alias not in (outbox_alias(), routed_alias()):
+        raise WrongDatabase(
+            f"The database {alias!r} has no outbox. Add it to OUTBOX['DATABASES'], or use one of these:"
+            f" {', '.join(listed or [outbox_alias()])}."
+        )
+    with set_to(chosen, Choice(alias, is_named=True)):
+        yield
+
+
+def named(using: str | None) -> AbstractContextManager[None]:
+    """Return ``using_outbox(using)``, or a block that changes nothing if ``using`` is None."""
+    return _UNCHANGED if using is None else using_outbox(using)
+
+
+def database_to_write() -> Database:
+    """Return the database of the outbox for a new message. Call this before opening a transaction for it.
+
+    :raises WrongDatabase: Only another database has a transaction, and ``OUTBOX["DATABASES"]`` is set.
+    """
+    database = database_for(outbox_alias())
+    if _needs_check() and not _has_transaction(database.connection):
+        for other in connections.all(initialized_only=True):
+            if _has_transaction(other) and not (_is_replica(other.alias) or _is_ending(other)):
+                _report(database.alias, other.alias, "the open transaction")
+                break
+    return database
+
+
+def check_aggregate(aggregate: object, alias: str) -> None:
+    """Warn, or raise ``WrongDatabase``, if the aggregate is a row of another database than ``alias``."""
+    if not isinstance(aggregate, Model) or aggregate._state.db in (alias, None):
+        return
+    if not _needs_check():
+        return
+    other = aggregate._state.db
+    if other not in outbox_settings().databases:  # The row may have been read from a replica.
+        other = router.db_for_write(type(aggregate), instance=aggregate)
+        other = connections[other].settings_dict["TEST"].get("MIRROR") or other
+    if other != alias and not database_for(alias).is_same_as(other) and not _is_replica(other):
+        _report(alias, other, f"its aggregate ({aggregate._meta.label})")
+
+
+def _needs_check() -> bool:
+    if len(connections.settings) == 1:
+        return False
+    choice = chosen.get()
+    return choice is None or not choice.is_named
+
+
+def _has_transaction(connection: BaseDatabaseWrapper) -> bool:
+    if not uses_sql(connection):
+        return connection.vendor == "mongodb" and database_for(connection.alias).is_in_transaction
+    if compat.in_atomic_block(connection):
+        return compat.blocks_outside_tests(connection) > 0
+    return connection.connection is not None and not compat.autocommits(connection)
+
+
+def _is_ending(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether this is only a request's transaction, whose other databases have begun to commit."""
+    is_of_request = connection.settings_dict["ATOMIC_REQUESTS"]
+    return is_of_request and compat.blocks_outside_tests(connection) == 1 and runs_commit_hooks()
+
+
+def runs_commit_hooks(connection: BaseDatabaseWrapper | None = None) -> bool:
+    """Return whether the caller is an ``on_commit`` callback of this connection, or by default of any.
+
+    This inspects the stack, which is acceptable because it only runs before a problem is reported.
+    Django has a flag for the same purpose, but the flag stays set after a callback has raised.
+    """
+    hooks = getattr(BaseDatabaseWrapper.run_and_clear_commit_hooks, "__code__", None)
+    return any(
+        frame.f_code is hooks and connection in (None, frame.f_locals.get("self"))
+        for frame, _ in traceback.walk_stack(None)
+    )
+
+
+def _is_replica(alias: str) -> bool:
+    if alias in outbox_settings().databases:
+        return False
+    with suppress(DatabaseError):
+        return bool(connections[alias].settings_dict["TEST"].get("MIRROR")) or _is_standby(alias)
+    return False
+
+
+@cache
+def _is_standby(alias: str) -> bool:
+    connection = connections[alias]
+    return connection.connection is not None and server_is_replica(connection)
+
+
+def _report(alias: str, other: str, what: str) -> None:
+    listed = outbox_settings().databases
+    problem = (
+        f"A message goes to the outbox in the database {alias!r}, but {what} is in {other!r}, so they"
+        " cannot commit or roll back together."
+    )
+    fix = f"ass using={other!r}, or wrap the call in using_outbox({other!r})."
+    advice = f"P{fix}" if other in listed else f"Add {other!r} to OUTBOX['DATABASES'], and p{fix}"
+    advice += f" If this is intended, name {alias!r} in the same way."
+    if listed:
+        raise WrongDatabase(f"{problem} {advice}")
+    if (place := _caller()) not in _warned:
+        _warned.add(place)
+        extra = {"event": "write_beside_transaction", "database": other}
+        logger.warning("%s:%d: %s %s", *place, problem, advice, extra=extra)
+
+
+def _caller() -> tuple[str, int]:
+    for frame, line in traceback.walk_stack(None):
+        if str(frame.f_globals.get("__name__")).partition(".")[0] not in _LIBRARIES:
+            return frame.f_code.co_filename, line
+    return "unknown", 0
