@@ -8,6 +8,7 @@ from typing import Any, Literal, NoReturn, TypeAlias, cast
 from django.db import DatabaseError
 from django.utils.asyncio import async_unsafe
 
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat
 from django_outbox.databases.base import NewMessage
 from django_outbox.exceptions import DuplicateMessageId, EffectUndone, NotInTransaction
@@ -45,9 +46,10 @@ def require_transaction(topic: str) -> Database:
 )
 def _refuse(database: Database, topic: str) -> NoReturn:
     in_on_commit = runs_commit_hooks(database.connection)
-    raise NotInTransaction(
-        topic, database.alias, in_on_commit=in_on_commit, atomic=database.atomic_name
-    )
+    atomic = database.atomic_name
+    if outbox_settings().databases:
+        atomic = f"transaction.atomic(using={database.alias!r})"
+    raise NotInTransaction(topic, database.alias, in_on_commit=in_on_commit, atomic=atomic)
 
 
 def instance_of(

@@ -37,7 +37,7 @@ groups:
 
       - alert: OutboxNoRelay
         # A system that has scaled to zero needs no relay until a message is due.
-        expr: max by (job) (django_outbox_relays_alive) < 1 and max by (job) (django_outbox_oldest_due_seconds) > 0
+        expr: max by (job, database) (django_outbox_relays_alive) < 1 and max by (job, database) (django_outbox_oldest_due_seconds) > 0
         for: 2m
         labels: { severity: page }
         annotations:
@@ -359,7 +359,7 @@ groups:
         # The second line detects a job that reported within the last day and no longer does. The next two detect
         # a job that has reported for less than half of the last five minutes, because its process keeps dying.
         expr: |
-          max by (job) (django_outbox_database_up) < 1
+          max by (job, database) (django_outbox_database_up) < 1
             or (max by (job) (max_over_time(django_outbox_database_up[1d])) unless max by (job) (django_outbox_database_up))
             or (sum_over_time((max by (job) (django_outbox_database_up))[5m:15s]) < 10
               and max by (job) (max_over_time(django_outbox_database_up[1d] offset 5m)))

@@ -74,7 +74,9 @@ def databases_with_keys(subject: Subject | None = None) -> list[str]:
     if set(aliases) <= {home}:
         return [home]
     wanted = {} if subject is None else {"digest": subject.digest(active_tenant())}
-    found = [it for it in aliases if has_keys(it) and key_rows(it).filter(**wanted).exists()]
+    found = [
+        it for it in aliases if has_table(SubjectKey, it) and key_rows(it).filter(**wanted).exists()
+    ]
     return found if subject and found else list(dict.fromkeys([home, *found]))
 
 

@@ -1,0 +1,283 @@
+"""Writing to, and operating, outboxes in two databases."""
+
+import json
+import logging
+import re
+from io import StringIO
+from types import ModuleType
+
+import pytest
+from django.contrib.admin import AdminSite
+from django.contrib.auth.models import Group, User
+from django.core import checks
+from django.core.mail import EmailMessage
+from django.core.management import call_command
+from django.db import connections, transaction
+from django.test import RequestFactory
+from django.urls import path
+
+from django_outbox import Event, admin, cancel, current_outbox, enqueue, enqueue_many, using_outbox
+from django_outbox.conf import settings_problems
+from django_outbox.consumers import Consumer, process_once
+from django_outbox.contrib.health.views import HealthView
+from django_outbox.exceptions import WrongDatabase
+from django_outbox.mail import EmailBackend
+from django_outbox.messages import Message
+from django_outbox.models import OutboxMessage, Status
+from django_outbox.producer import uuid7
+from django_outbox.tasks import relay
+from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
+from tests.support.tasks import default_task_backend, task
+
+OTHER = "sqlite"
+pytestmark = [
+    pytest.mark.django_db(databases=["default", OTHER]),
+    pytest.mark.usefixtures("_has_two_databases"),
+]
+LOCMEM = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
+
+
+@pytest.fixture
+def _has_two_databases(settings):
+    if connections["default"].vendor in ("sqlite", "mongodb"):
+        pytest.skip("The default database must be an SQL server.")
+    settings.OUTBOX = {"PUBLISHERS": LOCMEM, "MAIL": {}}
+    settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+
+
+@pytest.fixture
+def listed(settings, _has_two_databases):
+    settings.OUTBOX = {**settings.OUTBOX, "DATABASES": ["default", OTHER]}
+
+
+def stored():
+    return [OutboxMessage.objects.using(alias).count() for alias in ("default", OTHER)]
+
+
+def logged(caplog, event):
+    return [each for each in caplog.records if getattr(each, "event", "") == event]
+
+
+def run(*arguments):
+    output = StringIO()
+    call_command(*arguments, stdout=output, stderr=output)
+    return output.getvalue()
+
+
+def mail():
+    EmailBackend().send_messages(
+        [EmailMessage("Hello", "Hello", "a@example.com", ["b@example.com"])]
+    )
+
+
+def event():
+    enqueue("order.placed", {})
+
+
+@task
+def recount():
+    pass
+
+
+def django_task():
+    return recount.enqueue()
+
+
+def dead_message():
+    with transaction.atomic(using=OTHER):
+        message = enqueue("order.placed", {}, using=OTHER)
+    OutboxMessage.objects.using(OTHER).update(status=Status.DEAD)
+    return message
+
+
+def test_using_writes_and_cancels_in_that_database(listed):
+    message = enqueue("order.placed", {}, using=OTHER)
+    enqueue_many([Event("order.placed", {})], using=OTHER)
+    assert stored() == [0, 2]
+    assert not cancel(message.message_id)
+    assert cancel(message.message_id, using=OTHER)
+    assert cancel(message)
+
+
+def test_the_result_of_a_task_is_found_in_any_outbox(listed):
+    with using_outbox(OTHER):
+        result = django_task()
+    assert default_task_backend.get_result(result.id).id == result.id
+
+
+def test_a_database_without_an_outbox_is_refused():
+    with pytest.raises(WrongDatabase, match="DATABASES"):
+        enqueue("order.placed", {}, using=OTHER)
+
+
+@pytest.mark.parametrize("write", [event, mail, django_task])
+def test_a_write_beside_the_transaction_is_refused_unless_it_is_named(listed, write):
+    with transaction.atomic(using=OTHER):
+        with pytest.raises(WrongDatabase, match=f"'default'.*'{OTHER}'"):
+            write()
+        with using_outbox(OTHER):
+            write()
+        assert stored() == [0, 1]
+        transaction.set_rollback(True, using=OTHER)
+    assert stored() == [0, 0]
+
+
+@pytest.mark.usefixtures("no_app_stays")
+def test_a_celery_call_is_refused_beside_the_transaction_and_stored_in_the_named_outbox(listed):
+    from django_outbox.contrib.celery import OutboxCelery
+
+    app = OutboxCelery("several", broker="memory://", set_as_current=False)
+    charge = app.task(recount.func, name="charge", shared=False)
+    with transaction.atomic(using=OTHER):
+        with pytest.raises(WrongDatabase):
+            charge.delay()
+        with using_outbox(OTHER):
+            charge.delay()
+    assert stored() == [0, 1]
+
+
+def test_an_aggregate_in_another_database_is_refused(listed):
+    group = Group.objects.using(OTHER).create(name="elsewhere")
+    with pytest.raises(WrongDatabase):
+        enqueue("order.placed", {}, aggregate=group)
+    with pytest.raises(WrongDatabase):
+        enqueue_many([Event("order.placed", {}, aggregate=group)])
+    enqueue("order.placed", {}, aggregate=group, using="default")
+    assert stored() == [1, 0]
+
+
+def test_without_the_list_each_place_is_warned_about_once(caplog):
+    with transaction.atomic(using=OTHER):
+        for _ in range(3):
+            enqueue("order.placed", {})
+        enqueue("order.placed", {})
+    assert [each.database for each in logged(caplog, "write_beside_transaction")] == [OTHER, OTHER]
+    assert stored() == [4, 0]
+
+
+def test_test_cases_requests_and_replicas_cause_no_alarm(listed, settings, monkeypatch):
+    event()
+    with transaction.atomic(), transaction.atomic(using=OTHER):
+        event()
+    settings.OUTBOX = {**settings.OUTBOX, "DATABASES": ["default"]}
+    monkeypatch.setitem(connections[OTHER].settings_dict["TEST"], "MIRROR", "default")
+    with transaction.atomic(using=OTHER):
+        enqueue("order.placed", {}, aggregate=Group.objects.using(OTHER).create(name="copy"))
+    assert stored() == [3, 0]
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(databases=["default", OTHER], transaction=True)
+def test_on_commit_causes_no_alarm_while_the_request_has_another_transaction(listed, monkeypatch):
+    monkeypatch.setitem(connections[OTHER].settings_dict, "ATOMIC_REQUESTS", True)
+    with transaction.atomic(using=OTHER), transaction.atomic():
+        transaction.on_commit(mail)
+    assert stored() == [1, 0]
+
+
+def test_messages_join_the_transaction_of_the_handler(listed):
+    def handler(message):
+        assert current_outbox() == OTHER
+        event()
+        mail()
+
+    process_once(Consumer(name="joins", handler=handler, database=OTHER), received())
+    assert stored() == [0, 2]
+
+
+def received():
+    return Message(id=uuid7(), topic="order.placed", body=b"{}")
+
+
+def test_the_first_write_of_a_handler_outside_its_inbox_is_logged(caplog):
+    def reads(message):
+        Group.objects.using(OTHER).count()
+        Group.objects.create(name=str(message.id))
+
+    def writes(message):
+        Group.objects.using(OTHER).create(name=str(message.id))
+
+    wrappers = list(connections[OTHER].execute_wrappers)
+    for handler in (reads, writes, writes):
+        process_once(Consumer(name=handler.__name__, handler=handler), received())
+    [warning] = logged(caplog, "write_beside_inbox")
+    assert (warning.consumer, warning.database, warning.levelno) == (
+        "writes",
+        OTHER,
+        logging.WARNING,
+    )
+    assert connections[OTHER].execute_wrappers == wrappers
+
+
+def test_the_relay_task_publishes_from_each_outbox(listed):
+    event()
+    enqueue("order.placed", {}, using=OTHER)
+    assert relay(5)["published"] == 2
+
+
+def test_commands_cover_each_outbox_or_the_named_one(listed):
+    message = dead_message()
+    assert json.loads(run("outbox_stats", "--json"))["problems"][-1]["database"] == OTHER
+    run("outbox_requeue", "--all", "--database", "default")
+    assert OutboxMessage.objects.using(OTHER).get().status == Status.DEAD
+    run("outbox_requeue", "--id", str(message.message_id))
+    assert OutboxMessage.objects.using(OTHER).get().status == Status.PENDING
+    run("outbox_pause", "--topic", "order.placed", "--reason", "repair")
+    assert run("outbox_pause").count("repair") == 2
+
+
+def test_without_the_list_the_status_names_the_other_database():
+    assert json.loads(run("outbox_stats", "--json"))["left_out"] == [OTHER]
+
+
+def test_health_and_metrics_cover_each_outbox(listed):
+    from django_outbox.contrib.prometheus import OutboxCollector
+
+    dead_message()
+    view = HealthView.as_view(max_dead=0, require_relay=False)
+    [problem] = json.loads(view(RequestFactory().get("/")).content)["troubles"]
+    assert (problem["code"], OTHER in problem["text"]) == ("dead", True)
+    up = OutboxCollector().collect()[0]
+    assert {it.labels["database"]: it.value for it in up.samples} == {"default": 1, OTHER: 1}
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(databases=["default", OTHER], transaction=True)
+def test_an_operator_finds_and_requeues_a_message_in_the_admin(listed, settings, client):
+    site, urls = AdminSite(), ModuleType("urls")
+    admin.register(site)
+    urls.urlpatterns = [path("admin/", site.urls)]
+    settings.ROOT_URLCONF = urls
+    message, root = dead_message(), "/admin/django_outbox/outboxmessage/"
+    there = f"{root}in/{OTHER}/"
+    assert "login" in client.get(there)["Location"]
+    client.force_login(User.objects.create_superuser("operator"))
+
+    assert f"In {OTHER}:" in client.get(f"{root}dashboard/").context["sentence"]
+    assert client.get(f"{root}in/unknown/").status_code == 404
+    page = client.post(f"{root}search/", {"text": message.message_id}, follow=True)
+    assert page.redirect_chain[-1][0] == f"{there}{message.pk}/change/"
+    assert f'action="{there}' in page.text
+    for each in ("", "dashboard/", "consumers/", "dead-letters/"):
+        assert client.get(there + each).status_code == 200
+    confirmation = client.post(f"{there}act/requeue/", {"filters": "state=dead"})
+    form = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', confirmation.text))
+    assert client.post(f"{there}act/requeue/", form)["Location"].startswith(there)
+    assert OutboxMessage.objects.using(OTHER).get().status == Status.PENDING
+
+
+@pytest.mark.parametrize("wrong", ["default", ["nowhere"], [None]])
+def test_a_wrong_list_is_named(settings, wrong):
+    settings.OUTBOX = {"DATABASES": wrong}
+    [(problem, _)] = settings_problems()
+    assert "OUTBOX['DATABASES']" in problem
+
+
+def test_two_aliases_of_one_database_are_refused(listed, settings):
+    def ids():
+        return {each.id for each in checks.run_checks(tags=["django_outbox"], databases=[])}
+
+    settings.OUTBOX = {"DATABASES": ["default", OTHER]}
+    assert "django_outbox.E230" not in ids()
+    settings.OUTBOX = {"DATABASES": ["default", settings.TEST_DEFAULT_DATABASE]}
+    assert "django_outbox.E230" in ids()
