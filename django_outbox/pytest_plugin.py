@@ -71,12 +71,14 @@ def _needed_aliases() -> list[str]:
     try:
         from django.db import DEFAULT_DB_ALIAS, router
 
+        from django_outbox.conf import outbox_settings
         from django_outbox.databases import outbox_alias
         from django_outbox.models import ProcessedMessage
 
-        if outbox_alias() == DEFAULT_DB_ALIAS:
+        outboxes = {outbox_alias(), *outbox_settings().databases}
+        if outboxes == {DEFAULT_DB_ALIAS}:
             return []
-        return sorted({DEFAULT_DB_ALIAS, outbox_alias(), router.db_for_write(ProcessedMessage)})
+        return sorted({DEFAULT_DB_ALIAS, *outboxes, router.db_for_write(ProcessedMessage)})
     except Exception:
         # The settings are invalid, or a router needs a request. Each test will report the error.
         return []

@@ -1,4 +1,4 @@
-# Celery beat starts the relay and the pruning as tasks. While it is down, events wait in the outbox.
+# Celery beat finds retries and lost wake-ups, and starts the pruning. While it is down, those wait.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -76,6 +76,14 @@ def check_list(**kwargs: Any) -> Iterator[CheckMessage]:
                 hint="List each database once, and leave out replicas.",
                 id="django_outbox.E230",
             )
+    sends_webhooks = any(".webhooks." in each.backend for each in settings.publishers.values())
+    if len(settings.databases) > 1 and sends_webhooks:
+        yield checks.Warning(
+            "A webhook endpoint gets only the events of the outbox in whose database it is stored.",
+            hint="Create each endpoint inside using_outbox(), in every database that has events for"
+            " it. Then silence this warning.",
+            id="django_outbox.W232",
+        )
     has_mongodb = any(connections[each].vendor == "mongodb" for each in settings.databases)
     if len(settings.databases) > 1 and (
         has_mongodb or settings.routes.of_kind(Kind.DEBEZIUM).routes

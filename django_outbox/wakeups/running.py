@@ -25,7 +25,7 @@ from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.presence import report_attempts
 from django_outbox.brokers.celery.sender import flush_wake_ups
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat, until_shutdown
-from django_outbox.brokers.celery.task import is_from_pool
+from django_outbox.brokers.celery.task import is_delivery, is_from_pool
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import database_for
@@ -88,6 +88,8 @@ def receive(task: Any, wake_up: Mapping[str, Any]) -> None:
     """Run the job of a wake-up that ``task`` has received. Ignore it if this code cannot."""
     if not celery_app_path() or wake_up["work"] not in list(Work):
         return
+    if is_delivery(task.request):
+        _prepare_process()
     where = {name: wake_up[name] for name in ("database", "tenant", "name", "queue")}
     limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
     seconds = slice_for(time() - wake_up["sent_at"], min(filter(None, limits), default=None))
@@ -121,8 +123,10 @@ def tick(max_seconds: float, *, measures: bool = False) -> Totals:
     """
     global _ticked_at
     totals = Totals()
-    if is_worker_or_beat() and monotonic() < _ticked_at + 1:
-        return totals  # The ticks have piled up while the workers were down.
+    if is_worker_or_beat():
+        _prepare_process()
+        if monotonic() < _ticked_at + 1:
+            return totals  # The ticks have piled up while the workers were down.
 
     def relay(outbox: _Outbox) -> None:
         is_measured = measures and current_tenant() is None
@@ -213,7 +217,6 @@ def _outbox_of(job: Job) -> _Outbox:
     found = _outboxes.get(relay)
     if found is None or found.settings is not outbox_settings():
         found = _outboxes[relay] = _Outbox(relay)
-        _prepare_process()
     return found
 
 

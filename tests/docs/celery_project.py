@@ -92,7 +92,7 @@ HOLDS = """
 import time
 from pathlib import Path
 
-from celery.signals import task_postrun
+from django.db import transaction
 from django.db.models.signals import post_save
 
 from django_outbox.relay import loop
@@ -106,12 +106,7 @@ def hold(point, number):
 
 def before_commit(instance, **kwargs):
     hold("uncommitted", instance.number)
-
-
-@task_postrun.connect
-def before_acknowledgement(task, args, **kwargs):
-    if task.name == "ledger.book_invoice":
-        hold("unacknowledged", args[0]["data"]["number"])
+    transaction.on_commit(lambda: hold(" committed", instance.number))
 
 
 def settle_late(database, batch, *args, settle=loop.settle, **kwargs):

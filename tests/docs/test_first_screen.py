@@ -11,12 +11,8 @@ LINKS = dict(re.findall(r"\[([^\]]+)\]\((docs/[^)#]+\.md)[^)]*\)", README))
 SCREEN = 45
 #: The words of the README's link, and code that its page must show.
 RECIPES = {
-    "Run the relay from Celery beat": ["django_outbox.tasks.relay"],
-    "Consume events in a Celery task with the mixin": [
-        "ConsumerMixin",
-        "@shared_task",
-        "shop beat",
-    ],
+    "Run the relay from Celery beat": ["add_periodic_tasks(app)"],
+    "Handle events with Celery tasks": ['"APP"', "ConsumerTask", "topics=", "shop beat"],
     "Encrypt a field and search it": ["KEYRINGS", "BlindIndexField(", "outbox_keys generate"],
     "Rotate keys": ["outbox_keys generate", "outbox_reencrypt"],
     "Requeue failed messages": ["outbox_dead_letters --requeue", "outbox_requeue"],

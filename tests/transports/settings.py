@@ -20,3 +20,4 @@ if level := os.environ.get("CHILD_LOG", "INFO"):
         "handlers": {"console": {"class": "logging.StreamHandler"}},
         "loggers": {"django_outbox": {"handlers": ["console"], "level": level}},
     }
+globals().update(json.loads(os.environ.get("CHILD_SETTINGS", "{}")))

@@ -18,7 +18,7 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, WorkerLostError
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.hooks import exception_info
+from django_outbox.brokers.celery.hooks import call_hook, exception_info
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias
 from django_outbox.consumers.options import MAX_ATTEMPTS
@@ -33,12 +33,9 @@ from django_outbox.consumers.policy import (
     RetryLater,
 )
 from django_outbox.exceptions import PostponeMessage, RejectMessage, TimeLimitExceeded
-from django_outbox.logs import Traceback, class_name
-from django_outbox.logs.safety import get_logger
+from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
-
-logger = get_logger("django_outbox.consumers.celery")
 
 #: How long a delivery waits after ``Reject(requeue=True)``.
 _REQUEUE_DELAY: Final = timedelta(seconds=1)
@@ -223,18 +220,7 @@ class EventAttempt(CeleryAttempt):
             self._call_hook("on_retry", error, *call, info)
 
     def _call_hook(self, name: str, *args: object) -> None:
-        try:
-            getattr(self._task, name)(*args)
-        except Exception as error:
-            logger.error(
-                "%s: the hook %s raised %s for message %s. It is not called again.\n%s",
-                self.consumer.name,
-                name,
-                class_name(error),
-                self.message.id,
-                Traceback(error),
-                extra={"event": "task_hook_failed", "consumer": self.consumer.name},
-            )
+        call_hook(self._task, name, partial(getattr(self._task, name), *args))
 
     @cached_property
     def _request(self) -> Any:
@@ -251,6 +237,7 @@ class EventAttempt(CeleryAttempt):
             delivery_info=getattr(wake_up, "delivery_info", None),
             called_directly=False,
             is_eager=wake_up is None,
+            outbox_is_event=True,
         )
 
 
@@ -261,7 +248,7 @@ def _own_call(task_class: Any) -> Any:
     """
     wrapped = getattr(task_class.__call__, "__wrapped__", None)
     is_inherited = wrapped and any(vars(it).get("__call__") is wrapped for it in task_class.__mro__)
-    return wrapped if is_inherited else task_class.__call__
+    return wrapped if is_inherited or hasattr(wrapped, "outbox_guard") else task_class.__call__
 
 
 @cache

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from functools import cache
+import sys
 from typing import Any
 
 from celery import Celery
@@ -17,13 +17,11 @@ def project_app() -> Any:
 
     :raises ImproperlyConfiguredOutbox: The setting names no Celery app.
     """
-    return _app_at(celery_app_path())
-
-
-@cache
-def _app_at(path: str) -> Any:
+    path = celery_app_path()
+    module, _, name = path.partition(":")
     try:
-        app: object = find_app(path)
+        # find_app() is too slow for every commit.
+        app: object = getattr(sys.modules.get(module), name, None) or find_app(path)
     except (ImportError, AttributeError, ValueError) as error:
         problem = f"cannot be imported ({error})"
     else:

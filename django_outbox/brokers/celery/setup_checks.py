@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from contextlib import suppress
 from importlib.util import find_spec
 from typing import Any
 
@@ -41,8 +42,8 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             yield no_events(
                 name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
             )
-    if any("TASKS" in each.options for each in outbox_settings().publishers.values()):
-        return  # A CeleryPublisher may send events to the other tasks.
+    if _has_celery_publisher():
+        return  # It may send events to the other tasks.
     routed = set() if registry_problems() else {each.name for each in routed_consumers()}
     for name, task in tasks.items():
         if isinstance(task, ConsumerMixin) and not task.topics:
@@ -51,6 +52,24 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
         if name not in routed:
             hint = f"Route them to a publisher with the backend {DATABASE_PUBLISHER!r}."
             yield no_events(task.name, "has topics that are not routed to the database", hint)
+
+
+def check_without_setting(app: Any) -> Iterator[CheckMessage]:
+    """Warn about tasks with ``topics`` if the app calls ``add_periodic_tasks()``, but ``APP`` is not set."""
+    from django_outbox.brokers.celery import compat
+
+    if _has_celery_publisher():
+        return
+    with suppress(Exception):  # A worker reports a task module that cannot be imported.
+        compat.import_task_modules(app)
+    for name, task in sorted(app.tasks.items()):
+        if getattr(task, "topics", None):
+            problem = "has topics, but OUTBOX['CELERY']['APP'] is not set"
+            yield no_events(name, problem, 'Add OUTBOX = {"CELERY": {"APP": "shop.celery:app"}}.')
+
+
+def _has_celery_publisher() -> bool:
+    return any("TASKS" in each.options for each in outbox_settings().publishers.values())
 
 
 def no_app(problem: str, hint: str) -> checks.Error:

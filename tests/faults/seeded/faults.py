@@ -7,6 +7,8 @@ from collections import defaultdict
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 
+import kombu
+
 #: How each fault of a connection begins and ends, given its ``TcpProxy``.
 _NETWORK = {
     "cut": (lambda proxy: proxy.cut(), lambda proxy: None),
@@ -30,6 +32,8 @@ WEIGHTS = {
     },
     "celery.child": 4,
     "consumer.child": 4,
+    "beat.kill": 4,
+    "broker.purge": 4,
     "producer.kill": 1,
     "broker.unreachable": 2,
     "broker.crash": 0.5,
@@ -88,8 +92,12 @@ def plan(options, seconds, only=(), *, has_standby=False):
 def _fits(kind, options):
     """Return whether the deployment has the parts that the fault needs."""
     present = {
-        "celery": options.celery,
-        "sender": options.webhooks,
+        "celery": options.celery or options.woken,
+        "beat": options.woken,
+        "purge": options.woken,
+        "relay": not options.woken,
+        "consumer": not options.woken,
+        "sender": options.webhooks and not options.woken,
         "receiver": options.webhooks,
         "broker": options.broker,
         "dead_letters": options.on_database,
@@ -177,6 +185,12 @@ class Injector:
             case "crash":
                 node.kill()
                 node.start()
+            case "purge":
+                with kombu.Connection(f"amqp://127.0.0.1:{node.port}") as connection:
+                    connection.default_channel.queue_declare(
+                        "celery", durable=True, auto_delete=False
+                    )
+                    connection.default_channel.queue_purge("celery")
             case "restart":
                 node.restart()
             case "alarm":

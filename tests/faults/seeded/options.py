@@ -41,6 +41,8 @@ class Options:
     unruly: bool
     """Whether some handlers hang, log, start programs, fork or close their connection. Handlers then have a time limit."""
     processes: int | None
+    woken: bool = False
+    """Whether Celery's workers run the relay, the consumers and the webhook sender. No seed chooses this."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -79,4 +81,6 @@ def choose(seed, transport, overrides):
         unruly=dice.random() < 0.5,
         processes=dice.choice([None, None, 1, 2]),
     )
+    if overrides.get("woken"):  # Celery's prefork processes may not start processes of their own.
+        chosen = replace(chosen, broker=True, unruly=False, processes=None, combined=False)
     return replace(chosen, **overrides)

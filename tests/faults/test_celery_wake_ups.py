@@ -1,0 +1,150 @@
+"""Real Celery workers that run the deliveries, with each pool, broker and database."""
+
+import json
+from contextlib import closing
+
+import pytest
+
+from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
+from django_outbox.models import Delivery, Destination, WakeUpCount
+from django_outbox.webhooks import create_endpoint
+from tests.support.sqs import sqs
+from tests.support.threads import wait_until
+from tests.support.webhook_receiver import Receiver
+from tests.support.webhooks import LOOPBACK, event_types
+from tests.support.woken import woken
+from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
+
+__all__ = ["sqs", "woken", "workers"]
+
+ORDER = ("order", "7")
+
+
+def outcomes():
+    return list(Delivery.objects.order_by("id").values_list("status", "attempts", "last_cause"))
+
+
+@pytest.mark.parametrize(
+    ("pool", "woken", "database"),
+    [
+        ("prefork", "sqs", "postgresql"),
+        ("prefork", "rabbitmq", "mysql"),
+        ("solo", "redis", "sqlite"),
+        ("threads", "redis", "postgresql"),
+        ("gevent", "rabbitmq", "postgresql"),
+    ],
+    indirect=["woken", "database"],
+)
+def test_events_take_effect_once_and_in_order_without_beat(woken, pool, database):
+    woken.worker("--pool", pool)
+    slow = {"do": "sleep", "seconds": 8 if database.connection.vendor != "sqlite" else 0}
+    ids = woken.send("order.changed", {"do": "raise", "until": 2}, slow, {}, aggregate=ORDER)
+    woken.diary.wait_for("handling", ids[1])
+    if slow["seconds"]:  # The handler outlasts its first lease, which is therefore renewed.
+        running = Delivery.objects.filter(message_id=ids[1])
+        first = running.get().lease_expires_at
+        wait_until(lambda: (running.get().lease_expires_at or first) > first, "it is renewed")
+    assert woken.handled(3) == ids
+    [of_function] = woken.send("invoice.issued", {})
+    assert woken.handled(4)[-1] == of_function
+    assert [each[:2] for each in outcomes()] == [("done", 2), ("done", 1), ("done", 1), ("done", 1)]
+    assert LedgerEntry.objects.count() == 4
+
+
+@pytest.mark.parametrize("pool", ["prefork", "gevent"])
+def test_the_workers_send_webhooks_beside_the_consumers(woken, pool, settings, outbox_settings):
+    publishers = {
+        "default": {"BACKEND": DATABASE_PUBLISHER},
+        "webhooks": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"},
+    }
+    routes = [("order.placed", {"publisher": "webhooks"}), ("#", {})]
+    woken.outbox |= {"PUBLISHERS": publishers, "ROUTES": routes}
+    outbox_settings(**woken.outbox)
+    settings.OUTBOX_WEBHOOKS = LOOPBACK
+    with closing(Receiver()) as receiver, event_types():
+        receiver.answers["/"] = receiver.hang
+        create_endpoint(receiver.url(host="localhost"), owner="7", topics=["order.placed"])
+        loopback = {**LOOPBACK, "ALLOWED_NETWORKS": ["127.0.0.1/32", "::1/128"]}
+        more = {"CHILD_WEBHOOKS": "1", "CHILD_SETTINGS": json.dumps({"OUTBOX_WEBHOOKS": loopback})}
+        woken.worker("--pool", pool, **more)
+        woken.send("order.placed", {"account": "7"})
+        wait_until(lambda: receiver.requests, "the request has arrived")
+        woken.send("invoice.issued", {})
+        woken.handled(1)
+        receiver.released.set()
+        wait_until(lambda: outcomes() == [("done", 1, "")] * 2, "the answer is recorded")
+    assert len(receiver.requests) == 1
+
+
+def test_slow_events_use_every_process_and_other_tasks_wait_for_only_a_few(woken, tmp_path):
+    woken.worker("--concurrency", "4")
+    released, seen = tmp_path / "released", tmp_path / "seen"
+    waiting = [{"do": "wait", "file": str(released)}] * 4
+    woken.send("order.changed", *waiting, *[{"do": "sleep", "seconds": 0.6}] * 100)
+    woken.diary.wait_for("handling", times=4)
+    assert len({each["pid"] for each in woken.diary.entries("handling")}) == 4
+
+    woken.app.send_task("plain", [str(seen)])
+    released.touch()
+    wait_until(lambda: seen.exists() and seen.read_text(), "the other task has run")
+    assert seen.read_text().count('"handling"') <= 12
+
+
+def test_wake_ups_do_not_pile_up_and_carry_nothing_of_an_event(woken, redis_server):
+    relay = woken.workers.outbox_relay(
+        woken.outbox, CHILD_BROKER=redis_server.url, CHILD_QUEUE=woken.queue
+    )
+    wait_until(lambda: Destination.objects.exists(), "it runs")
+    ids = []
+    for number in range(1, 61):
+        ids += woken.send("order.changed", {"name": "Jeannette Doe"})
+        wait_until(lambda n=number: Delivery.objects.count() == n, "it is published")
+    assert relay.stop() == 0
+    # Fifteen of the commits, and those of the relay command, whose intervals double.
+    assert 2 < woken.waiting() <= 15 + WakeUpCount.objects.get().sent <= 25
+    queued = b"".join(redis_server.client.lrange(woken.queue, 0, -1)).decode()
+    assert not [each for each in ("Jeannette", "order.changed", *ids) if each in queued]
+
+    redis_server.client.flushall()
+    woken.worker()  # Without beat, it is its start that finds the events.
+    assert sorted(woken.handled(60)) == sorted(ids)
+
+
+def test_a_rate_limit_counts_events_and_does_not_block_the_worker(woken, tmp_path):
+    woken.worker("--concurrency", "1", "--prefetch-multiplier", "1")
+    woken.send("limited.changed", *[{}] * 30)
+    woken.handled(1)
+    woken.app.send_task("plain", [str(seen := tmp_path / "seen")])
+    wait_until(lambda: seen.exists() and seen.read_text(), "the other task has run")
+    woken.handled(3)
+    starts = sorted(Delivery.objects.done().values_list("started_at", flat=True))
+    # Each event has had a call of its own, and most are still waiting for theirs.
+    assert len(starts) <= WakeUpCount.objects.get(job__endswith="limited").arrived < 25
+    assert seen.read_text().count('"handling"') < 25
+
+
+def test_both_time_limits_count_as_attempts(woken):
+    woken.worker()
+    woken.beat()
+    woken.send("timed.changed", {"do": "sleep", "seconds": 60, "until": 2})
+    woken.handled(1)
+    assert outcomes() == [("done", 2, "timed_out")]
+    woken.send("timed.changed", {"do": "never return", "until": 2})
+    woken.handled(2)
+    assert outcomes()[1][:2] == ("done", 2)
+    assert LedgerEntry.objects.count() == 2
+
+
+def test_a_pool_that_cannot_end_a_handler_says_so(woken):
+    assert "nothing ends these consumers" in woken.worker("--pool", "threads").text
+
+
+def test_redbeat_finds_an_event_whose_wake_up_was_lost(woken, redis_server):
+    woken.worker()
+    woken.conf["redbeat_redis_url"] = redis_server.url.replace("/0", "/1")
+    woken.handled(len(woken.send("order.changed", {})))
+    Delivery.objects.update(status="pending")  # Nobody is woken for this.
+    woken.beat("--scheduler", "redbeat.RedBeatScheduler")
+    wait_until(lambda: outcomes()[0][0] == "done", "a tick has found the delivery")
+    assert LedgerEntry.objects.count() == 1

@@ -1,0 +1,277 @@
+"""Who is woken for what, and how the wake-ups are routed and bounded."""
+
+import subprocess
+import sys
+from datetime import timedelta
+from io import StringIO
+
+import pytest
+from django.core import mail
+from django.core.management import call_command
+from django.db import transaction
+from django.db.models import F
+
+from django_outbox.brokers.celery import sender
+from django_outbox.brokers.celery.jobs import Job, Work
+from django_outbox.consumers import consumer
+from django_outbox.contrib.celery import send_through_outbox
+from django_outbox.django_tasks import task_options
+from django_outbox.django_tasks.running import register_consumer
+from django_outbox.models import Delivery, Destination, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.tenants import current_tenant
+from django_outbox.testing import Outbox
+from django_outbox.wakeups import counting
+from django_outbox.wakeups.running import SLICE, slice_for
+from tests.support import tenants
+from tests.support.celery_apps import no_app_stays
+from tests.support.deliveries import book, booked, consume, make_due, send, states
+from tests.support.ports import free_port
+from tests.support.tasks import task
+from tests.support.threads import wait_until
+
+__all__ = ["no_app_stays"]
+
+RELAY = "django_outbox.tasks.relay"
+
+
+def test_each_task_and_function_gets_each_event(shop):
+    shop.task("ledger")(book)
+    shop.task("sync")(lambda message: book(message, "sync"))
+    consumer("order.#", name="audit")(lambda message: book(message, "audit"))
+    send(1, 2, 3, aggregate=7)
+    routes = shop.work()
+    assert set(routes) == {RELAY, "ledger", "sync", "django_outbox.consumers.audit"}
+    assert booked() == booked("sync") == booked("audit") == [1, 2, 3]
+
+
+def test_a_rollback_wakes_nobody(shop):
+    with transaction.atomic():
+        send(1)
+        transaction.set_rollback(True)
+    assert shop.take() == []
+
+
+def test_a_commit_neither_waits_for_the_broker_nor_fails(shop, caplog, monkeypatch):
+    monkeypatch.setattr(sender, "TICK", 0)
+    shop.app.conf.broker_url = f"redis://127.0.0.1:{free_port()}"
+    shop.app.conf.broker_transport_options = {"max_retries": 0}
+    send(1)
+    wait_until(lambda: "could not be woken" in caplog.text, "the failure is logged")
+    assert OutboxMessage.objects.pending().count() == 1
+
+
+def test_a_wake_up_carries_the_options_of_the_task_but_skips_its_apply_async(shop):
+    options = {"soft_time_limit": 7, "time_limit": 9, "expires": 1}
+    shop.task(apply_async=lambda *args, **kwargs: 1 / 0, **options)(book)
+    shop.app.conf.task_routes = {
+        "ledger": {"queue": (queue := f"{shop.queue}-apart"), "priority": 3}
+    }
+    send(1)
+    assert shop.work() == [RELAY]
+    [wake_up] = shop.take(queue)
+    assert (wake_up.headers["timelimit"], wake_up.properties["priority"]) == ([9, 7], 3)
+    assert (wake_up.headers["expires"], wake_up.headers["ignore_result"]) == (None, True)
+
+
+@task
+@task_options(timeout=600)
+def export():
+    return "done"
+
+
+def test_functions_and_django_tasks_get_more_time_than_their_own_limit(shop, settings):
+    settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
+    register_consumer()
+    consumer("order.*", name="ledger", timeout=100)(book)
+    shop.app.conf.task_soft_time_limit = 60
+    shop.app.conf.task_routes = {
+        "django_outbox.consumers.ledger": {"queue": (functions := f"{shop.queue}-functions")},
+        "django_outbox.django_tasks.default": {"queue": (tasks := f"{shop.queue}-tasks")},
+    }
+    send(1)
+    result = export.enqueue()
+    shop.work()
+    assert [100 < min(each.headers["timelimit"]) < 150 for each in shop.take(functions)] == [True]
+    assert [min(each.headers["timelimit"]) > 600 for each in shop.take(tasks)] == [True]
+    shop.tick()
+    shop.work(tasks)
+    result.refresh()
+    assert result.return_value == "done"
+
+
+def test_mail_has_its_own_wake_up(shop, settings):
+    real = "django.core.mail.backends.locmem.EmailBackend"
+    if hasattr(mail, "mailers"):
+        outbox = {"BACKEND": "django_outbox.mail.EmailBackend", "OPTIONS": {"using": "real"}}
+        settings.MAILERS = {"default": outbox, "real": {"BACKEND": real}}
+    else:
+        settings.EMAIL_BACKEND = "django_outbox.mail.EmailBackend"
+        settings.OUTBOX = {**shop.outbox, "MAIL": {"BACKEND": real}}
+    for _ in range(2):
+        with transaction.atomic():
+            mail.send_mail("Receipt", "Thanks", "shop@example.com", ["customer@example.com"])
+        if not mail.outbox:
+            assert shop.work() == ["django_outbox.mail"]
+    assert len(shop.take()) == 1  # This wake-up is lost.
+    assert shop.tick() == ["django_outbox.mail"]
+    assert len(mail.outbox) == 2
+
+
+@pytest.mark.usefixtures("no_app_stays")
+def test_a_stored_call_is_sent_and_no_wake_up_is_stored_or_logged(shop, settings, caplog):
+    settings.OUTBOX = {"CELERY": {**shop.outbox["CELERY"], "OUTSIDE_TRANSACTION": "enqueue"}}
+    send_through_outbox(shop.app)
+    calls = []
+    shop.task()(book)
+    remind = shop.task("remind", base=None, topics=())(lambda: calls.append(1))
+    with transaction.atomic():
+        remind.delay()
+        send(1)
+    shop.work()
+    assert (calls, booked(), OutboxMessage.objects.count()) == ([1], [1], 2)
+    assert "bypasses" not in caplog.text
+
+
+def test_a_tick_wakes_only_consumers_that_can_work(shop):
+    shop.task()(book)
+    call_command("outbox_consumers", "--store", stdout=StringIO())
+    call_command("outbox_pause", "--consumer", "ledger", "--reason", "test", stdout=StringIO())
+    send(1)
+    assert (shop.work(), shop.tick(), states()) == ([RELAY], [], [("pending", 0)])
+    call_command("outbox_resume", "--consumer", "ledger", stdout=StringIO())
+    wait_until(lambda: shop.tick() is not None and booked() == [1], "the consumer has resumed")
+
+
+def test_only_the_ticks_keep_the_relay_alive(shop):
+    shop.task()(book)
+    send(1)
+    shop.work()
+    assert not RelayProcess.objects.exists()
+    shop.tick()
+    assert RelayProcess.objects.alive().get().name == "Celery beat"
+
+
+def test_a_worker_ignores_the_wake_up_of_a_consumer_that_it_does_not_know(shop):
+    consumer("order.*", name="newer")(book)
+    sender.wake_in_background(Job(Work.CONSUMER, "default", name="newer"))
+    [wake_up] = shop.take()
+    kwargs = {**wake_up.decode()[1], "name": "newest", "added_later": 1}
+    assert shop.app.tasks["django_outbox.tasks.wake_up"].apply([], kwargs, throw=True).successful()
+
+
+@pytest.mark.parametrize("hook", [tenants.HOOK, tenants.OWN_TABLES])
+def test_a_task_runs_in_the_tenant_of_its_event(shop, settings, hook):
+    settings.OUTBOX_TENANTS = hook
+    seen = []
+    shop.task()(lambda message: seen.append(current_tenant()))
+    for name in ("acme", "beta"):
+        with tenants.tenant(name):
+            send(1)
+        shop.work()
+    assert seen == ["acme", "beta"]
+
+
+def test_in_eager_mode_the_tasks_run_right_after_the_commit(shop):
+    shop.app.conf.task_always_eager = True
+    shop.task()(book)
+    with transaction.atomic():
+        send(1)
+        assert booked() == []
+    assert (booked(), shop.take()) == ([1], [])
+
+
+@pytest.mark.parametrize("options", [{}, {"twice": True}])
+def test_drain_runs_the_tasks_without_arguments(shop, options):
+    shop.task()(book)
+    with transaction.atomic():
+        send(1)
+        Outbox().drain(**options)
+        assert booked() == [1]
+
+
+def test_the_command_wakes_the_tasks_and_runs_them_only_if_they_are_named(shop):
+    shop.task()(book)
+    consumer("order.*", name="audit")(lambda message: book(message, "audit"))
+    send(1)
+    shop.take()
+    consume()
+    assert (booked(), booked("audit")) == ([], [1])
+    assert "ledger" in [each.headers["shadow"] for each in shop.take()]
+    consume("--consumers", "ledger")
+    assert states() == [("done", 1)]
+
+
+def test_migrate_stores_the_tasks_with_topics(shop):
+    shop.task(consumer_name="books")(book)
+    shop.task("other", topics=())(book)
+    call_command("migrate", "django_outbox", verbosity=0)
+    assert list(Destination.objects.values_list("name", "patterns")) == [("books", ["order.*"])]
+
+
+@pytest.mark.slow
+def test_enqueuing_does_not_import_the_task_modules(tmp_path):
+    (tmp_path / "shop.py").write_text(
+        "from celery import Celery\n"
+        "app = Celery(broker='memory://', include=['shop_tasks'], fixups=[])\n"
+    )
+    (tmp_path / "shop_tasks.py").write_text("print('imported')")
+    script = """
+import django
+from django.conf import settings
+settings.configure(
+    INSTALLED_APPS=["django_outbox"],
+    DATABASES={"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}},
+    OUTBOX={"CELERY": {"APP": "shop:app"}},
+)
+django.setup()
+from django.db import connection, transaction
+from django_outbox import enqueue
+from django_outbox.brokers.celery.sender import flush_wake_ups
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.models import OutboxMessage
+with connection.schema_editor() as editor:
+    editor.create_model(OutboxMessage)
+with transaction.atomic():
+    enqueue("order.placed", {})
+flush_wake_ups()
+print("enqueued")
+all_consumers()
+"""
+    ran = subprocess.run(
+        [sys.executable, "-c", script], cwd=tmp_path, capture_output=True, text=True
+    )
+    assert (ran.stdout.split(), ran.stderr) == (["enqueued", "imported"], "")
+
+
+def test_two_wake_ups_wait_at_most_until_they_are_taken_for_lost(shop):
+    job = Job(Work.CONSUMER, "default", name="ledger")
+    assert [counting.reserve(job) for _ in range(3)] == [1, 2, None]
+    counting.note_arrival(job, 2)  # The first was lost.
+    assert [counting.reserve(job) for _ in range(3)] == [3, 4, None]
+    for seconds, number in ((5, 5), (5, None), (5, 6), (10, None), (10, 7)):
+        WakeUpCount.objects.update(sent_at=F("sent_at") - timedelta(seconds=seconds))
+        assert counting.reserve(job) == number
+    assert counting.reserve(job, is_forced=True) == 8
+    counting.note_arrival(job, 1000)  # It comes from before a restore.
+    assert counting.reserve(job) is None
+    assert counting.may_send(1000, timedelta(minutes=6))
+
+
+def test_a_late_wake_up_still_does_its_work(shop):
+    shop.task()(book)
+    send(1)
+    [relay] = shop.take()
+    run = shop.app.tasks["django_outbox.tasks.wake_up"].apply
+    run([], relay.decode()[1], throw=True)
+    [late] = shop.take()
+    WakeUpCount.objects.update(sent=50)
+    make_due()
+    run([], {**late.decode()[1], "sent_at": 0}, throw=True)
+    assert Delivery.objects.done().count() == 1
+
+
+@pytest.mark.parametrize(
+    ("waited", "limit", "seconds"), [(0, None, SLICE), (20, None, 2), (600, None, 5), (600, 2, 0.2)]
+)
+def test_a_slice_grows_with_the_wait_and_leaves_most_of_the_time_limit(waited, limit, seconds):
+    assert slice_for(waited, limit) == seconds

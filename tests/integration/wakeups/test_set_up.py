@@ -1,0 +1,91 @@
+"""The checks of the set-up, and the entries of beat."""
+
+import sys
+from types import SimpleNamespace
+
+import pytest
+from celery import Celery, Task, signals
+from django.core import checks
+
+from django_outbox.brokers.celery import periodic
+from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
+from tests.integration.wakeups import conftest
+from tests.support.deliveries import book
+
+RELAY = "django_outbox.tasks.relay"
+
+
+def reported():
+    found = checks.run_checks(tags=["django_outbox"])
+    return {each.id[-4:]: f"{each.msg} {each.hint}" for each in found}
+
+
+def test_a_complete_set_up_has_no_warning_and_uses_the_database(shop):
+    shop.task()(book)
+    assert not {"W040", "E210", "W211", "W212", "W213"} & reported().keys()
+    assert outbox_settings().publishers["default"].backend == DATABASE_PUBLISHER
+
+
+@pytest.mark.parametrize("path", ["nowhere:app", "json:nothing", "json:loads"])
+def test_an_app_that_cannot_be_found_is_an_error(shop, settings, path):
+    settings.OUTBOX = {"CELERY": {"APP": path}}
+    assert path in reported()["E210"]
+
+
+def test_a_missing_call_in_celery_py_is_reported(shop, monkeypatch):
+    monkeypatch.setattr(conftest, "app", Celery(set_as_current=False, fixups=[]))
+    assert "add_periodic_tasks(app)" in reported()["W211"]
+
+
+@pytest.mark.parametrize(
+    ("options", "code", "words"),
+    [
+        ({"topics": ()}, "W213", "topics=["),
+        ({"base": Task}, "W213", "base=ConsumerTask"),
+        ({"topics": "order.*"}, "W212", "topics=['order.*']"),
+        ({"name": "x" * 101}, "W212", "100"),
+    ],
+)
+def test_a_task_that_gets_no_events_is_reported(shop, options, code, words):
+    shop.task(**options)(book)
+    assert words in reported()[code]
+
+
+def test_topics_without_the_setting_are_reported(shop, settings):
+    shop.task()(book)
+    settings.OUTBOX = {}
+    assert '"APP"' in reported()["W213"]
+
+
+def test_topics_that_go_to_a_broker_are_reported(shop, settings):
+    shop.task()(book)
+    elsewhere = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocmemPublisher"}}
+    settings.OUTBOX = {**shop.outbox, "PUBLISHERS": elsewhere}
+    assert DATABASE_PUBLISHER in reported()["W213"]
+
+
+def test_a_broken_task_module_is_reported_until_it_can_be_imported(shop, monkeypatch):
+    shop.app.conf.imports = ["shop_tasks"]
+    assert "ModuleNotFoundError" in reported()["W212"]
+    monkeypatch.setitem(sys.modules, "shop_tasks", SimpleNamespace(__spec__=None))
+    assert "W212" not in reported()
+
+
+def test_the_entries_survive_a_schedule_that_is_assigned_later(shop):
+    shop.app.conf.beat_schedule = {"report": {"task": "report", "schedule": 60}}
+    signals.import_modules.send(sender=shop.app)
+    entries = {each["task"]: each for each in shop.app.conf.beat_schedule.values()}
+    assert entries.keys() == {"report", RELAY, "django_outbox.tasks.prune"}
+    assert entries[RELAY]["options"] == {}  # With expires, a long queue would discard every call.
+
+
+def test_beat_slows_down_behind_a_long_queue_but_never_stops(shop, monkeypatch):
+    periodic._slow_down_behind_long_queues(SimpleNamespace(app=shop.app))
+    now = 0
+    monkeypatch.setattr(periodic, "monotonic", lambda: now)
+    with shop.app.producer_or_acquire() as producer:
+        for _ in range(400):
+            shop.app.send_task("other", producer=producer)
+        for now in range(0, 60, 5):  # noqa: B007 - the clock reads it
+            shop.app.tasks[RELAY].apply_async(producer=producer)
+    assert [each.headers["task"] for each in shop.take()].count(RELAY) == 3
