@@ -6,12 +6,14 @@ Call these functions before the action runs, so that an action that cannot be lo
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final, cast
+from copy import copy
+from typing import TYPE_CHECKING, Any, Final, cast
 
 from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import router
 
+from django_outbox.databases import is_secondary
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.models import ExternalCall, OutboxMessage
@@ -37,7 +39,10 @@ def audit_rows(
     ``what`` names the action, such as "Requeue". The action is also sent to the Python logger, but
     without the reason.
     """
-    LogEntry.objects.log_actions(_user_id(request), rows, CHANGE, _entry(what, reason))
+    logged: list[Any] = [copy(row) for row in rows]
+    for each in logged:
+        each.pk = _object_id(each)
+    LogEntry.objects.log_actions(_user_id(request), logged, CHANGE, _entry(what, reason))
     for row in rows:
         logger.info(
             "%s: %s by user %s",
@@ -82,9 +87,15 @@ def entries_of(row: OutboxMessage | ExternalCall) -> list[LogEntry]:
     """Return the row's entries in the admin log, newest first."""
     # From the primary database: a replica may not have the newest entries yet.
     entries = LogEntry.objects.using(router.db_for_write(LogEntry)).filter(
-        content_type=ContentType.objects.get_for_model(type(row)), object_id=str(row.pk)
+        content_type=ContentType.objects.get_for_model(type(row)), object_id=_object_id(row)
     )
     return list(entries.select_related("user").order_by("-action_time"))
+
+
+def _object_id(row: OutboxMessage | ExternalCall) -> str:
+    """Return the row's id in the admin log, which all outboxes share."""
+    alias = row._state.db or ""
+    return f"{alias}:{row.pk}" if is_secondary(alias) else str(row.pk)
 
 
 def _user_id(request: HttpRequest) -> int:

@@ -19,6 +19,7 @@ from django.db.models.functions import Cast
 from django.db.models.lookups import Contains
 
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption import normalisers
 from django_outbox.encryption.conf import INDEX, encryption_settings, keyring
 from django_outbox.encryption.exceptions import KeyDestroyed, UnknownKey
@@ -27,6 +28,7 @@ from django_outbox.encryption.keys.keyrings import Key, blind_tag
 from django_outbox.encryption.tenancy import configured
 from django_outbox.messages.routing import RECIPIENTS_HEADER
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
+from django_outbox.producer.placement import using_outbox
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 
 #: Events have another context, so that equal tags do not link a mail to the events about its recipient.
@@ -60,12 +62,22 @@ def forget_recipient(address: str) -> int:
 
     The mails themselves stay until they are pruned, and a waiting mail is still sent. Mail that is
     stored later can be found again, so call this function after you have sent the last one. It joins
-    an open transaction, and changes only the mail of the active tenant.
+    an open transaction, and changes only the mail of the active tenant. It covers all of
+    ``OUTBOX["DATABASES"]``.
 
     :param address: The address, as for ``find_mail()``.
     :returns: The number of mails that could be found by this address.
     :raises EncryptionError: If the keyring ``index`` cannot be loaded or has the wrong key.
     """
+    __traceback_hide__ = True
+    count = 0
+    for alias in listed_aliases() or [outbox_alias()]:
+        with using_outbox(alias):
+            count += _forget(address)
+    return count
+
+
+def _forget(address: str) -> int:
     __traceback_hide__ = True
     rows = OutboxMessage.objects.using(outbox_alias())
     # The ids are read first, so that MySQL locks no other rows.

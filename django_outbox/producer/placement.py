@@ -99,7 +99,7 @@ def _needs_check() -> bool:
 
 def _has_transaction(connection: BaseDatabaseWrapper) -> bool:
     if not uses_sql(connection):
-        return connection.vendor == "mongodb" and database_for(connection.alias).is_in_transaction
+        return database_for(connection.alias).is_in_transaction
     if compat.in_atomic_block(connection):
         return compat.blocks_outside_tests(connection) > 0
     return connection.connection is not None and not compat.autocommits(connection)

@@ -76,7 +76,7 @@ def test_the_reference_lists_every_metric_with_its_type_and_labels() -> None:
 def test_a_query_names_only_metrics_and_labels_that_exist(where: str, query: str) -> None:
     named = METRIC.findall(query)
     assert named
-    known: set[str] = {"le", "job"}
+    known: set[str] = {"le", "job", "database"}  # Several outboxes add the last one.
     for name, selectors in named:
         base = re.sub(r"_(bucket|count|sum)$", "", name)
         kind, labels = IN_CODE.get(name) or IN_CODE[base]

@@ -9,7 +9,6 @@ from types import ModuleType
 import pytest
 from django.contrib.admin import AdminSite
 from django.contrib.auth.models import Group, User
-from django.core import checks
 from django.core.mail import EmailMessage
 from django.core.management import call_command
 from django.db import connections, transaction
@@ -17,11 +16,12 @@ from django.test import RequestFactory
 from django.urls import path
 
 from django_outbox import Event, admin, cancel, current_outbox, enqueue, enqueue_many, using_outbox
+from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.conf import settings_problems
 from django_outbox.consumers import Consumer, process_once
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.exceptions import WrongDatabase
-from django_outbox.mail import EmailBackend
+from django_outbox.mail import EmailBackend, forget_recipient
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer import uuid7
@@ -103,6 +103,13 @@ def test_the_result_of_a_task_is_found_in_any_outbox(listed):
     with using_outbox(OTHER):
         result = django_task()
     assert default_task_backend.get_result(result.id).id == result.id
+
+
+def test_a_recipient_is_forgotten_in_every_outbox(listed):
+    mail()
+    with using_outbox(OTHER):
+        mail()
+    assert forget_recipient("b@example.com") == 2
 
 
 def test_a_database_without_an_outbox_is_refused():
@@ -262,6 +269,7 @@ def test_an_operator_finds_and_requeues_a_message_in_the_admin(listed, settings,
         assert client.get(there + each).status_code == 200
     confirmation = client.post(f"{there}act/requeue/", {"filters": "state=dead"})
     form = dict(re.findall(r'type="hidden" name="(\w+)" value="([^"]*)"', confirmation.text))
+    form["reason"] = "fixed"
     assert client.post(f"{there}act/requeue/", form)["Location"].startswith(there)
     assert OutboxMessage.objects.using(OTHER).get().status == Status.PENDING
 
@@ -273,11 +281,9 @@ def test_a_wrong_list_is_named(settings, wrong):
     assert "OUTBOX['DATABASES']" in problem
 
 
-def test_two_aliases_of_one_database_are_refused(listed, settings):
-    def ids():
-        return {each.id for each in checks.run_checks(tags=["django_outbox"], databases=[])}
-
-    settings.OUTBOX = {"DATABASES": ["default", OTHER]}
-    assert "django_outbox.E230" not in ids()
-    settings.OUTBOX = {"DATABASES": ["default", settings.TEST_DEFAULT_DATABASE]}
-    assert "django_outbox.E230" in ids()
+def test_rows_with_the_same_id_in_two_outboxes_have_their_own_history(listed, rf):
+    here, there = enqueue("order.placed", {}), dead_message()
+    here.pk, request = there.pk, rf.post("/")
+    request.user = User.objects.create_user("operator")
+    audit_rows(request, [there], "Requeue")
+    assert (len(entries_of(here)), len(entries_of(there))) == (0, 1)

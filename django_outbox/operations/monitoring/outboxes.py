@@ -6,7 +6,7 @@ from django.db import connections, router
 from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import KNOWN_VENDORS, outbox_alias
+from django_outbox.databases import outbox_alias
 from django_outbox.encryption.scanning.locations import (
     database_identity,
     has_table,
@@ -14,7 +14,6 @@ from django_outbox.encryption.scanning.locations import (
     is_replica,
 )
 from django_outbox.encryption.tenancy import configured
-from django_outbox.logs import class_name
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.diagnoses import Diagnosis, Level
 from django_outbox.runtime.visiting import read_each
@@ -24,7 +23,7 @@ from django_outbox.tenants import current_tenant
 def unreadable(alias: str, error: Exception) -> Diagnosis:
     """Return the problem that reading the outbox in this database has raised this error."""
     text = _("The outbox in the database %(alias)r cannot be read (%(error)s).")
-    values = {"alias": alias, "error": class_name(error.__cause__ or error)}
+    values = {"alias": alias, "error": type(error.__cause__ or error).__name__}
     return Diagnosis("database", Level.ERROR, alias, text % values)
 
 
@@ -38,7 +37,6 @@ def left_out() -> list[str]:
         for alias in connections
         if database_identity(alias) not in covered
         and is_configured(alias)
-        and connections[alias].vendor in KNOWN_VENDORS
         and not connections[alias].settings_dict["TEST"].get("MIRROR")
         # With tenants, a router's answer may depend on the active one.
         and (configured() or router.allow_migrate_model(alias, OutboxMessage))
