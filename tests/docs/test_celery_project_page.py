@@ -175,7 +175,8 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.python(call_tasks("waiting"))
 
     rest = follow_the_page(project)
-    assert "django_outbox" not in project.run("python manage.py check --deploy --tag django_outbox")
+    checked = project.run("python manage.py check --deploy --tag django_outbox")
+    assert "django_outbox" not in checked
     project.append("reports/tasks.py", HOLDS)
     project.start("worker", f"{WORKER} -l info")
     project.start("mail", MAIL_WORKER)

@@ -11,6 +11,7 @@ from django.core.management import call_command
 from django.db import transaction
 from django.db.models import F
 
+from django_outbox import Event
 from django_outbox.brokers.celery import sender
 from django_outbox.brokers.celery.jobs import Job, Work
 from django_outbox.consumers import consumer
@@ -18,9 +19,12 @@ from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Delivery, Destination, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.relay.loop import Relay
+from django_outbox.schedules import registry, schedule
 from django_outbox.tenants import current_tenant
 from django_outbox.testing import Outbox
-from django_outbox.wakeups import counting
+from django_outbox.wakeups import counting, running
 from django_outbox.wakeups.running import SLICE, slice_for
 from tests.support import tenants
 from tests.support.celery_apps import no_app_stays
@@ -140,6 +144,27 @@ def test_a_tick_wakes_only_consumers_that_can_work(shop):
     assert (shop.work(), shop.tick(), states()) == ([RELAY], [], [("pending", 0)])
     call_command("outbox_resume", "--consumer", "ledger", stdout=StringIO())
     wait_until(lambda: shop.tick() is not None and booked() == [1], "the consumer has resumed")
+
+
+def test_the_ticks_run_the_schedules(shop, monkeypatch):
+    monkeypatch.setattr(registry, "_declared", {})
+    shop.task()(book)
+    schedule("closing", event=Event("order.closed", {"n": 7}), every=1)
+    wait_until(
+        lambda: shop.tick() is not None and booked()[:1] == [7], "it has occurred", every=0.2
+    )
+
+
+@pytest.mark.usefixtures("no_app_stays")
+def test_the_status_has_one_known_backlog_for_each_consumer(shop):
+    send_through_outbox(shop.app)
+    shop.task("ledger")(book)
+    shop.task("sync")(book)
+    shop.tick()
+    send(1, 2)
+    Relay().drain()
+    rows = [each for each in collect_status().flow if each.kind != "outbox"]
+    assert [(each.name, each.backlog.number) for each in rows] == [("ledger", 2), ("sync", 2)]
 
 
 def test_only_the_ticks_keep_the_relay_alive(shop):
@@ -275,3 +300,30 @@ def test_a_late_wake_up_still_does_its_work(shop):
 )
 def test_a_slice_grows_with_the_wait_and_leaves_most_of_the_time_limit(waited, limit, seconds):
     assert slice_for(waited, limit) == seconds
+
+
+@pytest.mark.parametrize(
+    ("options", "is_in_relay"),
+    [({}, True), ({"time_limit": 60}, False), ({"rate_limit": 9}, False)],
+)
+def test_the_relay_runs_a_quick_consumer_that_travels_like_itself(
+    shop, monkeypatch, options, is_in_relay
+):
+    monkeypatch.setattr(running, "_QUICK", 30)
+    shop.task(**options)(lambda message: None)
+    for has_been_timed in (False, True):
+        send(1)
+        assert ("ledger" not in shop.work()) is (has_been_timed and is_in_relay)
+    assert Delivery.objects.done().count() == 2
+
+
+def test_the_relay_leaves_a_quick_consumer_to_the_workers_of_its_own_queue(shop, monkeypatch):
+    monkeypatch.setattr(running, "_QUICK", 30)
+    shop.app.conf.task_routes = {"ledger": {"queue": (own := f"{shop.queue}-ledger")}}
+    shop.task()(book)
+    for number in (1, 2):
+        send(number)
+        shop.work()
+        assert number not in booked()
+        shop.work(own)
+        assert number in booked()
