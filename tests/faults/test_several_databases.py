@@ -1,6 +1,7 @@
 """Three PostgreSQL databases with an outbox each, served by real processes."""
 
 import json
+from functools import partial
 from uuid import uuid4
 
 import pytest
@@ -89,7 +90,7 @@ def test_committed_events_take_effect_once_through_kills_and_an_outage(
     for alias in ALIASES:
         assert effects(project, alias, "booked") == effects(project, alias) == committed
         workers = "SELECT 1 FROM django_outbox_consumerprocess WHERE is_connected"
-        wait_until(lambda it=alias: project.query(it, workers), f"{alias} has a heartbeat")
+        wait_until(partial(project.query, alias, workers), f"{alias} has a heartbeat")
 
 
 def test_commands_finish_the_other_databases_and_name_the_one_that_is_down(project, north):
