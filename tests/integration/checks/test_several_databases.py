@@ -26,7 +26,7 @@ def test_two_aliases_of_one_database_are_refused(found, settings):
 
 
 def test_debezium_is_refused(found):
-    assert found(ROUTES={"#": {"published_by": "debezium"}}) == ["django_outbox.E231"]
+    assert found(ROUTES=[("#", {"published_by": "debezium"})]) == ["django_outbox.E231"]
 
 
 def test_webhooks_are_warned_about(found):
