@@ -22,7 +22,7 @@ pytestmark = pytest.mark.usefixtures("database")
 
 @pytest.fixture
 def plant(request, rabbitmq, outbox_settings, monkeypatch):
-    monkeypatch.setattr("django_outbox.brokers.celery.task._count_repeats", lambda: None)
+    monkeypatch.setattr("django_outbox.brokers.celery.task.count_repeats", lambda: None)
     monkeypatch.setattr("django_outbox.brokers.celery.task._REQUEUE_DELAY", 0)
     made = Plant(rabbitmq, TYPE=getattr(request, "param", "classic"))
     outbox_settings(**made.outbox)
