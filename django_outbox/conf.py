@@ -687,7 +687,7 @@ def _consumers(reader: SettingsReader) -> ConsumerSettings:
 
 
 def _app_path(value: Any) -> str:
-    if not isinstance(value, str) or not value:
+    if not isinstance(value, str):
         raise WrongValue(
             "must be the import path of a Celery app.", 'For example "shop.celery:app".'
         )

@@ -47,8 +47,8 @@ def found(run_checks):
 
 @pytest.fixture
 def with_deliveries(monkeypatch):
-    target = "django_outbox.brokers.celery.event_checks.workers_run_deliveries"
-    return lambda: monkeypatch.setattr(target, lambda: True)
+    target = "django_outbox.brokers.celery.event_checks.celery_app_path"
+    return lambda: monkeypatch.setattr(target, lambda: "celery:current_app")
 
 
 def add_task(app, name, base=ConsumerTask, **options):

@@ -163,8 +163,8 @@ def test_the_status_has_one_known_backlog_for_each_consumer(shop):
     shop.tick()
     send(1, 2)
     Relay().drain()
-    rows = [each for each in collect_status().flow if each.kind != "outbox"]
-    assert [(each.name, each.backlog.number) for each in rows] == [("ledger", 2), ("sync", 2)]
+    rows = [(each.name, each.backlog.number) for each in collect_status().flow]
+    assert [each for each in rows if each[0] != shop.queue] == [("ledger", 2), ("sync", 2)]
 
 
 def test_only_the_ticks_keep_the_relay_alive(shop):

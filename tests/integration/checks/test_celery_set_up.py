@@ -9,41 +9,53 @@ from django.core import checks
 
 from django_outbox.brokers.celery import periodic
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
-from tests.integration.wakeups import conftest
+from tests.support import celery_shop
+from tests.support.celery_shop import shop
 from tests.support.deliveries import book
+
+__all__ = ["shop"]
 
 RELAY = "django_outbox.tasks.relay"
 
 
 def reported():
     found = checks.run_checks(tags=["django_outbox"])
-    return {each.id[-4:]: f"{each.msg} {each.hint}" for each in found}
+    return {each.id: f"{each.msg} {each.hint}" for each in found}
 
 
 def test_a_complete_set_up_has_no_warning_and_uses_the_database(shop):
     shop.task()(book)
-    assert not {"W040", "E210", "W211", "W212", "W213"} & reported().keys()
+    assert (
+        not {
+            "django_outbox.W040",
+            "django_outbox.E210",
+            "django_outbox.W211",
+            "django_outbox.W212",
+            "django_outbox.W213",
+        }
+        & reported().keys()
+    )
     assert outbox_settings().publishers["default"].backend == DATABASE_PUBLISHER
 
 
 @pytest.mark.parametrize("path", ["nowhere:app", "json:nothing", "json:loads"])
 def test_an_app_that_cannot_be_found_is_an_error(shop, settings, path):
     settings.OUTBOX = {"CELERY": {"APP": path}}
-    assert path in reported()["E210"]
+    assert path in reported()["django_outbox.E210"]
 
 
 def test_a_missing_call_in_celery_py_is_reported(shop, monkeypatch):
-    monkeypatch.setattr(conftest, "app", Celery(set_as_current=False, fixups=[]))
-    assert "add_periodic_tasks(app)" in reported()["W211"]
+    monkeypatch.setattr(celery_shop, "app", Celery(set_as_current=False, fixups=[]))
+    assert "add_periodic_tasks(app)" in reported()["django_outbox.W211"]
 
 
 @pytest.mark.parametrize(
     ("options", "code", "words"),
     [
-        ({"topics": ()}, "W213", "topics=["),
-        ({"base": Task}, "W213", "base=ConsumerTask"),
-        ({"topics": "order.*"}, "W212", "topics=['order.*']"),
-        ({"name": "x" * 101}, "W212", "100"),
+        ({"topics": ()}, "django_outbox.W213", "topics=["),
+        ({"base": Task}, "django_outbox.W213", "base=ConsumerTask"),
+        ({"topics": "order.*"}, "django_outbox.W212", "topics=['order.*']"),
+        ({"name": "x" * 101}, "django_outbox.W212", "100"),
     ],
 )
 def test_a_task_that_gets_no_events_is_reported(shop, options, code, words):
@@ -54,21 +66,21 @@ def test_a_task_that_gets_no_events_is_reported(shop, options, code, words):
 def test_topics_without_the_setting_are_reported(shop, settings):
     shop.task()(book)
     settings.OUTBOX = {}
-    assert '"APP"' in reported()["W213"]
+    assert '"APP"' in reported()["django_outbox.W213"]
 
 
 def test_topics_that_go_to_a_broker_are_reported(shop, settings):
     shop.task()(book)
     elsewhere = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocmemPublisher"}}
     settings.OUTBOX = {**shop.outbox, "PUBLISHERS": elsewhere}
-    assert DATABASE_PUBLISHER in reported()["W213"]
+    assert DATABASE_PUBLISHER in reported()["django_outbox.W213"]
 
 
 def test_a_broken_task_module_is_reported_until_it_can_be_imported(shop, monkeypatch):
     shop.app.conf.imports = ["shop_tasks"]
-    assert "ModuleNotFoundError" in reported()["W212"]
+    assert "ModuleNotFoundError" in reported()["django_outbox.W212"]
     monkeypatch.setitem(sys.modules, "shop_tasks", SimpleNamespace(__spec__=None))
-    assert "W212" not in reported()
+    assert "django_outbox.W212" not in reported()
 
 
 def test_the_entries_survive_a_schedule_that_is_assigned_later(shop):

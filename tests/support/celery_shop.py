@@ -1,0 +1,66 @@
+"""A project that sets ``APP``, whose wake-ups the test runs itself, from a broker in memory."""
+
+import sys
+from uuid import uuid4
+
+import pytest
+from celery import Celery
+
+from django_outbox.brokers.celery import periodic, sender
+from django_outbox.brokers.celery.sender import flush_wake_ups
+from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.consumers.registry import isolated_registry
+from django_outbox.contrib.celery import add_periodic_tasks
+from django_outbox.wakeups import waking
+
+PATH = f"{__name__}:app"
+
+
+class Shop:
+    def __init__(self):
+        self.app = Celery("shop", broker="memory://", set_as_current=False, fixups=[])
+        self.app.conf.task_default_queue = self.queue = uuid4().hex
+        self.outbox = {"CELERY": {"APP": PATH}}
+        add_periodic_tasks(self.app)
+
+    def task(self, name="ledger", base=ConsumerTask, topics=("order.*",), **options):
+        def declare(function):
+            function.__name__ = function.__name__.strip("<>").replace("lambda", "handler")
+            options.update(base=base, name=name, topics=topics, shared=False)
+            return self.app.task(**options)(function)
+
+        return declare
+
+    def take(self, queue=""):
+        """Remove the waiting messages from the queue, and return them."""
+        flush_wake_ups()
+        with self.app.connection_for_read() as connection:
+            channel = connection.default_channel
+            return list(iter(lambda: channel.basic_get(queue or self.queue, no_ack=True), None))
+
+    def work(self, queue=""):
+        """Run the wake-ups as a worker would, until none is left. Return their routes."""
+        routes = []
+        while messages := self.take(queue):
+            for each in messages:
+                routes.append(each.headers["shadow"])
+                args, kwargs, _ = each.decode()
+                self.app.tasks[each.headers["task"]].apply(args, kwargs, throw=True)
+        return routes
+
+    def tick(self):
+        self.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
+        return self.work()
+
+
+@pytest.fixture
+def shop(database, settings, monkeypatch):
+    monkeypatch.setattr(periodic, "_prepared", set())
+    monkeypatch.setattr(sender, "_sender", sender._Sender())
+    made = Shop()
+    monkeypatch.setattr(sys.modules[__name__], "app", made.app, raising=False)
+    monkeypatch.setattr(waking, "wake_in_background", lambda job, after: None)  # No timers.
+    settings.OUTBOX = made.outbox
+    with isolated_registry():
+        yield made
+        flush_wake_ups()
