@@ -251,7 +251,7 @@ class _Outbox:
 
     def run(self, job: Job, seconds: float) -> None:
         if job.work is Work.RELAY:
-            self.run_relay(seconds)
+            self.run_relay(seconds, runs_quick=True)
         elif job.work is Work.MAIL:
             self._send_mail(job, seconds)
         elif job.work is Work.RUNNER:
@@ -260,8 +260,13 @@ class _Outbox:
             with self._borrowed(job, partial(_ConsumerLoop, job, self.waker)) as loop:
                 loop.run(seconds)
 
-    def run_relay(self, seconds: float, *, is_tick: bool = False) -> Totals:
-        """Publish for about ``seconds``, and wake the jobs that this has given work."""
+    def run_relay(
+        self, seconds: float, *, is_tick: bool = False, runs_quick: bool = False
+    ) -> Totals:
+        """Publish for about ``seconds``, and wake the jobs that this has given work.
+
+        With ``runs_quick``, run one quick consumer here instead. That needs the task's own thread.
+        """
         create = partial(
             Relay,
             self._database,
@@ -276,7 +281,8 @@ class _Outbox:
         quick = None
         if totals.published and not is_tick:
             due = [job for job, wait in self.waker.waits().items() if wait <= 0]
-            quick = None if is_cut_short else next(filter(self._is_quick, due), None)
+            if runs_quick and not is_cut_short:
+                quick = next(filter(self._is_quick, due), None)
             for job in due:
                 if job != quick:
                     self.waker.wake(job)
