@@ -5,8 +5,12 @@ from contextlib import closing
 
 import pytest
 
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.models import Delivery, Destination, WakeUpCount
+from django_outbox.operations.diagnoses.celery import advice_without_worker
+from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.webhooks import create_endpoint
 from tests.support.sqs import sqs
 from tests.support.threads import wait_until
@@ -148,3 +152,15 @@ def test_redbeat_finds_an_event_whose_wake_up_was_lost(woken, redis_server):
     woken.beat("--scheduler", "redbeat.RedBeatScheduler")
     wait_until(lambda: outcomes()[0][0] == "done", "a tick has found the delivery")
     assert LedgerEntry.objects.count() == 1
+
+
+def test_the_advice_tells_old_code_from_a_queue_without_a_worker(woken):
+    woken.worker()
+
+    def advice(name):
+        return advice_without_worker(collect_status(), name)
+
+    with isolated_registry():
+        consumer("order.*", name="new")(lambda message: None)
+        wait_until(lambda: "do not have this consumer" in advice("new"), "the worker is connected")
+        assert f"-Q {woken.queue}-apart" in advice("routed")

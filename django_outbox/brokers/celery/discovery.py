@@ -6,6 +6,7 @@ first need the list of consumers. Enqueuing does not need it.
 
 from __future__ import annotations
 
+import re
 import threading
 from dataclasses import dataclass, field
 from typing import Any
@@ -29,7 +30,9 @@ class ProjectTasks:
     """The tasks that get deliveries, by the name of their consumer."""
     consumers: list[Consumer] = field(default_factory=list)
     problems: list[str] = field(default_factory=list)
-    """Why tasks are missing. The system checks report it."""
+    """Why the task modules could not be imported. The system checks report it."""
+    invalid: list[str] = field(default_factory=list)
+    """What is wrong with each task that cannot get deliveries."""
     is_imported: bool = False
     known: int = -1
     """The number of the app's tasks when they were last inspected."""
@@ -63,8 +66,11 @@ def project_tasks() -> ProjectTasks:
                 found.consumers.append(consumer := task.for_deliveries)
                 found.by_consumer[consumer.name] = task
             except (ImproperlyConfiguredOutbox, ValueError) as error:
-                found.problems.append(f"The task {task.name!r} is invalid: {error}")
-    for problem in sorted(set(found.problems) - set(earlier.problems)):
+                problem = re.sub(r"^@consumer\(.*?\): ", "", str(error))
+                found.invalid.append(f"The task {task.name!r} is invalid: {problem}")
+    for problem in sorted(
+        {*found.problems, *found.invalid} - {*earlier.problems, *earlier.invalid}
+    ):
         logger.error(
             "Some Celery tasks get no events. %s", problem, extra={"event": "tasks_not_loaded"}
         )

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+from contextlib import suppress
 from typing import Any
 
 from celery import Celery
@@ -32,3 +33,10 @@ def project_app() -> Any:
         f"OUTBOX['CELERY']['APP'] is {path!r}, which {problem}. Write the module and the name of"
         ' your Celery app, as in "shop.celery:app".'
     )
+
+
+def is_eager() -> bool:
+    """Return whether the app runs its tasks without workers. Return False if it cannot be imported."""
+    with suppress(ImproperlyConfiguredOutbox):
+        return bool(project_app().conf.task_always_eager)
+    return False

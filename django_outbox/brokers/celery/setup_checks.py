@@ -36,6 +36,7 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
     if not has_periodic_tasks(app):
         yield no_periodic_tasks()
     yield from map(tasks_not_loaded, found.problems)
+    yield from map(invalid_task, found.invalid)
     tasks = dict(sorted(app.tasks.items()))
     for name, task in tasks.items():
         if getattr(task, "topics", None) and not isinstance(task, ConsumerMixin):
@@ -89,8 +90,16 @@ def no_periodic_tasks() -> checks.Warning:
 def tasks_not_loaded(problem: str) -> checks.Warning:
     return checks.Warning(
         f"Some Celery tasks get no events. {problem}",
-        hint="Fix the task or its module, and run manage.py migrate.",
+        hint="Fix the module, and run manage.py migrate.",
         id="django_outbox.W212",
+    )
+
+
+def invalid_task(problem: str) -> checks.Error:
+    return checks.Error(
+        problem,
+        hint="The task gets no events until you fix it. If its first argument is self, add bind=True.",
+        id="django_outbox.E214",
     )
 
 

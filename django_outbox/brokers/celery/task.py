@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Final, NoReturn, cast
 
 from amqp.exceptions import AMQPError, MessageNacked
 from celery import Celery, Task, current_app
+from celery.app.task import Context
 from celery.app.utils import find_app
 from celery.exceptions import (
     Ignore,
@@ -562,6 +563,18 @@ class ConsumerMixin:
                 attempt.is_out_of_retries = True
             raise
 
+    def update_state(self, task_id: str | None = None, *args: Any, **kwargs: Any) -> None:
+        """Store a state as Celery does, except for an event that no Celery message has carried.
+
+        Such an event has no result, and ``result_extended`` would store its payload.
+        """
+        parent: Any = super()
+        if not getattr(self.request, "outbox_is_event", False):
+            parent.update_state(task_id, *args, **kwargs)
+        elif task_id not in (None, self.request.id):
+            with compat.as_current(self, Context()):
+                parent.update_state(task_id, *args, **kwargs)
+
     @contextlib.contextmanager
     def _eager_unless(self, sends: bool) -> Iterator[None]:
         """Make Celery's ``retry()`` only decide, and send no message, unless ``sends`` is true."""
@@ -587,7 +600,8 @@ class ConsumerMixin:
             message = self._message(argument, args, kwargs)
         except Exception as error:
             return failure_of(error, inbox_alias(self.declared)), error, None
-        if self.topics and not self.declared.takes(message.topic):
+        is_plain_call = message.topic == self.declared.name  # It came from delay(payload).
+        if self.topics and not is_plain_call and not self.declared.takes(message.topic):
             reason = "the task does not handle the message's topic"
             return Failed(Failure.REJECTED, reason), None, message
         attempt = self._new_attempt(message)

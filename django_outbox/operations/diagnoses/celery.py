@@ -45,11 +45,22 @@ def expects_ticks(stats: Stats) -> bool:
 
 def advice_without_worker(stats: Stats, consumer: str = "") -> str:
     """Return what to do if no worker gets the wake-ups of this consumer, or of the relay."""
+    if on_use("brokers.celery.project.is_eager")():
+        return _(
+            "task_always_eager is set, so the consumers run after each commit. Retries wait for the"
+            " next commit, and schedules do not run."
+        )
     if any(each.state == "disconnected" for each in stats.consumers):
         return _("A Celery worker cannot reach its broker. Check the broker. No messages are lost.")
     queues = on_use("brokers.celery.jobs.queue_names")(consumer)
     if not queues:
         return _("Start a Celery worker. No messages are lost.")
+    running = (each for each in stats.consumers if each.state == "running")
+    if consumer and {it.celery_queue for each in running for it in each.reports} >= set(queues):
+        return _(
+            "The Celery workers that read its queue do not have this consumer. Restart them with the"
+            " code that does. No messages are lost."
+        )
     advice = _(
         "No Celery worker reads the queue %(names)s. Start one with: celery worker -Q %(list)s."
         " No messages are lost."
@@ -93,6 +104,6 @@ def advice_if_behind(stats: Stats, consumer: str) -> str:
     if consumer == TASK_CONSUMER:
         return ""
     return _(
-        "Its Celery workers have idle processes. Check whether the task's rate_limit is too low, or a"
-        " handler hangs or fails."
+        "Its Celery workers have idle processes. Check whether celery beat has just stopped, the task's"
+        " rate_limit is too low, or a handler hangs or fails."
     )

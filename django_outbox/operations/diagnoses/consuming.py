@@ -274,10 +274,12 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice = _(
                 "Start workers with the code that handles them. They use no attempts, and are dead after"
                 " UNROUTABLE_TIMEOUT. If no code will handle them, run manage.py outbox_discard --consumer"
-                " %s --status pending with a filter such as --topic."
+                " %(name)s --status pending with a filter such as --topic. If you have removed a topic"
+                " from the consumer, first run manage.py outbox_consumers --remove %(name)s --pattern"
+                " PATTERN."
             )
             summary %= {"name": row.name, "number": count}
-            advice %= row.name
+            advice %= {"name": row.name}
             yield _problem("unknown_to_workers", Level.WARNING, row, summary, advice, "postponed")
 
 

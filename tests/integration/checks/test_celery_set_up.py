@@ -54,13 +54,18 @@ def test_a_missing_call_in_celery_py_is_reported(shop, monkeypatch):
     [
         ({"topics": ()}, "django_outbox.W213", "topics=["),
         ({"base": Task}, "django_outbox.W213", "base=ConsumerTask"),
-        ({"topics": "order.*"}, "django_outbox.W212", "topics=['order.*']"),
-        ({"name": "x" * 101}, "django_outbox.W212", "100"),
+        ({"topics": "order.*"}, "django_outbox.E214", "topics=['order.*']"),
+        ({"name": "x" * 101}, "django_outbox.E214", "invalid: the name must have 1 to 100"),
     ],
 )
 def test_a_task_that_gets_no_events_is_reported(shop, options, code, words):
     shop.task(**options)(book)
     assert words in reported()[code]
+
+
+def test_a_task_that_lacks_bind_is_an_error(shop):
+    shop.task()(lambda self, message: None)
+    assert "bind=True" in reported()["django_outbox.E214"]
 
 
 def test_topics_without_the_setting_are_reported(shop, settings):

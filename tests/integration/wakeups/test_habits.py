@@ -187,3 +187,26 @@ def test_on_failure_is_called_after_a_crash_in_the_last_attempt(shop):
     Delivery.objects.update(status="pending", is_running=True, lease_expires_at=DatabaseNow())
     shop.tick()
     assert calls == [f"failure {WorkerLostError.__name__} True", "FAILURE"]
+
+
+def test_a_task_with_topics_can_still_be_called_with_a_payload(shop):
+    shop.task()(book).delay({"n": 5})
+    shop.work()
+    assert booked() == [5]
+
+
+def test_update_state_stores_nothing_of_an_event(shop):
+    shop.app.conf.update(result_backend="cache+memory://", result_extended=True)
+
+    @shop.task(bind=True)
+    def report(self, message):
+        self.update_state(state="PROGRESS", meta={"done": 1})
+        self.update_state("another task", state="PROGRESS")
+        book(message)
+
+    [sent] = send(1)
+    shop.work()
+    assert booked() == [1]
+    assert shop.app.AsyncResult(str(sent.message_id)).state == "PENDING"
+    other = shop.app.AsyncResult("another task")
+    assert (other.state, other.args) == ("PROGRESS", None)

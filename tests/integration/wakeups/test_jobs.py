@@ -19,6 +19,7 @@ from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Delivery, Destination, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import registry, schedule
@@ -327,3 +328,9 @@ def test_the_relay_leaves_a_quick_consumer_to_the_workers_of_its_own_queue(shop,
         assert number not in booked()
         shop.work(own)
         assert number in booked()
+
+
+def test_in_eager_mode_the_status_does_not_ask_for_a_worker(shop):
+    shop.app.conf.task_always_eager = True
+    [found] = [each for each in diagnose(collect_status()) if each.code == "no_relay"]
+    assert (found.level, found.advice.split()[0]) == ("info", "task_always_eager")
