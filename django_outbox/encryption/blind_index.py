@@ -521,6 +521,29 @@ class _IExactNone(_OnlyNone):
     lookup_name = "iexact"
 
 
+class _Changed(Lookup):
+    """django-pgtrigger's ``df``, which compares the old and the new ciphertext in a trigger."""
+
+    lookup_name = "df"
+    operator = "IS DISTINCT FROM"
+
+    def __init__(self, lhs: Any, rhs: Any) -> None:
+        __traceback_hide__ = True
+        is_in_trigger = isinstance(rhs, Col) and rhs.alias in ("OLD", "NEW")
+        if not (is_in_trigger and rhs.target == lhs.output_field):
+            raise _unsupported(lhs.output_field, self.lookup_name)
+        super().__init__(lhs, rhs)
+
+    def as_sql(self, compiler: Any, connection: Any) -> Any:
+        left, right = compiler.compile(self.lhs)[0], compiler.compile(self.rhs)[0]
+        return f"{left} {self.operator} {right}", ()
+
+
+class _Unchanged(_Changed):
+    lookup_name = "ndf"
+    operator = "IS NOT DISTINCT FROM"
+
+
 class _NamedIndex(Transform):
     """The step ``last4`` in ``tax_id__last4__in``, which tells the lookup which index to use."""
 
@@ -560,7 +583,8 @@ def _lookups(field: Any) -> dict[str, type[Lookup[Any]] | None]:
 
 def lookup_for(field: Any, name: str) -> type[Lookup[Any]] | None:
     """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
-    answered = {"exact": _ExactNone, "iexact": _IExactNone, **_lookups(field)}
+    limited = {"exact": _ExactNone, "iexact": _IExactNone, "df": _Changed, "ndf": _Unchanged}
+    answered = {**limited, **_lookups(field)}
     if name not in answered:
         raise _unsupported(field, name)
     return answered[name]

@@ -434,12 +434,14 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
     source = next((field for field in siblings if field.name == index.source_name), None)
     if not isinstance(source, EncryptedField):
         text = f"{label}: {index.source_name!r} is not an encrypted field of the same model."
-        yield finding(
-            "E023",
-            text,
-            "Define the BlindIndexField on the model that has the encrypted field.",
-            index,
-        )
+        hint = "Define the BlindIndexField on the model that has the encrypted field."
+        # These attributes mark the models of django-pghistory and django-simple-history.
+        if hasattr(index.model, "pgh_tracked_model") or hasattr(index.model, "instance_type"):
+            hint = (
+                f"If the history leaves out {index.source_name!r}, exclude {index.name!r} from the"
+                " history too."
+            )
+        yield finding("E023", text, hint, index)
         return
     if not source.can_be_indexed:
         text = f"{label}: values of {type(source).__name__} cannot have a blind index."

@@ -484,3 +484,45 @@ class Customer(models.Model):
         project.write("crm/models.py", models.format(name="vat", options=context))
         project.run("$ makemigrations crm", "$ migrate", answers="y y")
         run(project, "assert CustomerEvent.objects.get(vat=TAX_ID).vat == TAX_ID")
+
+
+SOME_FIELDS = """
+import pghistory
+
+pghistory.track(fields=["uid", "tax_id"], model_name="Listed")(Customer)
+pghistory.track(
+    pghistory.UpdateEvent("rest"), exclude=["born"], model_name="Rest"
+)(Customer)
+pghistory.track(
+    pghistory.UpdateEvent("changed", condition=pghistory.AnyChange("tax_id")),
+    pghistory.UpdateEvent("kept", condition=pghistory.AnyDontChange("tax_id")),
+    model_name="Conditional",
+    obj_field=None,
+)(Customer)
+"""
+CONDITIONS = """
+ada = Customer.objects.create(tax_id=TAX_ID, born=BORN)
+ada.save(update_fields=["born"])
+ada.save()
+assert [each.tax_id for each in Listed.objects.all()] == [TAX_ID] * 2
+assert Rest.objects.get().tax_id == TAX_ID
+assert [each.pgh_label for each in Conditional.objects.order_by("pk")] == ["kept", "changed"]
+assert erase(("customer", ada.uid)).uncovered == {}
+
+@pghistory.track(exclude=["text"])
+class Card(models.Model):
+    __module__ = "crm.models"
+    text = EncryptedCharField(max_length=20)
+    end = BlindIndexField("text", index_name="end", part="last:4")
+
+[error] = [each for each in checks.run_checks() if each.id.endswith("E023")]
+assert "exclude 'end' from the history" in error.hint
+"""
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_history_can_track_some_fields_and_have_conditions(tmp_path, database):
+    with small_project(tmp_path, "postgresql", "crm", "pghistory", "pgtrigger", *DJANGO) as project:
+        project.write("settings.py", SITE)
+        project.write("crm/models.py", CUSTOMER + SOME_FIELDS)
+        run(project, CONDITIONS, *MIGRATE)

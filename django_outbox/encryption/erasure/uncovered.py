@@ -71,6 +71,8 @@ def uncovered(person: Person) -> dict[str, list[str]]:
 def _is_text(field: Any) -> bool:
     if hasattr(field, "is_encrypted"):
         return field.subject is None
+    if field.name == "pgh_label":  # django-pghistory stores the kind of event here.
+        return False
     is_generic_key = any(
         getattr(f, "fk_field", "") == field.name for f in field.model._meta.private_fields
     )

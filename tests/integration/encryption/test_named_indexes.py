@@ -227,6 +227,8 @@ def test_a_failing_function_is_named_without_the_value(members):
         lambda rows: rows.filter(tax_id__last4__contains="6"),
         lambda rows: rows.filter(tax_id__last4=None),
         lambda rows: rows.filter(email="a@b.org"),
+        lambda rows: rows.filter(tax_id__df="1"),
+        lambda rows: rows.filter(tax_id__ndf=models.F("tax_id")),
         lambda rows: rows.values("tax_id__last4"),
         lambda rows: rows.order_by("born__year"),
     ],
