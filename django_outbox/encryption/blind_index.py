@@ -602,7 +602,11 @@ def _unsupported(field: Any, name: str) -> FieldError:
             " To find a part of a value, use search_encrypted(), or a BlindIndexField with a part."
         )
     elif field.blind_index is None:
-        advice = " To use exact and in, add a BlindIndexField without an index_name to the model."
+        advice = (
+            " To use exact and in, add a BlindIndexField without an index_name to the model. Then"
+            " run manage.py outbox_reencrypt --index, because lookups miss the existing rows until"
+            " they are indexed."
+        )
     elif name == "iexact":
         advice = (
             " To use iexact, give the blind index a normaliser that folds case, such as casefold."
