@@ -9,9 +9,7 @@ from django.db.models import Q, QuerySet
 from rest_framework.exceptions import ValidationError
 from rest_framework.filters import SearchFilter
 
-from django_outbox.encryption.exceptions import SearchRefused
-from django_outbox.encryption.search import search_beside
-from django_outbox.encryption.search_box import blind_condition
+from django_outbox.encryption.search_box import encrypted_matches
 
 __all__ = ["EncryptedSearchFilter"]
 
@@ -39,19 +37,14 @@ class EncryptedSearchFilter(SearchFilter):  # type: ignore[misc]  # the framewor
             lookups = [self.construct_search(str(name), queryset) for name in plain]
             return queryset.filter(Q(**dict.fromkeys(lookups, word), _connector=Q.OR))
 
-        found = found if plain else queryset.none()
-        try:
-            for path in blind:
-                if condition := blind_condition(queryset, path, text):
-                    rows = queryset.filter(condition)
-                    if self.must_call_distinct(queryset, [path]):
-                        rows = queryset.filter(pk__in=rows.values("pk"))
-                    found |= rows
-            if decrypted:
-                found |= search_beside(queryset, decrypted, text, plain_search if plain else None)
-        except SearchRefused as error:
-            raise ValidationError({self.search_param: [error.advice]}, "search_refused") from None
-        return found
+        rows, refusals = encrypted_matches(
+            queryset, text, blind, decrypted, plain_search if plain else None
+        )
+        if refusals:
+            raise ValidationError({self.search_param: [refusals[0].advice]}, "search_refused")
+        if self.must_call_distinct(queryset, blind):
+            rows = queryset.filter(pk__in=rows.values("pk"))
+        return found | rows if plain else rows
 
     def to_html(self, request: Any, queryset: QuerySet[Any], view: Any) -> Any:
         """Return the search form of the browsable API, even if only encrypted fields are searched."""

@@ -15,10 +15,8 @@ from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption.erasure.admin import EraseMixin
-from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.keys.admin import register
-from django_outbox.encryption.search import search_beside
-from django_outbox.encryption.search_box import blind_condition, help_text
+from django_outbox.encryption.search_box import encrypted_matches, help_text
 
 __all__ = ["BlindSearchMixin", "EraseMixin", "register"]
 
@@ -33,14 +31,15 @@ class _NoPlaintextFields(tuple[str, ...]):
 class BlindSearchMixin:
     """A ``ModelAdmin`` mixin that lets the search box find values of encrypted fields.
 
-    A row is found if ``search_fields``, ``blind_search_fields`` or ``decrypt_search_fields`` match.
+    A row is found if each word matches one of ``search_fields``, ``blind_search_fields`` and
+    ``decrypt_search_fields``, or if the whole search term matches one of ``blind_search_fields``.
     Unless you set ``search_help_text``, a text below the box says what matches each encrypted field.
 
     Other admins can name the model in ``autocomplete_fields`` even if it has no ``search_fields``.
     """
 
-    #: The blind indexes to search, such as ``["tax_id", "tax_id__last4"]``. The whole search term
-    #: must equal the value or its part. An index is skipped if the term is not a possible value.
+    #: The blind indexes to search, such as ``["tax_id", "tax_id__last4"]``. A word or the whole
+    #: term must equal the value or its part. An index is skipped if that is not a possible value.
     blind_search_fields: tuple[str, ...] | list[str] = ()
     #: The encrypted fields that are decrypted to find words and parts of words, such as ``["name"]``.
     decrypt_search_fields: tuple[str, ...] | list[str] = ()
@@ -85,22 +84,13 @@ class BlindSearchMixin:
             __traceback_hide__ = True
             return search(request, queryset, f'"{word}"' if " " in word else word)[0]
 
-        refusals = []
-        for path in self.blind_search_fields:
-            try:
-                if condition := blind_condition(queryset, path, search_term):
-                    found |= queryset.filter(condition)
-                    may_repeat |= lookup_spawns_duplicates(queryset.model._meta, path)
-            except SearchRefused as error:
-                refusals.append(str(error))
-        if fields := self.decrypt_search_fields:
-            try:
-                found |= search_beside(
-                    queryset, fields, search_term, plain_search if has_plain else None
-                )
-            except SearchRefused as error:
-                refusals.append(str(error))
-        _report(request, refusals)
+        blind, decrypted = self.blind_search_fields, self.decrypt_search_fields
+        rows, refusals = encrypted_matches(
+            queryset, search_term, blind, decrypted, plain_search if has_plain else None
+        )
+        found |= rows
+        may_repeat |= any(lookup_spawns_duplicates(queryset.model._meta, path) for path in blind)
+        _report(request, list(map(str, refusals)))
         return found, may_repeat
 
 

@@ -26,6 +26,7 @@ from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import Exact, GreaterThan, IsNull
 from django.db.models.query_utils import DeferredAttribute
+from django.utils.translation import gettext as _
 
 from django_outbox.encryption import crypto, patches, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
@@ -202,6 +203,30 @@ class BlindIndexField(models.GeneratedField):
         except ValueError as error:
             raise ValueError(f"{label_of(self.source)}__{self.index_name}: {error}") from None
         return {text, normalise(text, self.normalisers)} - {""}
+
+    def describe_part(self) -> str:
+        """Return what the index covers, such as "the last 4 digits", for messages to users."""
+        part = self.part
+        is_digits = "digits@1" in self.normalisers
+        ways = {
+            "whole": _("the whole value"),
+            "first": _("the first %(n)d digits") if is_digits else _("the first %(n)d characters"),
+            "last": _("the last %(n)d digits") if is_digits else _("the last %(n)d characters"),
+            "domain": _("the domain"),
+            "year": _("the year"),
+        }
+        return ways[part.kind] % {"n": part.length} if part.kind in ways else str(self.verbose_name)
+
+    def typed(self, term: str) -> str:
+        """Return the value to look up for a term from a search box.
+
+        The term is not normalised if that would remove its letters and leave only a part to
+        compare. Otherwise ``ada6789@example.com`` would find every number that ends in 6789.
+        """
+        __traceback_hide__ = True
+        if self.part.kind == "whole" or not any(map(str.isalpha, term)):
+            return term
+        return term if any(map(str.isalpha, normalise(term, self.normalisers))) else _OwnPart(term)
 
     def equal_to(self, value: Any) -> Q | None:
         """Return a filter for the rows that this index treats as equal to a value of the field.

@@ -30,7 +30,7 @@ Rows = TypeVar("Rows", bound="QuerySet[Any, Any]")
 
 #: The number of rows whose plaintext is in memory at one time.
 _BATCH = 2000
-_WORD = re.compile(r'"([^"]*)"|(\S+)')
+_WORD = re.compile(r'"([^"]*)"|([^\s,]+)')
 #: The accents of Latin, Greek and Cyrillic letters, and the optional vowels of Hebrew and Arabic.
 #: Combining marks of other scripts distinguish letters.
 _ACCENTS = re.compile("[\u0300-\u036f\u0591-\u05bd\u05c1\u05c2\u064b-\u065f]")
@@ -53,13 +53,14 @@ def search_encrypted(
 
     :param queryset: The rows to search. Apply your other filters first.
     :param fields: The names of encrypted fields, also across relations, such as ``customer__name``.
-    :param text: The words, or parts of words, to find. Double quotes keep several words together.
-        A blank text matches every row.
+    :param text: The words, or parts of words, to find, separated by spaces or commas. Double quotes
+        keep several words together. A blank text matches every row.
     :param max_rows: The most rows to decrypt. The default is the setting ``SEARCH_MAX_ROWS``.
     :param max_matches: The most rows to return. The default is the setting ``SEARCH_MAX_MATCHES``.
     :returns: The queryset, filtered by the primary keys of the matches.
     :raises SearchRefused: If there are more rows or more matches than the limits allow.
     :raises FieldError: If a name is not an encrypted field that can be searched.
+    :raises TypeError: If the queryset is sliced, or combined as by ``union()``.
     """
     __traceback_hide__ = True
     return search_beside(queryset, fields, text, None, max_rows=max_rows, max_matches=max_matches)
@@ -74,13 +75,18 @@ def search_beside(
     max_rows: int | None = None,
     max_matches: int | None = None,
 ) -> Rows:
-    """Search like ``search_encrypted()``, but let unencrypted fields match some of the words.
+    """Search like ``search_encrypted()``, but let other fields match some of the words.
 
-    ``plain_search`` returns the rows whose unencrypted fields match one word.
+    ``plain_search`` returns the rows whose unencrypted fields or blind indexes match one word.
     """
     __traceback_hide__ = True
     if isinstance(queryset, type):
         raise TypeError(f"Pass a queryset, such as {queryset.__name__}.objects.all(), not a model.")
+    if queryset.query.is_sliced or queryset.query.combinator:
+        raise TypeError(
+            "Cannot search a queryset that is sliced, or combined by union(), intersection() or"
+            " difference(). Search first, and then slice or combine the results."
+        )
     encrypted = searched_fields(queryset.model, fields)
     settings = encryption_settings()
     max_rows = _limit("max_rows", max_rows, settings.search_max_rows)
@@ -89,7 +95,7 @@ def search_beside(
         raise TypeError(f"The text to search for must be a string, not {type(text).__name__}.")
     if not text.strip():
         return queryset.all()
-    words = {each: fold(each) for each in map("".join, _WORD.findall(text)) if fold(each).strip()}
+    words = {each: fold(each) for each in words_of(text)}
     if not words:
         return queryset.none()
     place = ", ".join(map(label_of, encrypted))
@@ -139,6 +145,12 @@ def searched_fields(model: type[Model], names: Sequence[str]) -> list[Any]:
     return found
 
 
+def words_of(text: str) -> list[str]:
+    """Return the different words and quoted phrases of a search text."""
+    __traceback_hide__ = True
+    return [each for each in dict.fromkeys(map("".join, _WORD.findall(text))) if fold(each).strip()]
+
+
 def fold(text: str) -> str:
     """Return the text in lowercase and without accents."""
     __traceback_hide__ = True
@@ -175,7 +187,7 @@ def _matches(
         rows = [row for row in rows if folded in row[1] or (others and row[0] in others)]
         if not rows:
             break
-    # Rows that only their unencrypted fields match do not count towards the limit.
+    # Rows that only their other fields match do not count towards the limit.
     return {pk for pk, text in rows if any(folded in text for folded in words.values())}
 
 

@@ -3,15 +3,69 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import reduce
+from operator import and_, or_
 from typing import Any
 
+from django.db import connections
 from django.db.models import Model, Q, QuerySet
 from django.db.models.constants import LOOKUP_SEP
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import untagged
+from django_outbox.encryption.databases import uses_sql
+from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at
+from django_outbox.encryption.search import search_beside, words_of
+
+
+def encrypted_matches(
+    queryset: QuerySet[Any],
+    text: str,
+    blind: Iterable[str],
+    decrypted: Sequence[str],
+    plain_search: Callable[[str], QuerySet[Any]] | None,
+) -> tuple[QuerySet[Any], list[SearchRefused]]:
+    """Return the rows that the encrypted fields help to find, and the refusals of other fields.
+
+    A row matches if a blind index matches the whole text, or if each word matches some field.
+    ``plain_search`` returns the rows whose unencrypted fields match one word. The caller adds the
+    rows that match in those fields alone.
+    """
+    __traceback_hide__ = True
+    words, refusals = words_of(text), []
+    indexed = dict.fromkeys([text, *words], Q())
+    for path in blind:
+        try:
+            indexed = {
+                term: q | blind_condition(queryset, path, term) for term, q in indexed.items()
+            }
+        except SearchRefused as error:
+            refusals.append(error)
+
+    def word_search(word: str) -> QuerySet[Any]:
+        __traceback_hide__ = True
+        rows = queryset.filter(indexed[word]) if indexed[word] else queryset.none()
+        return rows | plain_search(word) if plain_search else rows
+
+    found = [queryset.filter(indexed[text])] if indexed[text] else []
+    conditions = [indexed[word] for word in words]
+    if words != [text] and any(conditions):
+        if plain_search is None:
+            found += [queryset.filter(*conditions)] if all(conditions) else []
+        elif uses_sql(connections[queryset.db]):
+            # The operator & would repeat the queryset's joins, and so change its aggregates.
+            either = [indexed[w] | Q(pk__in=plain_search(w).values("pk")) for w in words]
+            found.append(queryset.filter(*either))
+        else:  # Subqueries are slow on MongoDB.
+            found.append(reduce(and_, map(word_search, words)))
+    if decrypted:
+        try:
+            found.append(search_beside(queryset, decrypted, text, word_search))
+        except SearchRefused as error:
+            refusals.append(error)
+    return reduce(or_, found, queryset.none()), refusals
 
 
 def index_at(model: type[Model], path: str) -> Any:
@@ -39,6 +93,7 @@ def blind_condition(queryset: QuerySet[Any], path: str, term: str) -> Q:
     index = index_at(queryset.model, path)
     if index is None:
         return Q(**{path: term})  # The query raises an error that explains the misconfiguration.
+    term = index.typed(term)
     try:
         if index.is_named:
             can_match = bool(index.parts_searched(term))
@@ -57,7 +112,7 @@ def help_text(model: type[Model], blind: Iterable[str], decrypted: Iterable[str]
     ways = defaultdict[Any, list[str]](list)
     for index in filter(None, (index_at(model, path) for path in blind)):
         if index.source not in any_part:
-            ways[index.source].append(_way(index))
+            ways[index.source].append(index.describe_part())
     described = [_("%(field)s (any part)") % {"field": field.verbose_name} for field in any_part]
     described += [
         _("%(field)s (only %(ways)s)") % {"field": field.verbose_name, "ways": _(" or ").join(each)}
@@ -66,16 +121,3 @@ def help_text(model: type[Model], blind: Iterable[str], decrypted: Iterable[str]
     return (
         _("Encrypted fields: %(fields)s.") % {"fields": ", ".join(described)} if described else ""
     )
-
-
-def _way(index: Any) -> str:
-    part = index.part
-    is_digits = "digits@1" in index.normalisers
-    ways = {
-        "whole": _("the whole value"),
-        "first": _("the first %(n)d digits") if is_digits else _("the first %(n)d characters"),
-        "last": _("the last %(n)d digits") if is_digits else _("the last %(n)d characters"),
-        "domain": _("the domain"),
-        "year": _("the year"),
-    }
-    return ways[part.kind] % {"n": part.length} if part.kind in ways else str(index.verbose_name)

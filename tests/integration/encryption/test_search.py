@@ -58,6 +58,9 @@ def test_words_and_their_parts_are_found_whatever_their_case_and_accents(custome
         "jose\u0301 strasse": {"jose"},
         "ışık soren": {"isik"},
         "müller monday": {"jose"},
+        "Müller, José": {"jose"},
+        "müller,josé": {"jose"},
+        '"müller, josé"': set(),
         "calls monday": {"jose", "isik"},
         '"monday calls"': {"isik"},
         "muller soren": set(),
@@ -137,6 +140,13 @@ def test_a_model_or_a_text_of_the_wrong_type_is_refused():
         found(None)
 
 
+def test_a_sliced_or_combined_queryset_is_refused():
+    rows = Customer.objects.all()
+    for each in (rows[:5], rows.union(rows)):
+        with pytest.raises(TypeError, match="Search first"):
+            found("a", rows=each)
+
+
 @pytest.mark.parametrize("limit", [0, "10", True])
 def test_a_limit_must_be_a_positive_integer(rings, limit):
     with pytest.raises(ValueError, match="max_rows"):
@@ -193,6 +203,17 @@ EXPECTED = {
     "1815": {"London"},
     "555 0000": {"Paris"},
     "678": set(),
+    "Lovelace, Ada": {"London"},
+    "lovel 6789": {"London"},
+    "adam 6789": set(),
+    "nobody6789@example.com": set(),
+    "lovel 1815": {"London"},
+    "london 1815": {"London"},
+    "paris 1815": set(),
+    "1815, 6789": {"London"},
+    "ada london 1815 6789": {"London"},
+    'adam "555 0000"': {"Paris"},
+    "67 89": {"London"},
     "": {"London", "Paris", "Adana"},
 }
 
@@ -220,6 +241,32 @@ def api(text, view=MemberList):
 
 def test_the_admin_searches_all_three_kinds_of_fields(client):
     assert {text: listed(client, text)[0] for text in EXPECTED} == EXPECTED
+
+
+@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@pytest.mark.parametrize("plain", [["city"], []])
+def test_each_word_must_match_a_blind_index_or_another_field(members, plain):
+    Member.objects.create(city="Bonn", tax_id="1-6789", born="1977-01-01")
+    Member.objects.create(city="Rome", tax_id="2-6789", born="1980-01-01")
+    model_admin = MemberAdmin(Member, site)
+    model_admin.search_fields, model_admin.decrypt_search_fields = plain, []
+    expected = {
+        "6789": {"Bonn", "Rome"},
+        "6789 1977": {"Bonn"},
+        "2 67 89": {"Rome"},
+        "rome 6789": {"Rome"} if plain else set(),
+        "rome 1977": set(),
+    }
+    for text, cities in expected.items():
+        rows, _ = model_admin.get_search_results(None, Member.objects.all(), text)
+        assert {row.city for row in rows} == cities, text
+
+
+def test_a_search_for_several_words_keeps_the_aggregates(client):
+    Member.objects.exclude(city="London").update(sponsor=Member.objects.get(city="London"))
+    rows = Member.objects.annotate(n=Count("sponsored"))
+    rows, _ = MemberAdmin(Member, site).get_search_results(None, rows, "london 6789")
+    assert [row.n for row in rows] == [2]
 
 
 def test_the_search_box_says_what_matches(client):
