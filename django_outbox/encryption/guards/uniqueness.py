@@ -20,7 +20,8 @@ from django.db.models import ExpressionWrapper, F, Model, OrderBy, Q, UniqueCons
 from django.db.models.lookups import Exact, IsNull
 from django.forms.models import BaseModelFormSet
 from django.utils.hashable import make_hashable
-from django.utils.text import capfirst
+from django.utils.text import capfirst, get_text_list
+from django.utils.translation import gettext
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
@@ -108,9 +109,19 @@ class UniqueRule:
             return ValidationError(constraint.get_violation_error_message(), code=code)
         params = {
             "model_name": capfirst(self.model._meta.verbose_name),
-            "field_label": capfirst(field.verbose_name),
+            "field_label": self._label(field),
         }
         return ValidationError(field.error_messages["unique"], code=code, params=params)
+
+    def _label(self, field: Any) -> str:
+        """Return the field's name, or everything that is compared if the rule has a named index."""
+        if not any(index.is_named for index in self.indexes):
+            return str(capfirst(field.verbose_name))
+        labels = [str(capfirst(each.verbose_name)) for each in self.plain]
+        for index in self.indexes:
+            part = "" if index.part.kind == "whole" else f" ({index.describe_part()})"
+            labels.append(f"{capfirst(index.source.verbose_name)}{part}")
+        return str(get_text_list([*labels], gettext("and")))
 
 
 class _Row:

@@ -294,3 +294,12 @@ def test_none_is_the_only_value_that_needs_no_blind_index(database):
     assert Order.objects.get(customer__notes=None).number == 1
     with pytest.raises(FieldError, match="BlindIndexField"):
         Customer.objects.filter(notes="")
+
+
+def test_a_duplicate_is_reported_with_its_part_and_the_other_fields(members):
+    Member.objects.create(city="a", email="ada@example.com")
+    with pytest.raises(ValidationError) as refused:
+        Member(city="a", email="bo@example.com").validate_unique()
+    assert refused.value.message_dict == {
+        "email": ["Member with this City and Email (the domain) already exists."]
+    }
