@@ -26,6 +26,7 @@ from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
 from django.db.models.lookups import Exact, GreaterThan, IsNull
 from django.db.models.query_utils import DeferredAttribute
+from django.utils.translation import gettext as _
 
 from django_outbox.encryption import crypto, patches, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
@@ -202,6 +203,30 @@ class BlindIndexField(models.GeneratedField):
         except ValueError as error:
             raise ValueError(f"{label_of(self.source)}__{self.index_name}: {error}") from None
         return {text, normalise(text, self.normalisers)} - {""}
+
+    def describe_part(self) -> str:
+        """Return what the index covers, such as "the last 4 digits", for messages to users."""
+        part = self.part
+        is_digits = "digits@1" in self.normalisers
+        ways = {
+            "whole": _("the whole value"),
+            "first": _("the first %(n)d digits") if is_digits else _("the first %(n)d characters"),
+            "last": _("the last %(n)d digits") if is_digits else _("the last %(n)d characters"),
+            "domain": _("the domain"),
+            "year": _("the year"),
+        }
+        return ways[part.kind] % {"n": part.length} if part.kind in ways else str(self.verbose_name)
+
+    def typed(self, term: str) -> str:
+        """Return the value to look up for a term from a search box.
+
+        The term is not normalised if that would remove its letters and leave only a part to
+        compare. Otherwise ``ada6789@example.com`` would find every number that ends in 6789.
+        """
+        __traceback_hide__ = True
+        if self.part.kind == "whole" or not any(map(str.isalpha, term)):
+            return term
+        return term if any(map(str.isalpha, normalise(term, self.normalisers))) else _OwnPart(term)
 
     def equal_to(self, value: Any) -> Q | None:
         """Return a filter for the rows that this index treats as equal to a value of the field.
@@ -521,6 +546,29 @@ class _IExactNone(_OnlyNone):
     lookup_name = "iexact"
 
 
+class _Changed(Lookup):
+    """django-pgtrigger's ``df``, which compares the old and the new ciphertext in a trigger."""
+
+    lookup_name = "df"
+    operator = "IS DISTINCT FROM"
+
+    def __init__(self, lhs: Any, rhs: Any) -> None:
+        __traceback_hide__ = True
+        is_in_trigger = isinstance(rhs, Col) and rhs.alias in ("OLD", "NEW")
+        if not (is_in_trigger and rhs.target == lhs.output_field):
+            raise _unsupported(lhs.output_field, self.lookup_name)
+        super().__init__(lhs, rhs)
+
+    def as_sql(self, compiler: Any, connection: Any) -> Any:
+        left, right = compiler.compile(self.lhs)[0], compiler.compile(self.rhs)[0]
+        return f"{left} {self.operator} {right}", ()
+
+
+class _Unchanged(_Changed):
+    lookup_name = "ndf"
+    operator = "IS NOT DISTINCT FROM"
+
+
 class _NamedIndex(Transform):
     """The step ``last4`` in ``tax_id__last4__in``, which tells the lookup which index to use."""
 
@@ -560,7 +608,8 @@ def _lookups(field: Any) -> dict[str, type[Lookup[Any]] | None]:
 
 def lookup_for(field: Any, name: str) -> type[Lookup[Any]] | None:
     """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
-    answered = {"exact": _ExactNone, "iexact": _IExactNone, **_lookups(field)}
+    limited = {"exact": _ExactNone, "iexact": _IExactNone, "df": _Changed, "ndf": _Unchanged}
+    answered = {**limited, **_lookups(field)}
     if name not in answered:
         raise _unsupported(field, name)
     return answered[name]
@@ -578,7 +627,11 @@ def _unsupported(field: Any, name: str) -> FieldError:
             " To find a part of a value, use search_encrypted(), or a BlindIndexField with a part."
         )
     elif field.blind_index is None:
-        advice = " To use exact and in, add a BlindIndexField without an index_name to the model."
+        advice = (
+            " To use exact and in, add a BlindIndexField without an index_name to the model. Then"
+            " run manage.py outbox_reencrypt --index, because lookups miss the existing rows until"
+            " they are indexed."
+        )
     elif name == "iexact":
         advice = (
             " To use iexact, give the blind index a normaliser that folds case, such as casefold."

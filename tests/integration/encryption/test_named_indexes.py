@@ -227,6 +227,8 @@ def test_a_failing_function_is_named_without_the_value(members):
         lambda rows: rows.filter(tax_id__last4__contains="6"),
         lambda rows: rows.filter(tax_id__last4=None),
         lambda rows: rows.filter(email="a@b.org"),
+        lambda rows: rows.filter(tax_id__df="1"),
+        lambda rows: rows.filter(tax_id__ndf=models.F("tax_id")),
         lambda rows: rows.values("tax_id__last4"),
         lambda rows: rows.order_by("born__year"),
     ],
@@ -292,3 +294,12 @@ def test_none_is_the_only_value_that_needs_no_blind_index(database):
     assert Order.objects.get(customer__notes=None).number == 1
     with pytest.raises(FieldError, match="BlindIndexField"):
         Customer.objects.filter(notes="")
+
+
+def test_a_duplicate_is_reported_with_its_part_and_the_other_fields(members):
+    Member.objects.create(city="a", email="ada@example.com")
+    with pytest.raises(ValidationError) as refused:
+        Member(city="a", email="bo@example.com").validate_unique()
+    assert refused.value.message_dict == {
+        "email": ["Member with this City and Email (the domain) already exists."]
+    }
