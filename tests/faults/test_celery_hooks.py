@@ -68,3 +68,17 @@ def test_a_renamed_task_gets_the_messages_for_its_former_name(database, redis_se
     send(redis_server.url, "ledger", call_of(event("nowhere", failures=1), "ledger.former"))
     workers.celery(IN_TABLE, redis_server.url, "ledger")
     wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")
+
+
+def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, workers):
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    events = [event(how) for how in ("swallow", "finally", "retry", "repeat")]
+    send(redis_server.url, "ledger", *(call_of(each, "ledger.meddling") for each in events))
+    wait_until(lambda: dead.count() >= len(events), "all have ended")
+    wait_until(lambda: not redis_server.client.exists("unacked", "ledger", "ledger.dead"), "idle")
+    assert worker.stop() == 0
+    for message in events:
+        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == [1, 2]
+    assert sorted(row.message_id for row in dead.all()) == sorted(each.id for each in events)
+    assert "its __call__() raised LookupError" in worker.text
+    assert "Lovelace" not in worker.text

@@ -137,3 +137,25 @@ def book_clumsily(message: Message) -> None:
     if message.attempt <= message.payload.get("failures", 0):
         raise ValueError
     behaviour.book(message, 1)
+
+
+class Meddling(ConsumerTask):
+    """Its ``__call__`` tries to change the outcome, in the way that the payload says."""
+
+    def __call__(self, event: Any) -> Any:
+        how = event["data"]["where"]
+        try:
+            return super().__call__(event)
+        except Exception as error:
+            if how == "retry":
+                raise self.retry(exc=error, countdown=0, max_retries=9) from error
+            return super().__call__(event) if how == "repeat" else None
+        finally:
+            if how == "finally":
+                raise LookupError(event["data"]["name"])
+
+
+@shared_task(base=Meddling, name="ledger.meddling", max_attempts=2)
+def fail_despite_meddling(message: Message) -> None:
+    note("handling", message)
+    raise ValueError

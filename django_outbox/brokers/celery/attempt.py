@@ -16,9 +16,10 @@ from typing import Any, Final
 from celery import states
 from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, WorkerLostError
+from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.hooks import call_hook, exception_info
+from django_outbox.brokers.celery.hooks import call_hook, exception_info, log_error
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias
 from django_outbox.consumers.options import MAX_ATTEMPTS
@@ -60,6 +61,8 @@ class CeleryAttempt(Attempt):
         self.is_in_handler = False
         self.is_out_of_retries = False
         """Whether ``self.retry()`` has raised the handler's error, because no retries are left."""
+        self.ending: Processed | Retry | None = None
+        """The handler's outcome, if it is final: it has committed, or has called ``self.retry()``."""
         self._outcome: Processed | BaseException = Processed.HANDLED
 
     def apply(self, message: Message) -> Processed:
@@ -67,8 +70,15 @@ class CeleryAttempt(Attempt):
         __traceback_hide__ = True
         self._identified = message
         _intercept_run(self._task)
-        with self._in_request():
-            self._call(message)
+        self._transactions = _open_transactions()
+        try:
+            with self._in_request():
+                self._call(message)
+        except Exception as error:
+            if self.ending is None:
+                raise
+            if error is not self.ending:
+                log_error(self._task, "its __call__()", error)
         # The class may have caught the error, but the handler's changes were rolled back.
         if isinstance(self._outcome, BaseException):
             raise self._outcome
@@ -82,16 +92,20 @@ class CeleryAttempt(Attempt):
             self.consumer = replace(
                 consumer, handler=lambda message: consumer.handler(message, *args, **kwargs)
             )
-        self.is_in_handler = True
+        self.is_in_handler, self.ending = True, None
         try:
             # Celery's own __call__ has replaced the request's arguments, which a retry needs.
             with compat.as_current(self._task, self._in_progress):
                 self._outcome = processed = super().apply(self._identified)
         except BaseException as error:
             self._outcome = error
+            self.ending = error if isinstance(error, Retry) else None
             raise
         finally:
             self.consumer, self.is_in_handler = consumer, False
+        # If the class has opened a transaction of its own, its error can still roll the handler back.
+        if _open_transactions() <= self._transactions:
+            self.ending = processed
         return processed.name.lower()
 
     def fail(self, error: BaseException) -> Failed:
@@ -121,6 +135,14 @@ class CeleryAttempt(Attempt):
             request.outbox_attempt = None
             if is_direct:
                 task.pop_request()
+
+
+def _open_transactions() -> int:
+    """Return the number of atomic blocks that this thread has entered, on all databases."""
+    return sum(
+        len(each.atomic_blocks) + getattr(each, "in_atomic_block_mongo", False)
+        for each in connections.all(initialized_only=True)
+    )
 
 
 def _intercept_run(task: Any) -> None:

@@ -23,7 +23,6 @@ from celery import Task, states
 from celery.exceptions import Ignore, Reject, Retry
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
-from django_outbox.consumers.policy import Ack
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 
@@ -48,6 +47,11 @@ def guard_hooks(cls: Any, mixin: Any) -> None:
 def error_before_start(request: Any) -> Exception | None:
     """Return the error that the task's own class raised before the mixin started, or None."""
     return getattr(request, "outbox_error_before_start", None)
+
+
+def ending_of(request: Any) -> str | Exception | None:
+    """Return the result or exception with which the mixin has ended a delivery, or None until then."""
+    return getattr(request, "outbox_ending", None)
 
 
 def _is_in_worker(task: Any) -> bool:
@@ -88,20 +92,30 @@ def _before_start(task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
 
 
 def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Run a ``__call__`` that overrides the mixin's, and let the mixin judge an error that precedes it."""
-    try:
+    """Run a ``__call__`` that overrides the mixin's, and end the task as the mixin has decided.
+
+    An error that precedes the mixin is passed to the mixin.
+    """
+    request = task.request
+    if request.called_directly:
         return call(*args, **kwargs)
-    except (Retry, Reject, Ignore):
-        raise
+    try:
+        result = call(*args, **kwargs)
     except Exception as error:
-        decided = getattr(task.request, "outbox_disposition", None)
-        if isinstance(decided, Ack):
-            _log(task, "its __call__()", error)
-            return decided.processed.name.lower()
-        if decided is not None or task.request.called_directly:
-            raise
-        task.request.outbox_error_before_start = error
-    return mixin.__call__(task, *args, **kwargs)
+        result = ending_of(request)
+        if result is None:
+            if isinstance(error, Retry | Reject | Ignore):
+                raise
+            request.outbox_error_before_start = error
+        elif error is not result:
+            log_error(task, "its __call__()", error)
+    else:
+        if ending_of(request) is None:
+            return result  # The class has skipped the mixin.
+    ending = ending_of(request)
+    if isinstance(ending, Exception):
+        raise ending from None
+    return mixin.__call__(task, *args, **kwargs) if ending is None else result
 
 
 def _after_the_decision(name: str, task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -117,7 +131,7 @@ def call_hook(task: Any, name: str, call: Callable[[], object]) -> None:
     try:
         call()
     except Exception as error:
-        _log(task, f"its hook {name}()", error)
+        log_error(task, f"its hook {name}()", error)
 
 
 def exception_info(error: BaseException) -> Any:
@@ -131,7 +145,8 @@ def exception_info(error: BaseException) -> Any:
     return ExceptionInfo(details)
 
 
-def _log(task: Any, part: str, error: Exception) -> None:
+def log_error(task: Any, part: str, error: Exception) -> None:
+    """Log, without its text, an error that does not change what happens to the message."""
     logger.error(
         "%s: %s raised %s. This does not change what happens to the message.\n%s",
         task.name,
@@ -177,4 +192,4 @@ class _OptionalResults:
         try:
             write(*args, **kwargs)
         except Exception as error:
-            _log(self._task, "the result backend", error)
+            log_error(self._task, "the result backend", error)

@@ -32,7 +32,7 @@ from kombu.exceptions import OperationalError
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import send_heartbeats
 from django_outbox.brokers.celery.format import ARGS_REPR, KWARGS_REPR, from_celery
-from django_outbox.brokers.celery.hooks import error_before_start, guard_hooks
+from django_outbox.brokers.celery.hooks import ending_of, error_before_start, guard_hooks
 from django_outbox.brokers.celery.queues import is_on_rabbitmq
 from django_outbox.brokers.celery.state import count_repeats, resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
@@ -363,14 +363,29 @@ class ConsumerMixin:
         :raises RejectMessage: If the message is dead-lettered. If the task was called directly or
             eagerly, the handler's own exception is raised instead.
         """
-        from django_outbox.consumers.failures import store_failure
-
         if isinstance(argument, Message):
             running = getattr(self.request, "outbox_attempt", None)
             if running is None or running.is_in_handler:
                 return self._new_attempt(argument).process().name.lower()
             parent: Any = super()  # An EventAttempt is on its way to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
+        request = self.request
+        if not is_delivery(request):
+            return self._decide(argument, args, kwargs)
+        # Remember the ending, because a __call__ that surrounds this one must not change it.
+        if isinstance(ending := ending_of(request), Exception):
+            raise ending from None
+        try:
+            request.outbox_ending = result = self._decide(argument, args, kwargs)
+        except Exception as error:
+            request.outbox_ending = error
+            raise
+        return result
+
+    def _decide(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Process the event of a task message, and retry or dead-letter it if that fails."""
+        from django_outbox.consumers.failures import store_failure
+
         if is_delivery(self.request):
             count_repeats()
             if left := still_to_wait(self.request.headers or {}):
@@ -527,8 +542,12 @@ class ConsumerMixin:
         This method always raises, even with ``throw=False``, because returning would mark the
         message as processed. If ``exc`` is an error that does not count as an ordinary failure,
         such as ``RejectMessage`` or a lost database connection, that error is raised instead of
-        ``Retry``.
+        ``Retry``. Nothing is sent if the message is already handled, retried or dead-lettered.
         """
+        attempt = getattr(self.request, "outbox_attempt", None)
+        ending = ending_of(self.request) if attempt is None else attempt.ending
+        if ending is not None:
+            raise (ending if isinstance(ending, Exception) else Retry("Already handled")) from None
         exc: Any = kwargs.get("exc")
         if _is_not_for_celery_to_retry(exc) or self._retries().means_outage(type(exc)):
             raise kwargs["exc"]
@@ -539,7 +558,6 @@ class ConsumerMixin:
         elif wait is None:
             wait = self.default_retry_delay if eta is None else _seconds_until(eta)
         given = {"headers": copied_headers(self.request), **kwargs, "countdown": wait}
-        attempt = getattr(self.request, "outbox_attempt", None)
         try:
             with (
                 self._eager_unless(attempt is None or attempt.sends_retries),

@@ -3,7 +3,7 @@
 import pytest
 from celery import Task, current_task
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, WorkerLostError
-from django.db import close_old_connections, connection
+from django.db import close_old_connections, connection, transaction
 from django.utils import translation
 
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
@@ -110,7 +110,7 @@ class CallsRunItself(Task):
 @pytest.mark.parametrize(
     "bases", [(ConsumerMixin, ShopTask), (ShopTask, ConsumerTask), (ConsumerMixin, CallsRunItself)]
 )
-def test_the_call_of_the_own_class_surrounds_the_transaction_of_each_event(shop, bases):
+def test_the_call_of_the_own_class_surrounds_the_transaction_of_each_event(shop, bases, caplog):
     seen = []
 
     @shop.task(base=type("EventTask", bases, {}))
@@ -121,6 +121,37 @@ def test_the_call_of_the_own_class_surrounds_the_transaction_of_each_event(shop,
     shop.work()
     assert seen == [("de", True)] * 2
     assert states() == [("done", 1)] * 2
+    assert "its __call__() raised" not in caplog.text
+
+
+class FailsAfterwards(Task):
+    def __call__(self, *args):
+        super().__call__(*args)
+        raise LookupError(NAME)
+
+
+@pytest.mark.parametrize(
+    "bases", [(ConsumerMixin, FailsAfterwards), (FailsAfterwards, ConsumerTask)]
+)
+def test_an_error_of_the_own_class_after_the_commit_is_only_logged(shop, bases, caplog):
+    shop.task(base=type("EventTask", bases, {}), max_attempts=1)(book)
+    send(1)
+    shop.work()
+    assert (states(), booked()) == ([("done", 1)], [1])
+    assert "its __call__() raised LookupError" in caplog.text
+    assert NAME not in caplog.text
+
+
+def test_an_error_that_rolls_back_the_transaction_of_the_own_class_fails_the_attempt(shop):
+    class Atomic(FailsAfterwards):
+        def __call__(self, *args):
+            with transaction.atomic():
+                super().__call__(*args)
+
+    shop.task(base=type("EventTask", (ConsumerMixin, Atomic), {}))(book)
+    send(1)
+    shop.work()
+    assert (states(), booked()) == ([("pending", 1)], [])
 
 
 def test_an_error_that_the_own_class_swallows_still_fails_the_attempt(shop):
