@@ -82,3 +82,18 @@ def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, w
     assert sorted(row.message_id for row in dead.all()) == sorted(each.id for each in events)
     assert "its __call__() raised LookupError" in worker.text
     assert "Lovelace" not in worker.text
+
+
+def test_extended_results_do_not_contain_the_payload(database, redis_server, workers):
+    conf = {"result_backend": redis_server.url, "result_extended": True, "task_track_started": True}
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger", CHILD_CELERY=json.dumps(conf))
+    events = [event("nowhere"), event("nowhere", failures=9)]
+    send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each in events))
+    wait_until(lambda: LedgerEntry.objects.exists() and dead.exists(), "both have ended")
+    assert worker.stop() == 0
+    results = [json.loads(redis_server.client.get(f"celery-task-meta-{it.id}")) for it in events]
+    assert [(it["status"], it["name"]) for it in results] == [
+        ("SUCCESS", "ledger.clumsy"),
+        ("FAILURE", "ledger.clumsy"),
+    ]
+    assert "Lovelace" not in str(results)

@@ -13,6 +13,7 @@ This module can be imported before Django has its settings.
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable
 from functools import partial
@@ -20,6 +21,7 @@ from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
+from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
@@ -157,6 +159,15 @@ def log_error(task: Any, part: str, error: Exception) -> None:
     )
 
 
+def _without_arguments(value: Any) -> Any:
+    # Error callbacks get the same request, and may need its arguments. An event has no callbacks.
+    if not isinstance(value, Context) or value.errbacks:
+        return value
+    request = copy.copy(value)
+    request.args, request.kwargs = (), {}
+    return request
+
+
 class _BackendAttribute:
     """Replaces ``Task.backend``, so that a worker gets an ``_OptionalResults``."""
 
@@ -178,15 +189,25 @@ class _OptionalResults:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._backend, name)
-        return partial(self._write, found) if name in _FINAL_WRITES else found
+        if name in _FINAL_WRITES:
+            return partial(self._write, self._without_payload, found)
+        return partial(self._without_payload, found) if name == "mark_as_revoked" else found
 
     def __reduce__(self) -> Any:
         return self._backend.__reduce__()  # A pickled AsyncResult contains its backend.
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         """Store a state. An error is raised only for the states that the handler itself reports."""
-        store = partial(self._backend.store_result, task_id, result, state, *args, **kwargs)
+        write = partial(self._without_payload, self._backend.store_result)
+        store = partial(write, task_id, result, state, *args, **kwargs)
         return self._write(store) if state == states.STARTED else store()
+
+    def _without_payload(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call ``write`` with a request that has no arguments, if ``result_extended`` would store them."""
+        if self._task.app.conf.result_extended:
+            args = tuple(map(_without_arguments, args))
+            kwargs = {name: _without_arguments(value) for name, value in kwargs.items()}
+        return write(*args, **kwargs)
 
     def _write(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         try:
