@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Mapping
+from collections.abc import Collection, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import replace
 from time import time
@@ -18,6 +18,7 @@ from django_outbox.brokers.celery.redis_dead_letters import (
     keeps_dead_letters,
     queue_of_delivery,
 )
+from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
@@ -35,7 +36,8 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
     """Return an object that reads the lengths of Celery's queues, or None if none can be read.
 
     ``of_workers`` names the queues that workers have reported. If there are none and task calls go
-    through the outbox, the app's configured queues are used. The queues in ``known`` are left out,
+    through the outbox, the app's configured queues are used. The queues to which a publisher sends
+    events for this project's own tasks are always read. The queues in ``known`` are left out,
     because another monitor reads them. The result is None if no queue is left, or if the app has no
     broker or runs tasks eagerly.
     """
@@ -45,16 +47,38 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
         app = publishers[CELERY_TASKS].options["APP"]
         if not names:
             names.update(app.amqp.queues)
-    elif names:
+    else:
         paths = (each.options.get("APP") for each in publishers.values())
-        app = next((find_app(path) for path in paths if isinstance(path, str)), app)
+        with suppress(Exception):  # The system checks report an app that cannot be loaded.
+            app = next((find_app(path) for path in paths if isinstance(path, str)), app)
+    needed = set(_queues_of_own_tasks(app))
+    names |= needed
     # Without a URL, Celery would try a RabbitMQ on this host.
     if not names or not (app.conf.broker_read_url and not app.conf.task_always_eager):
         return None
     # No worker reports a queue of consumer tasks if the option -Q of every worker omits it.
-    needed = {name for each, changes in added.items() if each == app for name in changes.needed}
+    needed |= {name for each, changes in added.items() if each == app for name in changes.needed}
     names = (names | needed).difference(known)
     return CeleryMonitor(app, sorted(names), needed.difference(of_workers)) if names else None
+
+
+def _queues_of_own_tasks(app: Any) -> Iterator[str]:
+    """Yield the queues to which publishers send events for the app's own consumer tasks."""
+    for config in outbox_settings().publishers.values():
+        options = config.options
+        if not (options.get("TASKS") and options.get("APP")) or options.get("EXCHANGE"):
+            continue
+        with suppress(Exception):  # The relay and the workers report a broken router or module.
+            if find_app(options["APP"]) != app:
+                continue
+            compat.import_task_modules(app)
+            # The app's own router would add a missing queue to those that its worker reads.
+            router = app.amqp.Router(app.amqp.Queues(app.conf.task_queues))
+            for name in options["TASKS"].values():
+                if isinstance(app.tasks.get(name), ConsumerMixin):
+                    given = {"queue": options["QUEUE"]} if options.get("QUEUE") else {}
+                    if queue := router.route(given, name).get("queue"):
+                        yield queue.name
 
 
 class CeleryMonitor:

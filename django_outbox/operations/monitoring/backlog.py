@@ -197,7 +197,9 @@ def _watched(reported: Mapping[str, set[str]]) -> Iterator[_Watched]:
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         known, monitors = set(), {}
     of_workers = reported.get("celery", set())
-    if CELERY_TASKS in outbox_settings().publishers or (of_workers and find_spec("celery")):
+    publishers = outbox_settings().publishers
+    has_app = any({"APP", "TASKS"} <= each.options.keys() for each in publishers.values())
+    if CELERY_TASKS in publishers or ((of_workers or has_app) and find_spec("celery")):
         from django_outbox.brokers.celery.monitor import celery_monitor
 
         monitors[CELERY_TASKS] = celery_monitor(of_workers, known)

@@ -8,11 +8,12 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from celery import Celery
+from celery import Celery, current_app
 from celery.utils.quorum_queues import detect_quorum_queues
 
 from django_outbox.brokers.celery import queues
 from django_outbox.brokers.celery.monitor import celery_monitor
+from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_consumer_queue
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
@@ -131,3 +132,25 @@ def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
     ours = [each for each in caplog.records if each.name.startswith("pika.")]
     assert [each.message for each in ours if "Thread" not in each.threadName] == []
     assert ours[-1].message == "of the project"
+
+
+@pytest.mark.parametrize("reported", [{}, {"celery": {"celery"}}])
+@pytest.mark.parametrize(("task", "is_reported"), [("own.book", True), ("foreign.book", False)])
+def test_an_unread_queue_is_reported_if_an_own_task_is_routed_to_it(
+    database, redis_server, monkeypatch, outbox_settings, reported, task, is_reported
+):
+    before = current_app._get_current_object()
+    app = Celery(broker=redis_server.url, fixups=[], task_routes={"*.book": {"queue": "unread"}})
+    try:
+        app.task(name="own.book", base=ConsumerTask, shared=False)(lambda message: None)
+        backend = "django_outbox.publishers.celery.CeleryPublisher"
+        options = {"BACKEND": backend, "APP": "celery:current_app", "TASKS": {"#": task}}
+        outbox_settings(PUBLISHERS={"default": options})
+        monkeypatch.setattr(status, "reported_queues", lambda *args: reported)
+        redis_server.client.lpush("unread", "{}")
+        found = [each.subject for each in diagnose(status.stats()) if each.code == "no_consumer"]
+    finally:
+        close_monitors()
+        before.set_current()
+    assert found == ["unread"] * is_reported
+    assert "unread" not in app.amqp.queues
