@@ -69,6 +69,7 @@ _FOR_DEPLOYMENT: Final = (
     "brokers.celery.checks.check_dead_letters",
     "brokers.celery.checks.check_task_classes",
     "brokers.celery.event_checks.check_tasks",
+    "brokers.celery.event_checks.check_task_options",
     "brokers.celery.event_checks.check_own_tasks",
     "brokers.celery.event_checks.check_brokers",
     "checks.mail.check_encryption",

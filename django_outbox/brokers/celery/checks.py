@@ -175,19 +175,15 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_published_queues(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn if the workers of a publisher's ``APP`` would not read its events, or would refuse them."""
+    """Warn if the workers of a publisher's ``APP`` would refuse its events."""
     for alias, config in outbox_settings().publishers.items():
-        path, queue = config.options.get("APP"), config.options.get("QUEUE")
+        path = config.options.get("APP")
         if not (path and isinstance(path, str) and "TASKS" in config.options):
             continue
         from celery.app.utils import find_app
 
-        from django_outbox.brokers.celery.queues import configured_queues
-
         with suppress(Exception):  # The check of the publishers reports a wrong option.
             app = find_app(path)
-            if queue and queue not in configured_queues(app):
-                yield events_unread(alias, queue)
             accepted = app.conf.accept_content
             if accepted is not None and not {"json", "application/json"} & set(accepted):
                 yield json_refused(alias)

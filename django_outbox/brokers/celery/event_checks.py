@@ -6,6 +6,7 @@ loading them makes Celery run the other checks.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -16,7 +17,7 @@ from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage
 
-from django_outbox.brokers.celery.checks import outbox_app
+from django_outbox.brokers.celery.checks import events_unread, outbox_app
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -47,6 +48,22 @@ class _Publisher:
         app = self.app or _current_app()
         app.conf.get("task_queues")  # Queues are added when the configuration is loaded.
         return any(self.queue in it.needed for each, it in list(added.items()) if each == app)
+
+    @property
+    def has_unknown_queue(self) -> bool:
+        """Return whether the publisher has a ``QUEUE`` that its ``APP`` does not configure."""
+        from django_outbox.brokers.celery.queues import configured_queues
+
+        with suppress(Exception):  # A worker reports invalid queues.
+            return bool(self.app and self.queue) and self.queue not in configured_queues(self.app)
+        return False
+
+    @property
+    def seems_local(self) -> bool:
+        """Return whether the tasks seem to be this project's, without loading them."""
+        packages = {name for each in apps.get_app_configs() for name in (each.label, each.name)}
+        prefixes = tuple(f"{name}." for name in packages)
+        return self.has_own_queue or any(each.startswith(prefixes) for each in self.tasks.values())
 
 
 def _publishers() -> Iterator[_Publisher]:
@@ -101,15 +118,14 @@ def _driver_of(app: Any) -> str:
 
 
 def check_publishers(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about patterns in ``TASKS`` that are never used, and about eager mode."""
+    """Warn about patterns in ``TASKS`` that are never used, unread queues and eager mode."""
     for publisher in _publishers():
         if not celery_app_path():  # Otherwise, this depends on the tasks. See check_tasks().
             yield from _hidden_patterns(publisher, {})
-        if publisher.app is not None and publisher.app.conf.task_always_eager:
-            packages = {name for each in apps.get_app_configs() for name in (each.label, each.name)}
-            prefixes = tuple(f"{name}." for name in packages)
-            names = publisher.tasks.values()
-            if publisher.has_own_queue or any(each.startswith(prefixes) for each in names):
+        if publisher.app is not None and publisher.seems_local:
+            if publisher.has_unknown_queue:
+                yield events_unread(publisher.alias, publisher.queue)
+            if publisher.app.conf.task_always_eager:
                 yield eager_mode_ignored(publisher.alias)
 
 
@@ -169,6 +185,11 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
             yield from _hidden_patterns(publisher, tasks)
         consumers = {name: task for name, task in tasks.items() if _is_consumer(task)}
         former_names = {task.consumer_name for task in consumers.values()}
+        if publisher.has_unknown_queue:
+            if not {*tasks, *former_names} & {*publisher.tasks.values()}:
+                continue  # Neither the queue nor any task is this project's.
+            if not publisher.seems_local:  # Otherwise, check_publishers() has reported it.
+                yield events_unread(publisher.alias, publisher.queue)
         unused = [
             n for n, task in consumers.items() if n not in named and not _gets_deliveries(task)
         ]
@@ -180,6 +201,19 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
                 guesses = get_close_matches(name, unused, n=1, cutoff=0.85)
                 if guesses or publisher.has_own_queue:
                     yield unknown_task(publisher.alias, name, guesses)
+
+
+def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about consumer tasks whose options make every event fail."""
+    for app in _apps():
+        for name, task in sorted(_loaded_tasks(app).items()):
+            if _is_consumer(task) and not _gets_deliveries(
+                task
+            ):  # Another check covers the others.
+                try:
+                    _ = task.declared, task.retry_policy
+                except (ImproperlyConfiguredOutbox, ValueError) as error:
+                    yield invalid_task(name, re.sub(r"^@consumer\(.*?\): ", "", str(error)))
 
 
 def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -318,4 +352,12 @@ def repeated_on_sqs(task: str, others: int) -> checks.Warning:
         " worker, reaches the hard time limit or fails its last attempt is repeated until SQS deletes it.",
         hint=f"Give the queue a redrive policy with a dead-letter queue, and silence this warning. Or {_CURE}",
         id="django_outbox.W200",
+    )
+
+
+def invalid_task(task: str, problem: str) -> checks.Warning:
+    return checks.Warning(
+        f"The consumer task {task!r} cannot handle any event, because an option is invalid: {problem}",
+        hint="Correct the task's options. See docs/reference/celery.md.",
+        id="django_outbox.W201",
     )

@@ -12,7 +12,7 @@ from django_outbox.contrib.celery import add_consumer_queue
 
 RABBITMQ, REDIS = "amqp://127.0.0.1:1//", "redis://127.0.0.1:1/0"
 BACKEND = "django_outbox.publishers.celery.CeleryPublisher"
-OURS = {f"django_outbox.W{number}" for number in range(191, 201)}
+OURS = {f"django_outbox.W{number}" for number in range(191, 202)}
 
 
 @pytest.fixture
@@ -81,7 +81,7 @@ def test_a_pattern_behind_an_earlier_one(project, found, tasks, is_hidden):
 
 
 def test_a_misspelt_name_gets_a_guess(project, found):
-    project({"#": "ledger.boook"}, own=["ledger.book"])
+    project({"#": "ledger.boook"}, own=["ledger.book"], task_default_queue="ledger")
     assert "Did you mean 'ledger.book'?" in found()["django_outbox.W192"].hint
 
 
@@ -189,3 +189,21 @@ def test_tasks_and_consumers_that_get_deliveries_are_not_reported(
     assert found() == {}
     project({"user.*": "elsewhere", "user.created": "crm"}, broker, own=["crm"])
     assert set(found()) == {"django_outbox.W191", warning}
+
+
+@pytest.mark.parametrize(
+    ("task", "usually", "on_deploy"),
+    [("ledger.books", 0, 0), ("ledger.book", 0, 1), ("testapp.book", 1, 1)],
+)
+def test_an_unknown_queue_is_reported_only_for_own_tasks(
+    project, run_checks, found, task, usually, on_deploy
+):
+    project({"#": task}, own=["ledger.book", "testapp.book"])
+    for deploy, number in ((False, usually), (True, on_deploy)):
+        assert [each.id for each in run_checks(deploy=deploy)].count("django_outbox.W183") == number
+    assert found() == {}
+
+
+def test_options_that_contradict_each_other(project, found):
+    add_task(project({"#": "ledger.book"}), "ledger.book", max_attempts=1, retry_schedule=[1])
+    assert "max_attempts" in found()["django_outbox.W201"].msg

@@ -126,7 +126,7 @@ def test_a_queue_that_a_later_setting_drops_is_reported(new_app, outbox_settings
 
 
 def test_a_publisher_whose_queue_no_worker_reads_is_reported(new_app, outbox_settings, only):
-    outbox_settings(PUBLISHERS={"default": PUBLISHER})
+    outbox_settings(PUBLISHERS={"default": {**PUBLISHER, "TASKS": {"#": "testapp.book"}}})
     app = new_app(REDIS)
     add_consumer_queue(app, "legder")
     (message,) = only("W183")
