@@ -97,3 +97,13 @@ def test_extended_results_do_not_contain_the_payload(database, redis_server, wor
         ("FAILURE", "ledger.clumsy"),
     ]
     assert "Lovelace" not in str(results)
+
+
+def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redis_server, workers):
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    send(redis_server.url, "ledger", call_of(event("nowhere"), "ledger.late"))
+    wait_until(lambda: "its __call__() raised LookupError" in worker.text, "it is logged")
+    assert worker.stop() == 0
+    assert (LedgerEntry.objects.count(), dead.count()) == (1, 0)
+    assert "will be retried" not in worker.text
+    assert "Lovelace" not in worker.text

@@ -159,3 +159,14 @@ class Meddling(ConsumerTask):
 def fail_despite_meddling(message: Message) -> None:
     note("handling", message)
     raise ValueError
+
+
+class FailsAfterwards(Task):  # type: ignore[type-arg]
+    def __call__(self, message: Message) -> None:
+        super().__call__(message)
+        raise LookupError(message.payload["name"])
+
+
+@shared_task(base=type("Late", (ConsumerMixin, FailsAfterwards), {}), name="ledger.late")
+def book_before_the_base_fails(message: Message) -> None:
+    behaviour.book(message, 1)

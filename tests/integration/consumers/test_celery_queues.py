@@ -19,6 +19,7 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.figures import Count
+from tests.support.deliveries import book
 
 
 @pytest.fixture(autouse=True)
@@ -142,13 +143,15 @@ def test_an_unread_queue_is_reported_if_an_own_task_is_routed_to_it(
     before = current_app._get_current_object()
     app = Celery(broker=redis_server.url, fixups=[], task_routes={"*.book": {"queue": "unread"}})
     try:
-        app.task(name="own.book", base=ConsumerTask, shared=False)(lambda message: None)
+        app.task(name="own.book", base=ConsumerTask, shared=False)(book)
         backend = "django_outbox.publishers.celery.CeleryPublisher"
         options = {"BACKEND": backend, "APP": "celery:current_app", "TASKS": {"#": task}}
         outbox_settings(PUBLISHERS={"default": options})
         monkeypatch.setattr(status, "reported_queues", lambda *args: reported)
         redis_server.client.lpush("unread", "{}")
-        found = [each.subject for each in diagnose(status.stats()) if each.code == "no_consumer"]
+        found = [
+            each.subject for each in diagnose(status.collect_status()) if each.code == "no_consumer"
+        ]
     finally:
         close_monitors()
         before.set_current()
