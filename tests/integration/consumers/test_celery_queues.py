@@ -8,7 +8,7 @@ from types import SimpleNamespace
 from uuid import uuid4
 
 import pytest
-from celery import Celery, current_app
+from celery import Celery
 from celery.utils.quorum_queues import detect_quorum_queues
 
 from django_outbox.brokers.celery import queues
@@ -140,20 +140,19 @@ def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
 def test_an_unread_queue_is_reported_if_an_own_task_is_routed_to_it(
     database, redis_server, monkeypatch, outbox_settings, reported, task, is_reported
 ):
-    before = current_app._get_current_object()
-    app = Celery(broker=redis_server.url, fixups=[], task_routes={"*.book": {"queue": "unread"}})
+    app = Celery(broker=redis_server.url, fixups=[], set_as_current=False)
+    app.conf.task_routes = {"*.book": {"queue": "unread"}}
+    app.task(name="own.book", base=ConsumerTask, shared=False)(book)
+    monkeypatch.setitem(globals(), "routing_app", app)
+    backend = "django_outbox.publishers.celery.CeleryPublisher"
+    options = {"BACKEND": backend, "APP": f"{__name__}:routing_app", "TASKS": {"#": task}}
+    outbox_settings(PUBLISHERS={"default": options})
+    monkeypatch.setattr(status, "reported_queues", lambda *args: reported)
+    redis_server.client.lpush("unread", "{}")
     try:
-        app.task(name="own.book", base=ConsumerTask, shared=False)(book)
-        backend = "django_outbox.publishers.celery.CeleryPublisher"
-        options = {"BACKEND": backend, "APP": "celery:current_app", "TASKS": {"#": task}}
-        outbox_settings(PUBLISHERS={"default": options})
-        monkeypatch.setattr(status, "reported_queues", lambda *args: reported)
-        redis_server.client.lpush("unread", "{}")
-        found = [
-            each.subject for each in diagnose(status.collect_status()) if each.code == "no_consumer"
-        ]
+        stats = status.collect_status()
     finally:
         close_monitors()
-        before.set_current()
+    found = [each.subject for each in diagnose(stats) if each.code == "no_consumer"]
     assert found == ["unread"] * is_reported
     assert "unread" not in app.amqp.queues
