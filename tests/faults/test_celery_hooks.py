@@ -68,3 +68,42 @@ def test_a_renamed_task_gets_the_messages_for_its_former_name(database, redis_se
     send(redis_server.url, "ledger", call_of(event("nowhere", failures=1), "ledger.former"))
     workers.celery(IN_TABLE, redis_server.url, "ledger")
     wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")
+
+
+def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, workers):
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    events = [event(how) for how in ("swallow", "finally", "retry", "repeat")]
+    send(redis_server.url, "ledger", *(call_of(each, "ledger.meddling") for each in events))
+    wait_until(lambda: dead.count() >= len(events), "all have ended")
+    wait_until(lambda: not redis_server.client.exists("unacked", "ledger", "ledger.dead"), "idle")
+    assert worker.stop() == 0
+    for message in events:
+        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == [1, 2]
+    assert sorted(row.message_id for row in dead.all()) == sorted(each.id for each in events)
+    assert "its __call__() raised LookupError" in worker.text
+    assert "Lovelace" not in worker.text
+
+
+def test_extended_results_do_not_contain_the_payload(database, redis_server, workers):
+    conf = {"result_backend": redis_server.url, "result_extended": True, "task_track_started": True}
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger", CHILD_CELERY=json.dumps(conf))
+    events = [event("nowhere"), event("nowhere", failures=9)]
+    send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each in events))
+    wait_until(lambda: LedgerEntry.objects.exists() and dead.exists(), "both have ended")
+    assert worker.stop() == 0
+    results = [json.loads(redis_server.client.get(f"celery-task-meta-{it.id}")) for it in events]
+    assert [(it["status"], it["name"]) for it in results] == [
+        ("SUCCESS", "ledger.clumsy"),
+        ("FAILURE", "ledger.clumsy"),
+    ]
+    assert "Lovelace" not in str(results)
+
+
+def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redis_server, workers):
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    send(redis_server.url, "ledger", call_of(event("nowhere"), "ledger.late"))
+    wait_until(lambda: "its __call__() raised LookupError" in worker.text, "it is logged")
+    assert worker.stop() == 0
+    assert (LedgerEntry.objects.count(), dead.count()) == (1, 0)
+    assert "will be retried" not in worker.text
+    assert "Lovelace" not in worker.text

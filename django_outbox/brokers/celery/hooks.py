@@ -13,6 +13,7 @@ This module can be imported before Django has its settings.
 
 from __future__ import annotations
 
+import copy
 import inspect
 from collections.abc import Callable
 from functools import partial
@@ -20,10 +21,10 @@ from typing import Any, Final
 
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
+from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
-from django_outbox.consumers.policy import Ack
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 
@@ -48,6 +49,11 @@ def guard_hooks(cls: Any, mixin: Any) -> None:
 def error_before_start(request: Any) -> Exception | None:
     """Return the error that the task's own class raised before the mixin started, or None."""
     return getattr(request, "outbox_error_before_start", None)
+
+
+def ending_of(request: Any) -> str | Exception | None:
+    """Return the result or exception with which the mixin has ended a delivery, or None until then."""
+    return getattr(request, "outbox_ending", None)
 
 
 def _is_in_worker(task: Any) -> bool:
@@ -88,20 +94,30 @@ def _before_start(task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
 
 
 def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) -> Any:
-    """Run a ``__call__`` that overrides the mixin's, and let the mixin judge an error that precedes it."""
-    try:
+    """Run a ``__call__`` that overrides the mixin's, and end the task as the mixin has decided.
+
+    An error that precedes the mixin is passed to the mixin.
+    """
+    request = task.request
+    if request.called_directly:
         return call(*args, **kwargs)
-    except (Retry, Reject, Ignore):
-        raise
+    try:
+        result = call(*args, **kwargs)
     except Exception as error:
-        decided = getattr(task.request, "outbox_disposition", None)
-        if isinstance(decided, Ack):
-            _log(task, "its __call__()", error)
-            return decided.processed.name.lower()
-        if decided is not None or task.request.called_directly:
-            raise
-        task.request.outbox_error_before_start = error
-    return mixin.__call__(task, *args, **kwargs)
+        result = ending_of(request)
+        if result is None:
+            if isinstance(error, Retry | Reject | Ignore):
+                raise
+            request.outbox_error_before_start = error
+        elif error is not result:
+            log_error(task, "its __call__()", error)
+    else:
+        if ending_of(request) is None:
+            return result  # The class has skipped the mixin.
+    ending = ending_of(request)
+    if isinstance(ending, Exception):
+        raise ending from None
+    return mixin.__call__(task, *args, **kwargs) if ending is None else result
 
 
 def _after_the_decision(name: str, task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
@@ -117,7 +133,7 @@ def call_hook(task: Any, name: str, call: Callable[[], object]) -> None:
     try:
         call()
     except Exception as error:
-        _log(task, f"its hook {name}()", error)
+        log_error(task, f"its hook {name}()", error)
 
 
 def exception_info(error: BaseException) -> Any:
@@ -131,7 +147,8 @@ def exception_info(error: BaseException) -> Any:
     return ExceptionInfo(details)
 
 
-def _log(task: Any, part: str, error: Exception) -> None:
+def log_error(task: Any, part: str, error: Exception) -> None:
+    """Log, without its text, an error that does not change what happens to the message."""
     logger.error(
         "%s: %s raised %s. This does not change what happens to the message.\n%s",
         task.name,
@@ -140,6 +157,15 @@ def _log(task: Any, part: str, error: Exception) -> None:
         Traceback(error),
         extra={"event": "task_hook_failed", "consumer": task.name, "error": class_name(error)},
     )
+
+
+def _without_arguments(value: Any) -> Any:
+    # Error callbacks get the same request, and may need its arguments. An event has no callbacks.
+    if not isinstance(value, Context) or value.errbacks:
+        return value
+    request = copy.copy(value)
+    request.args, request.kwargs = (), {}
+    return request
 
 
 class _BackendAttribute:
@@ -163,18 +189,28 @@ class _OptionalResults:
 
     def __getattr__(self, name: str) -> Any:
         found = getattr(self._backend, name)
-        return partial(self._write, found) if name in _FINAL_WRITES else found
+        if name in _FINAL_WRITES:
+            return partial(self._write, self._without_payload, found)
+        return partial(self._without_payload, found) if name == "mark_as_revoked" else found
 
     def __reduce__(self) -> Any:
         return self._backend.__reduce__()  # A pickled AsyncResult contains its backend.
 
     def store_result(self, task_id: str, result: Any, state: str, *args: Any, **kwargs: Any) -> Any:
         """Store a state. An error is raised only for the states that the handler itself reports."""
-        store = partial(self._backend.store_result, task_id, result, state, *args, **kwargs)
+        write = partial(self._without_payload, self._backend.store_result)
+        store = partial(write, task_id, result, state, *args, **kwargs)
         return self._write(store) if state == states.STARTED else store()
+
+    def _without_payload(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
+        """Call ``write`` with a request that has no arguments, if ``result_extended`` would store them."""
+        if self._task.app.conf.result_extended:
+            args = tuple(map(_without_arguments, args))
+            kwargs = {name: _without_arguments(value) for name, value in kwargs.items()}
+        return write(*args, **kwargs)
 
     def _write(self, write: Callable[..., Any], /, *args: Any, **kwargs: Any) -> None:
         try:
             write(*args, **kwargs)
         except Exception as error:
-            _log(self._task, "the result backend", error)
+            log_error(self._task, "the result backend", error)

@@ -13,11 +13,13 @@ from celery.utils.quorum_queues import detect_quorum_queues
 
 from django_outbox.brokers.celery import queues
 from django_outbox.brokers.celery.monitor import celery_monitor
+from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_consumer_queue
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring import status
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.figures import Count
+from tests.support.deliveries import book
 
 
 @pytest.fixture(autouse=True)
@@ -131,3 +133,26 @@ def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
     ours = [each for each in caplog.records if each.name.startswith("pika.")]
     assert [each.message for each in ours if "Thread" not in each.threadName] == []
     assert ours[-1].message == "of the project"
+
+
+@pytest.mark.parametrize("reported", [{}, {"celery": {"celery"}}])
+@pytest.mark.parametrize(("task", "is_reported"), [("own.book", True), ("foreign.book", False)])
+def test_an_unread_queue_is_reported_if_an_own_task_is_routed_to_it(
+    database, redis_server, monkeypatch, outbox_settings, reported, task, is_reported
+):
+    app = Celery(broker=redis_server.url, fixups=[], set_as_current=False)
+    app.conf.task_routes = {"*.book": {"queue": "unread"}}
+    app.task(name="own.book", base=ConsumerTask, shared=False)(book)
+    monkeypatch.setitem(globals(), "routing_app", app)
+    backend = "django_outbox.publishers.celery.CeleryPublisher"
+    options = {"BACKEND": backend, "APP": f"{__name__}:routing_app", "TASKS": {"#": task}}
+    outbox_settings(PUBLISHERS={"default": options})
+    monkeypatch.setattr(status, "reported_queues", lambda *args: reported)
+    redis_server.client.lpush("unread", "{}")
+    try:
+        stats = status.collect_status()
+    finally:
+        close_monitors()
+    found = [each.subject for each in diagnose(stats) if each.code == "no_consumer"]
+    assert found == ["unread"] * is_reported
+    assert "unread" not in app.amqp.queues
