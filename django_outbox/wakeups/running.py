@@ -74,6 +74,8 @@ _LONGEST_START: Final = 60.0
 
 #: The monotonic time until which this process ignores the wake-ups for a database that was unavailable.
 _down_until: dict[str, float] = {}
+#: The number of each job's last wake-up that has arrived here, until the database has recorded that.
+_arrived: dict[Job, int] = {}
 #: The monotonic time at which this process last finished a tick.
 _ticked_at = -inf
 
@@ -104,14 +106,22 @@ def run_job(job: Job, number: int, seconds: float) -> None:
     if job.work is Work.START:
         _visit_each("start", _resume, _LONGEST_START)
         return
+    if number:
+        _arrived[job] = max(number, _arrived.get(job, 0))
     with _opened(job) as outbox:
-        if outbox is None:
-            return
-        if number:
+        if outbox:
+            with recording_in(outbox.recorder):
+                outbox.run(job, seconds)
+
+
+def _note_arrivals(relay: Job) -> None:
+    """Record the wake-ups that have arrived for this outbox, including those during an outage."""
+    for job, number in list(_arrived.items()):
+        if job.on_same_outbox(Work.RELAY) == relay:
             with claiming():
                 counting.note_arrival(job, number)
-        with recording_in(outbox.recorder):
-            outbox.run(job, seconds)
+            if _arrived.get(job) == number:
+                _arrived.pop(job, None)
 
 
 def _resume(outbox: _Outbox) -> None:
@@ -188,6 +198,7 @@ def _opened(job: Job, *, is_probe: bool = False) -> Iterator[_Outbox | None]:
             with Outbox(job.database, job.tenant).served():
                 outbox = _outbox_of(job)
                 outbox.waker.store_consumers()
+                _note_arrivals(job.on_same_outbox(Work.RELAY))
                 is_entered = True
                 yield outbox
             _down_until.pop(job.database, None)

@@ -334,3 +334,16 @@ def test_in_eager_mode_the_status_does_not_ask_for_a_worker(shop):
     shop.app.conf.task_always_eager = True
     [found] = [each for each in diagnose(collect_status()) if each.code == "no_relay"]
     assert (found.level, found.advice.split()[0]) == ("info", "task_always_eager")
+
+
+def test_wake_ups_that_arrive_during_an_outage_do_not_count_as_waiting(shop, monkeypatch):
+    shop.task()(book)
+    shop.tick()
+    job = Job(Work.CONSUMER, "default", name="ledger")
+    numbers = [counting.reserve(job, is_forced=True) for _ in range(9)]
+    with monkeypatch.context() as during_outage:
+        during_outage.setitem(running._down_until, "default", float("inf"))
+        running.run_job(job, numbers[-1], SLICE)
+    send(1)
+    shop.work()
+    assert booked() == [1]
