@@ -12,18 +12,24 @@ from datetime import timedelta
 from typing import Any, Final
 
 from django_outbox.conf import outbox_settings
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages import Message
 from django_outbox.pauses.state import PauseWatch
 from django_outbox.webhooks.outgoing.declarations import declared_events
 from django_outbox.webhooks.outgoing.models import EndpointState
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from django_outbox.webhooks.outgoing.policy import Result
-from django_outbox.webhooks.outgoing.publisher import create_deliveries
+from django_outbox.webhooks.outgoing.publisher import (
+    NO_TABLES,
+    create_deliveries,
+    has_webhook_tables,
+)
 from django_outbox.webhooks.outgoing.results import Sent, record, record_missed
 from django_outbox.webhooks.outgoing.schedule import Schedule
 from django_outbox.webhooks.outgoing.targets import Target, read_targets
@@ -57,6 +63,13 @@ def capture(published: Sequence[Message]) -> list[CapturedWebhook]:
     paused endpoint wait, and those of a disabled endpoint are marked as dead.
     """
     if not declared_events():
+        return []
+    if not has_webhook_tables(alias := outbox_alias()):
+        for message in published:
+            if (message.topic, message.schema_version) in declared_events():
+                raise ImproperlyConfiguredOutbox(
+                    f"Cannot send {message.topic!r} as a webhook, because {NO_TABLES.format(alias)}."
+                )
         return []
     create_deliveries(published)
     store, schedule = store_for(), Schedule()

@@ -22,7 +22,11 @@ from django_outbox.webhooks.conf import webhook_settings
 from django_outbox.webhooks.outgoing import checks, health_events
 from django_outbox.webhooks.outgoing.declarations import webhook_topics
 from django_outbox.webhooks.outgoing.models import KIND, Attempt, OwnerDeletion
-from django_outbox.webhooks.outgoing.publisher import store_declarations, webhook_publishers
+from django_outbox.webhooks.outgoing.publisher import (
+    has_webhook_tables,
+    store_declarations,
+    webhook_publishers,
+)
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant, watch_owners
 from django_outbox.webhooks.outgoing.status import WebhookStatus
 
@@ -63,7 +67,7 @@ def install(config: AppConfig) -> None:
 
 
 def _sender(alias: str) -> Runner | None:
-    if not webhook_publishers():
+    if not (webhook_publishers() and has_webhook_tables(alias)):
         return None
     from django_outbox.webhooks.outgoing.sender import Sender  # It needs aiohttp.
 
@@ -73,7 +77,7 @@ def _sender(alias: str) -> Runner | None:
 def _is_any_due(alias: str) -> bool:
     from django_outbox.webhooks.outgoing.schedule import Schedule
 
-    return Schedule(alias).due().exists()
+    return has_webhook_tables(alias) and Schedule(alias).due().exists()
 
 
 def _expired_attempts(alias: str) -> QuerySet[Attempt] | None:

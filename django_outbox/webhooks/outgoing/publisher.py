@@ -41,6 +41,11 @@ _NEWER_CODE: Final = (
     " restart the relay with the current code, or run migrate"
 )
 
+NO_TABLES: Final = (
+    "the database {!r} has no webhook tables: allow the app django_outbox_webhooks there in your"
+    " routers and run migrate, or enqueue the event in another outbox"
+)
+
 
 class _Subscription(NamedTuple):
     endpoint_id: int
@@ -76,9 +81,11 @@ class WebhookPublisher(InProcessPublisher):
         decorator when ``migrate`` last ran, the message is postponed for a relay with newer code.
         """
         others = {(each.topic, each.schema_version) for each in messages} - declared_events()
+        alias = fan_out_alias()
+        has_tables = has_webhook_tables(alias)
         try:
-            stored = DeclaredEvent.objects.using(fan_out_alias()).values_list("topic", "version")
-            newer = others & set(stored) if others else set()
+            stored = DeclaredEvent.objects.using(alias).values_list("topic", "version")
+            newer = others & set(stored) if others and has_tables else set()
             create_deliveries(messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
@@ -87,6 +94,8 @@ class WebhookPublisher(InProcessPublisher):
             version = message.topic, message.schema_version
             if version in newer:
                 receipts.append(Receipt(message.id, Outcome.POSTPONED, _NEWER_CODE))
+            elif version not in others and not has_tables:
+                receipts.append(Receipt(message.id, Outcome.REJECTED, NO_TABLES.format(alias)))
             elif version in others and not (self._drops or message.topic in _HEALTH_TOPICS):
                 receipts.append(
                     Receipt(message.id, Outcome.REJECTED, _NO_OPT_IN, is_unroutable=True)
@@ -104,7 +113,7 @@ class WebhookPublisher(InProcessPublisher):
     def has_former_owner(cls, message: OutboxMessage, using: str) -> bool:
         """Return whether the message's owner was deleted, so that it goes to no endpoint of a new owner."""
         tenant = tenant_of(message) or ""
-        if (owner := owner_of(message, tenant)) is None:
+        if (owner := owner_of(message, tenant)) is None or not has_webhook_tables(using):
             return False
         if any(
             where in (None, tenant) and _enqueued_at(message) <= deleted_at
@@ -135,6 +144,16 @@ def webhook_publishers() -> list[str]:
     ]
 
 
+def has_webhook_tables(alias: str) -> bool:
+    """Return False if the routers give this listed database an outbox, but no tables for webhooks."""
+    return (
+        alias not in outbox_settings().databases
+        or router.allow_migrate_model(alias, Endpoint)
+        # The routers may allow no migration at all, for example through a connection pooler.
+        or not router.allow_migrate_model(alias, OutboxMessage)
+    )
+
+
 def create_deliveries(messages: Sequence[Message], *, using: str | None = None) -> None:
     """Create a delivery for each message and each webhook endpoint that should receive it.
 
@@ -157,6 +176,8 @@ def create_deliveries(messages: Sequence[Message], *, using: str | None = None) 
 
 def _receivers(messages: Sequence[_M], alias: str) -> list[tuple[_M, int, bool]]:
     """Return each message with the id and the ``ordered`` option of each endpoint that gets it."""
+    if not has_webhook_tables(alias):
+        return []
     addressed = []
     for message in messages:
         tenant = tenant_of(message) or ""

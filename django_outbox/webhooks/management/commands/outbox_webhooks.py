@@ -7,6 +7,8 @@ from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Any
 
+from django.core.management.base import CommandError
+
 from django_outbox.databases import database_for
 from django_outbox.deliveries.runners import run_together
 from django_outbox.management.arguments import database_errors_in_words, outbox_errors_in_words
@@ -20,6 +22,7 @@ from django_outbox.management.process import (
 )
 from django_outbox.relay.health import LivenessFile
 from django_outbox.runtime.stop import stop_on_signals
+from django_outbox.webhooks.outgoing.publisher import has_webhook_tables
 
 
 class Command(ProcessCommand):
@@ -54,7 +57,13 @@ class Command(ProcessCommand):
 
             path = options["liveness_file"]
             alive = stack.enter_context(closing(LivenessFile(path))) if path else lambda: None
-            outboxes = Outboxes(served_aliases(options))
+            aliases = [each for each in served_aliases(options) if has_webhook_tables(each)]
+            if not aliases:
+                raise CommandError(
+                    "Your routers allow the app django_outbox_webhooks in none of these databases."
+                    " Allow it and run migrate, or pass another --database."
+                )
+            outboxes = Outboxes(aliases)
             senders = {alias: Sender(alias, on_turn=alive) for alias in outboxes.aliases}
             stack.enter_context(console_log(self.stderr, options["verbosity"]))
             stack.enter_context(metrics_port(options))
