@@ -14,7 +14,14 @@ from django.db import Error as DatabaseError
 from django.db import router
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import current_outbox, outbox_alias, serving
+from django_outbox.databases import (
+    chosen,
+    current_outbox,
+    outbox_alias,
+    routed_alias,
+    serving,
+    set_to,
+)
 from django_outbox.encryption.scanning.locations import is_configured
 from django_outbox.encryption.tenancy import Tenants, configured
 from django_outbox.tenants import current_tenant
@@ -88,6 +95,23 @@ def all_outboxes() -> list[Outbox]:
     own = [each for each in found if each]
     owned = {each.database for each in own} - {routed}
     return [*(Outbox(alias) for alias in aliases if alias not in owned), *own]
+
+
+def other_owner(alias: str) -> str | None:
+    """Return the tenant that has this listed outbox for itself, unless that tenant is active."""
+    hook = configured()
+    if hook is None or alias not in outbox_settings().databases:
+        return None
+    with set_to(chosen, None):
+        active = current_tenant()
+        if active is not None and _own_outbox(hook, active) == Outbox(alias, active):
+            return None
+        with hook.activate(None):
+            if routed_alias() == alias:
+                return None
+        names = [str(each) for each in hook.names()]
+        owners = [name for name in names if _own_outbox(hook, name) == Outbox(alias, name)]
+    return owners[0] if len(owners) == 1 else None
 
 
 @cache  # Activating a tenant may take queries, and a tenant's outbox does not move.

@@ -45,7 +45,7 @@ from django_outbox.keys import (
 from django_outbox.messages.deadlines import expires_before
 from django_outbox.messages.routing import DJANGO_TASKS, Kind, Ordering
 from django_outbox.models import MessageKey, OutboxMessage, Status
-from django_outbox.producer.placement import database_to_write, named
+from django_outbox.producer.placement import database_to_change, named
 from django_outbox.tenants import TENANT_HEADER, current_tenant, own_id, scope_of, sharing_tenant
 
 __all__ = ["cancel"]
@@ -112,7 +112,7 @@ def in_transaction(work: Callable[[Database], Cancellation]) -> Cancellation:
     It runs in the caller's transaction, or in a new one if none is open. Raise
     ``NotSupportedError`` on MongoDB, where messages cannot be cancelled.
     """
-    database = database_to_write()
+    database = database_to_change()
     if not uses_sql(database.connection):
         raise NotSupportedError(_NOT_ON_MONGODB)
     with nullcontext() if database.is_in_transaction else database.atomic():

@@ -25,6 +25,7 @@ from django_outbox.databases import (
     set_to,
 )
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.outboxes import other_owner
 from django_outbox.encryption.databases import server_is_replica
 from django_outbox.exceptions import WrongDatabase
 from django_outbox.logs.safety import get_logger
@@ -64,6 +65,22 @@ def named(using: str | None) -> AbstractContextManager[None]:
 
 def database_to_write() -> Database:
     """Return the database of the outbox for a new message. Call this before opening a transaction for it.
+
+    :raises WrongDatabase: The named outbox belongs to a tenant that is not active, or as in
+        ``database_to_change()``.
+    """
+    choice = chosen.get()
+    if choice and choice.is_named and (owner := other_owner(choice.alias)) is not None:
+        raise WrongDatabase(
+            f"The outbox in the database {choice.alias!r} belongs to the tenant {owner!r}, which is"
+            f" not active. Activate {owner!r} around the call, so that the message is handled in"
+            " that tenant."
+        )
+    return database_to_change()
+
+
+def database_to_change() -> Database:
+    """Return the database of the outbox whose messages are to be written or cancelled.
 
     :raises WrongDatabase: Only another database has a transaction, and ``OUTBOX["DATABASES"]`` is set.
     """
