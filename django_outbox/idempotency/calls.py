@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import json
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Collection, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -489,10 +489,13 @@ def outcome_in(call: ExternalCall) -> Any:
 # Listing external calls whose outcome is unknown, and resolving them by hand.
 
 
-def unresolved_calls() -> Iterator[ExternalCallQuerySet]:
-    """Yield the external requests whose outcome is unknown, as one queryset for each database."""
+def unresolved_calls(*, without: Collection[str] = ()) -> Iterator[ExternalCallQuerySet]:
+    """Yield the external requests whose outcome is unknown, as one queryset for each database.
+
+    The databases in ``without`` are skipped.
+    """
     aliases = {alias_for(ExternalCall), *map(inbox_alias, all_consumers())}
-    for alias in sorted({*aliases, *listed_aliases()} - other_listed()):
+    for alias in sorted({*aliases, *listed_aliases()} - {*other_listed(), *without}):
         # While a tenant is active, django-tenants allows no migration of a table that tenants share.
         if router.allow_migrate_model(alias, ExternalCall) or (
             is_configured(alias) and has_table(ExternalCall, alias)

@@ -23,6 +23,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.bounded import ScalarQuery, estimated_rows
 from django_outbox.databases.capturing import ConnectorState
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.databases.parking import PARKED_FROM
 from django_outbox.databases.vacuum import VacuumHolder
 from django_outbox.idempotency.calls import unresolved_calls
@@ -557,7 +558,7 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
         failures=failure_groups(messages),
         relays=_relays(alias),
         pauses=pauses,
-        calls=_open_calls(taken_at) if with_calls else _NO_CALLS,
+        calls=_open_calls(alias, taken_at) if with_calls else _NO_CALLS,
     )
 
 
@@ -609,10 +610,14 @@ def _count_as_paused(
     return _due_since(due.filter(id__in=[row.id for row in rows if row.id not in held]))
 
 
-def _open_calls(now: datetime) -> OpenCalls:
-    """Count the external calls with an unknown outcome in all of the consumers' databases."""
+def _open_calls(alias: str, now: datetime) -> OpenCalls:
+    """Count the external calls with an unknown outcome in the consumers' databases.
+
+    Other listed outboxes are left out, because they have their own statistics and may be down.
+    """
     number, oldest = 0, None
-    for calls in unresolved_calls():
+    others = set(listed_aliases()) - {alias}
+    for calls in unresolved_calls(without=others):
         _now, its_number, updated_at = database_for(calls.db).scalars(
             [
                 ScalarQuery(calls.values("pk")[: COUNTED + 1]),
