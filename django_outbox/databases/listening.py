@@ -20,6 +20,7 @@ from typing import Any
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
+from django_outbox.databases import database_in_words
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.connecting import (
     leads_to_server,
@@ -269,8 +270,9 @@ class PostgreSQLListener(WorkListener):
         reason = type(error.__cause__ or error).__name__
         if self._connection is not None and is_transient(error):
             logger.warning(
-                "Lost the connection that listens for new messages (%s). The relay polls "
+                "Lost the connection that listens for new messages in the %s (%s). The relay polls "
                 "until it has reconnected.",
+                database_in_words(self._alias),
                 reason,
                 extra={"event": "listening_lost", "database": self._alias},
             )

@@ -22,7 +22,7 @@ from time import monotonic, sleep
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
-from django_outbox.databases import Database, database_for, outbox_alias, serving
+from django_outbox.databases import Database, database_for, database_in_words, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
@@ -628,7 +628,8 @@ class Relay:
     def _wait_for_database(self, error: DatabaseError) -> None:
         self._database_failures += 1
         logger.warning(
-            "The database is unavailable (%s). The relay will continue when it is back.",
+            "The %s is unavailable (%s). The relay will continue when it is back.",
+            database_in_words(self.database.alias),
             type(error.__cause__ or error).__name__,
             extra={"event": "database_away", "database": self.database.alias},
         )

@@ -10,13 +10,16 @@ from argparse import SUPPRESS, ArgumentParser
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
+from traceback import walk_tb
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, ProgrammingError
+from django.db.utils import DatabaseErrorWrapper
 
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.shards import shards
 from django_outbox.encryption.tenancy import UnknownTenant, detected
 
 
@@ -43,6 +46,16 @@ def add_ignore_argument(parser: ArgumentParser) -> None:
     )
 
 
+def _database_of(error: Exception) -> str:
+    """Return "database", followed by the alias of the one that raised the error if several are listed."""
+    if len(shards.listed()) > 1:
+        # Django's errors do not name their connection, but the object that raises them has it.
+        for frame, _ in walk_tb(error.__traceback__):
+            if isinstance(raiser := frame.f_locals.get("self"), DatabaseErrorWrapper):
+                return f"database {raiser.wrapper.alias!r}"  # type: ignore[attr-defined]
+    return "database"
+
+
 @contextmanager
 def database_errors_in_words() -> Iterator[None]:
     """Turn the error of an unreachable, read-only or unmigrated database into ``CommandError``.
@@ -55,7 +68,7 @@ def database_errors_in_words() -> Iterator[None]:
         # The first line of the driver's error names servers and tables. Later lines may quote rows.
         reason = str(error).partition("\n")[0]
         raise CommandError(
-            f"The database is unreachable, is read-only, or has not been migrated: {reason}"
+            f"The {_database_of(error)} is unreachable, is read-only, or has not been migrated: {reason}"
             "\nIf this is a conflict with another transaction, run the command again."
         ) from error
 
