@@ -38,6 +38,7 @@ from django_outbox.encryption.jwe import (
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.rotation import Census, Step, Task, register_source
 from django_outbox.encryption.scanning.locations import has_table, is_configured
+from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.subjects import Subject, topic_subjects
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
@@ -283,9 +284,10 @@ class LeftoverSource:
     model: type[Model] = OutboxMessage
 
     def databases(self) -> Iterable[str]:
-        """Return the alias of the outbox's database, if the outbox has a table there."""
-        home = outbox_alias()
-        return [home] if is_configured(home) and has_table(self.model, home) else []
+        """Return the aliases of the outbox's database and of the shards, if they have the table."""
+        shards = shard_aliases() if self.model is OutboxMessage else []
+        aliases = dict.fromkeys([outbox_alias(), *shards])
+        return [each for each in aliases if is_configured(each) and has_table(self.model, each)]
 
     def census(self, using: str) -> Census:
         """Return an empty ``Census``, because the keys that these rows use are counted elsewhere."""
@@ -311,7 +313,8 @@ class LeftoverSource:
         """
         rows = OutboxMessage.objects.using(task.using).filter(pk__gt=after or 0).order_by("pk")
         batch = list(rows.filter(topic__in={topic for topic, _ in topic_subjects})[: task.limit])
-        changed = sum(_scrub(each, task.using, dry_run=task.dry_run) for each in _leftovers(batch))
+        with in_shard(task.using):
+            changed = sum(_scrub(it, task.using, dry_run=task.dry_run) for it in _leftovers(batch))
         return Step(batch[-1].pk if len(batch) == task.limit else None, changed)
 
 

@@ -381,3 +381,20 @@ def test_the_export_has_everything_of_one_person():
         "AAE=",
         "1.50",
     )
+
+
+def test_reencrypt_cleans_up_in_every_shard(settings, database):
+    if database.connection.vendor in ("sqlite", "mongodb"):
+        pytest.skip("The default database must be an SQL server.")
+    bob = patient("Bob")
+    admit(bob, SHARED)
+    destroy_key(bob)
+    settings.OUTBOX = {**getattr(settings, "OUTBOX", {}), "DATABASES": ["default", "sqlite"]}
+    assert list(LeftoverSource().databases()) == ["default", "sqlite"]
+    with transaction.atomic(using="sqlite"):
+        for model in (SubjectKey, OutboxMessage):
+            model.objects.using("sqlite").bulk_create(model.objects.all())
+            model.objects.all()._raw_delete("default")
+        result = reencrypt(LeftoverSource(), Task(using="sqlite"))
+        transaction.set_rollback(True, using="sqlite")
+    assert (result.changed, result.left) == (1, 0)
