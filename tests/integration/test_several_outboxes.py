@@ -7,10 +7,11 @@ from io import StringIO
 from types import ModuleType
 
 import pytest
+from django.apps import apps
 from django.contrib.admin import AdminSite
 from django.contrib.auth.models import Group, User
 from django.core.mail import EmailMessage
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db import connections, transaction
 from django.test import RequestFactory
 from django.urls import path
@@ -20,14 +21,20 @@ from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.conf import settings_problems
 from django_outbox.consumers import Consumer, process_once
 from django_outbox.contrib.health.views import HealthView
-from django_outbox.exceptions import WrongDatabase
+from django_outbox.databases import serving
+from django_outbox.deliveries.runners import needed_runners, registered_runners
+from django_outbox.encryption.management import database_errors_in_words
+from django_outbox.exceptions import ImproperlyConfiguredOutbox, WrongDatabase
 from django_outbox.mail import EmailBackend, forget_recipient
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer import uuid7
 from django_outbox.tasks import relay
+from django_outbox.tenants import TENANT_HEADER
+from django_outbox.webhooks.outgoing import capture, publisher
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
 from tests.support.tasks import default_task_backend, task
+from tests.support.tenants import OwnTables, active, tenant
 
 OTHER = "sqlite"
 pytestmark = [
@@ -287,3 +294,107 @@ def test_rows_with_the_same_id_in_two_outboxes_have_their_own_history(listed, rf
     request.user = User.objects.create_user("operator")
     audit_rows(request, [there], "Requeue")
     assert (len(entries_of(here)), len(entries_of(there))) == (0, 1)
+
+
+class WebhooksInDefault:
+    def allow_migrate(self, db, app_label, **hints):
+        return db == "default" if app_label == "django_outbox_webhooks" else None
+
+
+@pytest.fixture
+def without_webhook_tables(listed, settings, monkeypatch):
+    settings.DATABASE_ROUTERS = [WebhooksInDefault()]
+    settings.OUTBOX = {**settings.OUTBOX, "PUBLISHERS": {"default": {"BACKEND": publisher.BACKEND}}}
+    for module in (capture, publisher):
+        monkeypatch.setattr(module, "declared_events", lambda: {("order.placed", 1)})
+    with connections[OTHER].cursor() as cursor:  # The test's rollback restores the tables.
+        for model in apps.get_app_config("django_outbox_webhooks").get_models():
+            cursor.execute(f"DROP TABLE IF EXISTS {model._meta.db_table}")
+
+
+def test_a_database_without_webhook_tables_is_skipped(without_webhook_tables, monkeypatch):
+    monkeypatch.setattr("django_outbox.operations.prune._aliases", lambda: [OTHER])
+    with serving(OTHER):
+        assert not needed_runners()["webhooks"](OTHER)
+        assert registered_runners(OTHER) == []
+        assert capture.capture([]) == []
+    assert OTHER in json.loads(run("outbox_stats", "--json"))["databases"]
+    run("outbox_prune", "--database", OTHER)
+    with pytest.raises(CommandError, match="django_outbox_webhooks"):
+        run("outbox_webhooks", "--once", "--database", OTHER)
+
+
+def test_a_webhook_event_fails_visibly_without_webhook_tables(without_webhook_tables):
+    other = Message(id=uuid7(), topic="stock.counted", body=b"{}")
+    with serving(OTHER):
+        webhook, plain = publisher.WebhookPublisher("default", {}).publish([received(), other])
+        with pytest.raises(ImproperlyConfiguredOutbox, match="django_outbox_webhooks"):
+            capture.capture([received()])
+    assert (webhook.outcome.name, webhook.is_unroutable) == ("REJECTED", False)
+    assert plain.is_unroutable
+
+
+class OneDatabaseEach(OwnTables):
+    """Both the tenants and their router."""
+
+    def db_for_write(self, model, **hints):
+        return OTHER if active.get() == "acme" else "default"
+
+
+def many_events():
+    enqueue_many([Event("order.placed", {})])
+
+
+@pytest.mark.parametrize("write", [event, many_events, mail, django_task])
+def test_only_its_tenant_writes_to_a_tenants_outbox(listed, settings, write):
+    settings.OUTBOX_TENANTS = f"{__name__}.OneDatabaseEach"
+    settings.DATABASE_ROUTERS = [OneDatabaseEach()]
+    for name in (None, "beta"):
+        with (
+            tenant(name),
+            using_outbox(OTHER),
+            pytest.raises(WrongDatabase, match="Activate 'acme'"),
+        ):
+            write()
+    with tenant("acme"), using_outbox(OTHER):
+        write()
+    with using_outbox("default"):
+        write()
+    assert stored() == [1, 1]
+    message = OutboxMessage.objects.using(OTHER).get()
+    assert message.headers[TENANT_HEADER] == "acme"
+    forget_recipient("b@example.com")
+
+
+def take_down(patches):
+    def refuse(self, *args):
+        with self.wrap_database_errors:
+            raise self.Database.OperationalError("down")
+
+    patches.setattr(type(connections[OTHER]), "_cursor", refuse)
+
+
+@pytest.mark.slow
+@pytest.mark.django_db(databases=["default", OTHER], transaction=True)
+def test_the_main_dashboard_names_a_database_that_is_down(listed, settings, client, monkeypatch):
+    site, urls = AdminSite(), ModuleType("urls")
+    admin.register(site)
+    urls.urlpatterns = [path("admin/", site.urls)]
+    settings.ROOT_URLCONF = urls
+    client.force_login(watcher := User.objects.create_superuser("watcher"))
+    with monkeypatch.context() as patches:
+        take_down(patches)
+        link = re.search(r'href="([^"]*/dashboard/)"', client.get("/admin/").text)[1]
+        assert f"'{OTHER}' cannot be read" in client.get(link).context["sentence"]
+        assert client.get(link.replace("dashboard", "consumers")).status_code == 200
+    watcher.delete()
+
+
+def test_the_key_commands_name_the_database_that_is_down(listed, monkeypatch):
+    with monkeypatch.context() as patches:
+        take_down(patches)
+        with (
+            pytest.raises(CommandError, match=f"database '{OTHER}' is"),
+            database_errors_in_words(),
+        ):
+            stored()
