@@ -39,6 +39,11 @@ class DeliveryGate:
         """
 
     @property
+    def has_unreleased(self) -> bool:
+        """Return whether deliveries that were given up are still leased."""
+        return bool(self._unreleased)
+
+    @property
     def is_behind(self) -> bool:
         """Return whether ``catch_up()`` has work left, and so should be called again soon."""
         return bool(self._unreleased) or not self._searches_at

@@ -11,6 +11,7 @@ from typing import ClassVar
 
 from django.db import Error as DatabaseError
 
+from django_outbox.conf import celery_app_path
 from django_outbox.databases.errors import is_unmigrated
 from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
 from django_outbox.deliveries.vendors import store_for
@@ -62,6 +63,10 @@ class DatabasePublisher(ConsumersPublisher):
         if has_consumers:
             return Receipt(message.id, Outcome.CONFIRMED)
         reason = "no stored consumer handles the topic: declare one in consumers.py and run migrate"
+        if celery_app_path():
+            reason = (
+                "no stored consumer handles the topic: add it to a task's topics and run migrate"
+            )
         return self._unhandled(message, reason)
 
 

@@ -14,7 +14,7 @@ from contextlib import closing, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import cache, partial
 from math import inf
-from time import monotonic, time
+from time import monotonic, sleep, time
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
@@ -24,7 +24,7 @@ from django_outbox.brokers.celery.jobs import Job, Work, task_of, travels_like_r
 from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.presence import report_attempts
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.sender import flush_wake_ups
+from django_outbox.brokers.celery.sender import flush_wake_ups, wake_in_background
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat, until_shutdown
 from django_outbox.brokers.celery.task import is_delivery, is_from_pool
 from django_outbox.conf import celery_app_path, outbox_settings
@@ -47,6 +47,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import mail_relays, without_mail
 from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.threads import start_thread
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns
 from django_outbox.signals import consumer_failed
@@ -67,6 +68,9 @@ _QUICK: Final = 0.05
 #: The seconds between two writes of the history, which happen only if there is a new minute to add.
 _HISTORY_INTERVAL: Final = 10.0
 
+#: How often, and for how many seconds, a process tries to release its deliveries after an outage.
+_RELEASE_INTERVAL: Final = 0.5
+_LONGEST_OUTAGE: Final = 3600.0
 #: The seconds after which a tick goes on to the next database, and leaves the slow one to its thread.
 _PATIENCE: Final = 2.0
 #: The seconds for which a worker that has connected looks for work. The next tick finds the rest.
@@ -361,7 +365,7 @@ class _ConsumerLoop:
         [self._reported] = self._worker.activity.reports()
         # Celery's rate limit counts calls.
         self._most = 1 if getattr(task_of(job), "rate_limit", None) else None
-        self._pace = claimer.paces[job.name]
+        self._pace, self._gate = claimer.paces[job.name], claimer.gate
         # One handler runs all Django tasks, so its pace says nothing about the next one.
         self._suits_relay = not job.queue and travels_like_relay(project_app(), job)
 
@@ -388,6 +392,8 @@ class _ConsumerLoop:
                 is_cut_short = stop.is_set or worker.count == self._most
         finally:
             consumer_failed.disconnect(note_failure)
+            if self._gate.has_unreleased:
+                self._release_later()
             before, [self._reported] = self._reported, worker.activity.reports()
             report_attempts(Outbox(self._job.database, self._job.tenant), before, self._reported)
         if ending:  # The attempt is stored, and the pool may now end the call or the process.
@@ -397,6 +403,28 @@ class _ConsumerLoop:
         if wait <= 0 and (worker.count or is_cut_short):
             self._waker.wake(self._job)
         wake_when_due({self._job: wait})
+
+    def _release_later(self) -> None:
+        """Give back the deliveries that an outage has left leased, in a thread, once the database answers.
+
+        Otherwise they would wait for the end of their lease, and count as interrupted by a crash.
+        """
+        ends = monotonic() + _LONGEST_OUTAGE
+
+        def wait(seconds: float) -> bool:
+            sleep(seconds)
+            return monotonic() > ends
+
+        def release() -> None:
+            while self._gate.has_unreleased and not wait(_RELEASE_INTERVAL):
+                try:
+                    with claiming():
+                        if self._gate.release():
+                            wake_in_background(self._job)
+                except DatabaseError:  # The tasks report the outage.
+                    connections.close_all()
+
+        start_thread(release, "outbox release", wait)
 
     def _wake_another(self) -> None:
         """Wake another process if due deliveries are left for it."""

@@ -12,6 +12,7 @@ from django_outbox.models import Delivery, Destination, WakeUpCount
 from django_outbox.operations.diagnoses.celery import advice_without_worker
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.webhooks import create_endpoint
+from tests.support.proxy import TcpProxy
 from tests.support.sqs import sqs
 from tests.support.threads import wait_until
 from tests.support.webhook_receiver import Receiver
@@ -164,3 +165,21 @@ def test_the_advice_tells_old_code_from_a_queue_without_a_worker(woken):
         consumer("order.*", name="new")(lambda message: None)
         wait_until(lambda: "do not have this consumer" in advice("new"), "the worker is connected")
         assert f"-Q {woken.queue}-apart" in advice("routed")
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_database_outage_during_a_handler_counts_no_attempt(woken, database, tmp_path):
+    woken.outbox["LEASE"] = 3600
+    server = database.connection.settings_dict
+    with TcpProxy(server["HOST"], int(server["PORT"] or 5432)) as proxy:
+        worker = woken.worker(database={"HOST": "127.0.0.1", "PORT": proxy.port})
+        waits = {"do": "wait", "file": str(tmp_path / "released")}
+        ids = woken.send("order.changed", waits, {}, aggregate=ORDER)
+        woken.diary.wait_for("handling")
+        proxy.refuse()
+        proxy.cut()
+        (tmp_path / "released").touch()
+        worker.wait_for_line("The work continues when it is back")
+        proxy.accept()
+        wait_until(lambda: [each[:2] for each in outcomes()] == [("done", 1)] * 2, "both are done")
+    assert list(LedgerEntry.objects.order_by("id").values_list("reference", flat=True)) == ids

@@ -9,7 +9,7 @@ from contextlib import suppress
 from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.activity import Report
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.databases import is_on_mongodb
@@ -117,6 +117,8 @@ def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str,
             " consumer: stop its queue with 'celery control cancel_consumer QUEUE'. That pause ends when"
             " a worker restarts."
         )
+        if celery_app_path():
+            text = _("There is no consumer '%(name)s'. Declared: %(known)s.")
         raise _unknown(text, name, [each.name for each in consumers])
     for queue, names in _readers(consumers, reports).items():
         if name not in names:
