@@ -274,6 +274,13 @@ def nobody_watches_afterwards() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def no_task_of_another_test_reacts() -> None:
+    """Keep the check W220 from seeing the tasks that other test modules have imported."""
+    if options := sys.modules.get("django_outbox.django_tasks.options"):
+        options._reacting.clear()
+
+
+@pytest.fixture(autouse=True)
 def no_migration_is_running() -> None:
     """Forget a ``migrate`` that an earlier test let fail, which would exempt task calls in this one."""
     if state := sys.modules.get("django_outbox.brokers.celery.state"):
