@@ -10,6 +10,8 @@ from __future__ import annotations
 from datetime import UTC, datetime, timedelta
 from uuid import UUID
 
+from django_outbox.causes import Cause
+
 #: In seconds. Celery's delays on RabbitMQ end at about eight years.
 _LONGEST_POSTPONEMENT = 5 * 365 * 86_400
 
@@ -216,6 +218,9 @@ class RejectMessage(OutboxError):
         so do not include personal data. If you pass an exception, the name of its class is used.
     """
 
+    #: This package also raises the exception to end a failing message, and then names another cause.
+    outbox_cause = Cause.HANDLER_REJECTED
+
     def __init__(self, reason: str | BaseException) -> None:
         super().__init__(reason)
         self.reason = reason_text(reason)
@@ -382,6 +387,8 @@ class OutcomeUnknown(RejectMessage):
     system for the outcome. If that system supports the Idempotency-Key header, you can use
     ``same_key_again`` to repeat the request.
     """
+
+    outbox_cause = Cause.RAISED
 
     def __init__(self, reason: str = "") -> None:
         super().__init__(

@@ -473,7 +473,12 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(Failure.MALFORMED, str(error))
         case RejectMessage():  # A subclass may have set the attributes itself.
             is_permanent = isinstance(error, UnstorableReturnValue)
-            return Failed(Failure.REJECTED, reason_text(error.reason), is_permanent=is_permanent)
+            return Failed(
+                Failure.REJECTED,
+                reason_text(error.reason),
+                specific_cause=error.outbox_cause,
+                is_permanent=is_permanent,
+            )
         case PostponeMessage():
             return Failed(Failure.POSTPONED, reason_text(error.reason), postponement(error.delay))
         case TenantRefused():

@@ -18,6 +18,7 @@ from uuid import UUID
 from django.db import Error as DatabaseError
 from django.db import OperationalError, connections
 
+from django_outbox.causes import Cause
 from django_outbox.consumers.failures import add_lost_connections
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.connecting import own_connection
@@ -95,9 +96,11 @@ def count_lost_connection(
         _unstored.clear()
     _unstored.update((consumer, message.id) for message in messages)
     if _store(consumer, messages) > MAX_LOST_CONNECTIONS:
-        raise RejectMessage(
+        rejection = RejectMessage(
             "the handler repeatedly lost its database connection while processing it"
-        ) from error
+        )
+        rejection.outbox_cause = Cause.RAISED
+        raise rejection from error
 
 
 def record_success(alias: str, record: Callable[[], object]) -> None:

@@ -9,14 +9,15 @@ from django.core.management import call_command
 from django.db.models import F
 
 from django_outbox.causes import Cause
-from django_outbox.consumers import consumer, outages
+from django_outbox.consumers import consumer, lost_connections, outages
+from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.exceptions import RejectMessage, TimeLimitExceeded
+from django_outbox.exceptions import OutcomeUnknown, RejectMessage, TimeLimitExceeded
 from django_outbox.models import Delivery, Outage, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -189,6 +190,7 @@ def requeue(name):
     [
         (ValueError(), Cause.RAISED, {"batch": 5}),
         (RejectMessage("no"), Cause.HANDLER_REJECTED, {"mode": "seen"}),
+        (OutcomeUnknown(), Cause.RAISED, {"mode": "seen"}),
         (TimeLimitExceeded("too long"), Cause.TIMED_OUT, {}),
     ],
 )
@@ -245,3 +247,16 @@ def test_a_crash_in_the_last_attempt_has_a_reaction():
     store.start(store.claim(lane, 1, 10_000, Lease.new(timedelta(0), "killed")))
     consume()
     assert causes == [Cause.CRASHED]
+
+
+def test_the_cause_of_a_handler_that_keeps_losing_its_connection_is_not_a_rejection(monkeypatch):
+    monkeypatch.setattr(lost_connections, "_store", lambda *arguments: 1_000)
+    with pytest.raises(RejectMessage) as raised:
+        lost_connections.count_lost_connection("ledger", "default", [], ValueError(), 0)
+    assert failure_of(raised.value, "default").cause == Cause.RAISED
+
+
+def test_the_cause_of_a_celery_task_without_retries_left_is_not_a_rejection():
+    task = pytest.importorskip("django_outbox.brokers.celery.task")
+    error = task._NoRetriesLeft("no retries are left")
+    assert failure_of(error, "default").cause == task.rejection_of(error)[1] == Cause.RAISED

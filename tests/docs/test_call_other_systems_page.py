@@ -168,4 +168,4 @@ def test_the_recipe_outlasts_an_outage_and_reacts_to_a_dead_letter(
             order(98)
             until(lambda: Delivery.objects.done().count() == 21, "the reaction has run")
     assert ledger("paid") == sorted(total for _, total in charges) == list(range(1, 21))
-    assert ledger("failed") == [98]
+    assert ledger("check_payment") == [98]

@@ -97,7 +97,9 @@ class DeadLettered(RejectMessage):
 
 def rejection_of(error: BaseException) -> tuple[str, str]:
     """Return the reason and the ``Cause`` of a message whose task has ended with this exception."""
-    cause = Cause.HANDLER_REJECTED if isinstance(error, Reject | RejectMessage) else Cause.RAISED
+    cause = Cause.HANDLER_REJECTED if isinstance(error, Reject) else Cause.RAISED
+    if isinstance(error, RejectMessage):
+        cause = error.outbox_cause
     return getattr(error, "outbox_failure", (class_name(error), cause))
 
 
@@ -288,6 +290,8 @@ _MISSING = object()
 
 class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
     """Dead-letters the message, unless the handler catches it as Celery's exception."""
+
+    outbox_cause = Cause.RAISED
 
 
 class ConsumerMixin:
