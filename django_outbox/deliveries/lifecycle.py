@@ -722,22 +722,33 @@ class Lifecycle(DeliveryTable):
         self._move(ids[:1], _HELD_BACK, probe_in)
         return count
 
-    def line_up(self, which: Q, delays: Sequence[timedelta]) -> None:
+    def line_up(self, which: Q, delays: Sequence[timedelta], turn: int) -> None:
         """Choose the held deliveries to try next, one after each delay. A transaction must be open.
 
-        Those that have never failed come first, and then those that failed longest ago.
+        Those that have never failed come first, and then those that failed longest ago. Messages
+        that always fail often arrive together, so ``turn`` rotates the first choice between the newest,
+        the oldest and the middle one of those that have never failed.
         """
         held = self._rows.filter(which, _HELD_BACK).values_list("id", flat=True)
         soon = held.filter(available_at__lt=DatabaseNow() + HOLD / 2)
         self._move(list(soon[:ROWS_PER_STATEMENT]), _HELD_BACK, HOLD)
         ids = list(held.order_by(F("outage_failure").asc(nulls_first=True), "id")[: len(delays)])
+        untried = held.filter(outage_failure=None).order_by("id")
+        if count := untried.count():
+            position = (count - 1, 0, count // 2)[turn % 3]
+            ids = list(dict.fromkeys([*untried[position : position + 1], *ids]))
         for pk, delay in zip(ids, delays, strict=False):
             self._move([pk], _HELD_BACK, delay)
         if ids:
             self.wake(ids)
 
-    def end_hold(self, which: Q) -> None:
-        """Make the held deliveries due now, except for locked ones."""
+    def end_hold(self, which: Q, succeeded: int, cleared: int) -> None:
+        """Make the held deliveries due now, except for locked ones.
+
+        They usually keep their order. But if a failure up to number ``cleared`` has outlasted an earlier
+        success, some messages fail although the service works. The neighbours of the delivery that has
+        ``succeeded`` then come first, so that they run before those messages cause the next hold.
+        """
 
         def move(ids: list[int]) -> None:
             with self.database.transaction():
@@ -745,8 +756,13 @@ class Lifecycle(DeliveryTable):
                 self.wake(ids)
 
         held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
-        for ids in chunks(list(held)):
-            self.database.retrying(partial(move, list(ids)))
+        ids, size = list(held), ROWS_PER_STATEMENT
+        pending = self._rows.filter(which, status=DeliveryStatus.PENDING)
+        if pending.filter(outage_failure__lte=cleared).exists():
+            ids, size = sorted(ids, key=lambda pk: abs(pk - succeeded)), 1
+        while ids:  # Each group becomes due a little later than the one before.
+            self.database.retrying(partial(move, ids[:size]))
+            ids, size = ids[size:], min(2 * size, ROWS_PER_STATEMENT)
 
     def _move(self, ids: Collection[int], applies: Q, delay: timedelta) -> int:
         if not ids:

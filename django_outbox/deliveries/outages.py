@@ -97,7 +97,7 @@ class Services:
             outage.error = error[:255]
             return self._pause(outage, now)
 
-        self._note_successes()
+        self._note_successes(delivery)
         if not self._rows(topic).exists():
             with database.transaction():
                 database.insert_missing([Outage(destination_id=self._destination_id, topic=topic)])
@@ -115,13 +115,13 @@ class Services:
         """
         if not (self._seen or self._succeeded):
             return False
-        self._note_successes()
+        self._note_successes(delivery)
         topic = self._consumer.outage_topic(delivery.message) if delivery.message else ""
         if self.is_down(topic):
             self._change(topic, partial(self._line_up, at_once=not has_failed))
         return self.is_down(topic)
 
-    def _note_successes(self) -> None:
+    def _note_successes(self, latest: ClaimedDelivery) -> None:
         while self._succeeded:
             topic = self._succeeded.pop()
             if topic not in self._seen:  # The task had not been imported when it was claimed.
@@ -129,7 +129,7 @@ class Services:
             seen = self._seen[topic]
             is_news = seen and (seen.since or seen.failures > seen.cleared)
             if seen and is_news and self._change(topic, partial(_clear, seen.failures)):
-                self._store.end_hold(concerned_by(seen))
+                self._store.end_hold(concerned_by(seen), latest.id, seen.cleared)
 
     def _take_probe(self, outage: Outage, now: datetime) -> bool:
         if is_due := now >= self._moment(outage.probe_at):
@@ -147,7 +147,7 @@ class Services:
             outage.probe_at = self._stored(now + pause)
             self._hold_back(outage, now)
             delays = [pause + n * rules.LONGEST_PAUSE for n in range(_LINED_UP)]
-            self._store.line_up(concerned_by(outage), delays)
+            self._store.line_up(concerned_by(outage), delays, outage.failures)
 
     def _pause(self, outage: Outage, now: datetime) -> timedelta:
         """Set the time of the next probe, and return the pause until then."""

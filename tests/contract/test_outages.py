@@ -260,3 +260,15 @@ def test_the_cause_of_a_celery_task_without_retries_left_is_not_a_rejection():
     task = pytest.importorskip("django_outbox.brokers.celery.task")
     error = task._NoRetriesLeft("no retries are left")
     assert failure_of(error, "default").cause == task.rejection_of(error)[1] == Cause.RAISED
+
+
+@pytest.mark.parametrize("healthy", [range(40, 41), range(40, 60), range(18, 26)])
+def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy):
+    service = Service()
+    numbers = range(max(healthy.stop, 40))
+    service.is_down, service.refused = False, set(numbers) - set(healthy)
+    send(*numbers)
+    consume()
+    for _ in range(9):
+        after(2)
+    assert sorted(booked()) == list(healthy)
