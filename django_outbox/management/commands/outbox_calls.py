@@ -127,11 +127,10 @@ class Command(OutboxCommand):
     def _list(self, found: list[ExternalCallQuerySet]) -> None:
         calls = [call for each in found for call in each.order_by("updated_at")[:_LISTED]]
         for call in calls:
-            self.stdout.write(
-                f"{call.message_id}  {call.consumer} {call.name}".rstrip()
-                + f"\n    since {shown(call.updated_at)}, {call.last_error or 'its worker ended without recording an outcome'}"
-                f"\n    Idempotency-Key: {idempotency_key(call.message_id, call.name)}"
-            )
+            error = call.last_error or "its worker ended without recording an outcome"
+            self.stdout.write(f"{call.message_id}  {call.consumer} {call.name}".rstrip())
+            self.stdout.write(f"    since {shown(call.updated_at)}, {error}")
+            self.stdout.write(f"    Idempotency-Key: {idempotency_key(call.message_id, call.name)}")
         if not calls:
             self.stdout.write("There are no external requests with an unknown outcome.")
         elif (more := sum(each.count() for each in found) - len(calls)) > 0:

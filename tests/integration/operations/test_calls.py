@@ -58,7 +58,7 @@ def test_a_call_that_had_no_effect_is_made_at_the_next_delivery(message):
 
 def test_what_is_open_is_listed_with_the_key_to_ask_the_other_system_for(message):
     said = run()
-    assert f"Idempotency-Key: {message.id}" in said
+    assert f"    Idempotency-Key: {message.id}" in said.splitlines()
     assert "TimeoutError" in said
     run("--id", str(message.id), "--took-effect")
     assert "no external requests" in run()
