@@ -9,7 +9,7 @@ from django.core.management import call_command
 from django.db.models import F
 
 from django_outbox.causes import Cause
-from django_outbox.consumers import consumer, lost_connections, outages
+from django_outbox.consumers import NOT_MADE, consumer, lost_connections, once_outside, outages
 from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.prometheus.gauges import gauges
@@ -272,3 +272,17 @@ def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy
     for _ in range(9):
         after(2)
     assert sorted(booked()) == list(healthy)
+
+
+def test_the_status_says_that_the_calls_of_waiting_messages_need_no_action():
+    @consumer("order.#", name="ledger", mode="seen", outage_on=ConnectionError)
+    def pay(message):
+        def call(key):
+            raise ConnectionRefusedError
+
+        once_outside(message, call, look_up=lambda key: NOT_MADE)
+
+    send(1)
+    consume()
+    [problem] = [each for each in problems() if each.code == "calls_unresolved"]
+    assert "you need not do anything" in problem.advice

@@ -254,15 +254,24 @@ def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         "%(number)s calls to other systems have no known outcome, the oldest for %(time)s.",
         count.number,
     )
+    advice = _(
+        "The call may have taken effect. If it has a look_up function, replay the message. Otherwise,"
+        " check the other system and record the outcome in the admin or with outbox_calls."
+    )
+    if stats.outages:
+        advice = (
+            _(
+                "If a call has a look_up function and its message waits for a service, you need not do"
+                " anything, because it is resolved when the service is back. For other calls: %s"
+            )
+            % advice
+        )
     yield Diagnosis(
         "calls_unresolved",
         Level.ERROR if oldest > limits.age else Level.WARNING,
         "",
         summary % {"number": count, "time": in_words(oldest)},
-        _(
-            "The call may have taken effect. If it has a look_up function, replay the message. Otherwise,"
-            " check the other system and record the outcome in the admin or with outbox_calls."
-        ),
+        advice,
         Button(_("View these calls"), "django_outbox.externalcall"),
     )
 
