@@ -5,7 +5,7 @@ from io import StringIO
 from uuid import uuid4
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db.models import F
 
 from django_outbox.causes import Cause
@@ -286,3 +286,15 @@ def test_the_status_says_that_the_calls_of_waiting_messages_need_no_action():
     consume()
     [problem] = [each for each in problems() if each.code == "calls_unresolved"]
     assert "you need not do anything" in problem.advice
+
+
+def test_a_reaction_can_be_paused_before_its_first_dead_letter_but_not_replayed():
+    causes = failing(ValueError())
+    call_command("outbox_pause", "--consumer", REACTION, "--reason", "a bug", stdout=StringIO())
+    send(7)
+    consume()
+    assert (causes, states(REACTION)) == ([], [("pending", 0)])
+    with pytest.raises(CommandError, match="cannot be replayed"):
+        call_command(
+            "outbox_replay", "--consumer", REACTION, "--topic", "order.#", stdout=StringIO()
+        )

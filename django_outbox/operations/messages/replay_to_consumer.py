@@ -20,7 +20,13 @@ from django.db.models.functions import Cast
 from django_outbox.brokers.celery.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import forget
-from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
+from django_outbox.consumers.registry import (
+    REACTION_SUFFIX,
+    Consumer,
+    all_consumers,
+    consumer_named,
+    is_registered,
+)
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.claims import MESSAGE_COLUMNS
 from django_outbox.databases.clock import as_utc
@@ -58,12 +64,25 @@ def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destina
         consumer.
     :raises ImproperlyConfiguredOutbox: If a broker is needed but none is configured.
     """
+    _refuse_reaction(name)
     if not queue and (patterns := _patterns_in_database(name)):
         return nullcontext(Destination(partial(_deliver, name), partial(_subscribes, patterns)))
     if alias := _publisher_of_task(name, queue):
         tasks = outbox_settings().publishers[alias].options["TASKS"]
         return nullcontext(Destination(publisher_for(alias).publish, partial(_calls, tasks, name)))
     return configured_brokers()[0].destination(name, queue)
+
+
+def _refuse_reaction(name: str) -> None:
+    if (
+        name.endswith(REACTION_SUFFIX)
+        and is_registered(name)
+        and all(each.name != name for each in all_consumers())
+    ):
+        raise NoQueueOfConsumer(
+            f"{name!r} is a reaction, which cannot be replayed, because it runs only when a message"
+            f" becomes a dead letter. If it has failed, run outbox_requeue --consumer {name} --all."
+        )
 
 
 def _publisher_of_task(name: str, queue: str) -> str | None:

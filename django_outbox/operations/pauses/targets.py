@@ -11,7 +11,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import Report
-from django_outbox.consumers.registry import Consumer, all_consumers
+from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases import is_on_mongodb
 from django_outbox.deliveries.destinations import has_deliveries, stored_consumers
 from django_outbox.encryption.tenancy import configured
@@ -109,6 +109,8 @@ def _of_consumer(name: str, reports: Sequence[Report], alias: str) -> tuple[str,
     consumers = all_consumers()
     consumer = next((each for each in consumers if each.name == name), None)
     if consumer is None:
+        if any(each.name == name for each in with_reactions(consumers)):
+            return ()  # An on_give_up function runs only on the database transport.
         # Only another deployment may declare it, such as a newer version of the code.
         if has_deliveries(alias) and stored_consumers(alias).filter(name=name).exists():
             return ()
