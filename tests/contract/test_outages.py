@@ -20,6 +20,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutcomeUnknown, RejectMessage, TimeLimitExceeded
 from django_outbox.models import Delivery, Outage, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
+from django_outbox.operations.monitoring.outages import waiting_for
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.stored_consumers import stored_destinations
 from django_outbox.relay.loop import Relay
@@ -298,3 +299,16 @@ def test_a_reaction_can_be_paused_before_its_first_dead_letter_but_not_replayed(
         call_command(
             "outbox_replay", "--consumer", REACTION, "--topic", "order.#", stdout=StringIO()
         )
+
+
+@pytest.mark.parametrize("tries_now", [False, True])
+def test_the_wait_and_its_problem_end_after_outage_on_is_removed(tries_now):
+    with isolated_registry():
+        Service()
+        send(*range(8))
+        consume()
+    consumer("order.#", name="ledger")(lambda message: book(message))
+    if tries_now:
+        store_for().retry_now(waiting_for(Outage.objects.get(), "default"))
+    after(0 if tries_now else 10)
+    assert (len(booked()), problems()) == (8, [])
