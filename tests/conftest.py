@@ -274,10 +274,14 @@ def nobody_watches_afterwards() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
-def no_task_of_another_test_reacts() -> None:
+def no_task_of_another_test_reacts(request: pytest.FixtureRequest) -> Iterator[None]:
     """Keep the check W220 from seeing the tasks that other test modules have imported."""
-    if options := sys.modules.get("django_outbox.django_tasks.options"):
-        options._reacting.clear()
+    paths = getattr(sys.modules.get("django_outbox.django_tasks.options"), "_reacting", set())
+    own = getattr(request.module, "__name__", "")
+    others = {each for each in paths if not each.startswith(f"{own}.")}
+    paths -= others
+    yield
+    paths |= others
 
 
 @pytest.fixture(autouse=True)
