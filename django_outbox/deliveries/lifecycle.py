@@ -742,11 +742,11 @@ class Lifecycle(DeliveryTable):
         if ids:
             self.wake(ids)
 
-    def end_hold(self, which: Q, succeeded: int, cleared: int) -> None:
+    def end_hold(self, which: Q, succeeded: int) -> None:
         """Make the held deliveries due now, except for locked ones.
 
-        They usually keep their order. But if a failure up to number ``cleared`` has outlasted an earlier
-        success, some messages fail although the service works. The neighbours of the delivery that has
+        They usually keep their order. But if an exception of ``outage_on`` has already counted an
+        attempt, some messages fail although the service works. The neighbours of the delivery that has
         ``succeeded`` then come first, so that they run before those messages cause the next hold.
         """
 
@@ -758,7 +758,7 @@ class Lifecycle(DeliveryTable):
         held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
         ids, size = list(held), ROWS_PER_STATEMENT
         pending = self._rows.filter(which, status=DeliveryStatus.PENDING)
-        if pending.filter(outage_failure__lte=cleared).exists():
+        if pending.filter(outage_failure__isnull=False, attempts__gt=0).exists():
             ids, size = sorted(ids, key=lambda pk: abs(pk - succeeded)), 1
         while ids:  # Each group becomes due a little later than the one before.
             self.database.retrying(partial(move, ids[:size]))

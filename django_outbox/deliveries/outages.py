@@ -129,7 +129,7 @@ class Services:
             seen = self._seen[topic]
             is_news = seen and (seen.since or seen.failures > seen.cleared)
             if seen and is_news and self._change(topic, partial(_clear, seen.failures)):
-                self._store.end_hold(concerned_by(seen), latest.id, seen.cleared)
+                self._store.end_hold(concerned_by(seen), latest.id)
 
     def _take_probe(self, outage: Outage, now: datetime) -> bool:
         if is_due := now >= self._moment(outage.probe_at):

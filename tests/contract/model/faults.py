@@ -161,7 +161,7 @@ FAULTS = {
     ),
     "outages-never-count": Fault("worker", "previous <= outage.cleared and", "False and"),
     "deliveries-stay-held-back": Fault(
-        "worker", "self._store.end_hold(concerned_by(seen))", "pass"
+        "worker", "self._store.end_hold(concerned_by(seen), latest.id)", "pass"
     ),
     "second-death-replaces-a-reaction": Fault(
         "worker", "[*(earlier.give_ups or ()), *owed]", "owed"
