@@ -20,7 +20,6 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutcomeUnknown, RejectMessage, TimeLimitExceeded
 from django_outbox.models import Delivery, Outage, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.monitoring.outages import waiting_for
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.stored_consumers import stored_destinations
 from django_outbox.relay.loop import Relay
@@ -309,6 +308,7 @@ def test_the_wait_and_its_problem_end_after_outage_on_is_removed(tries_now):
         consume()
     consumer("order.#", name="ledger")(lambda message: book(message))
     if tries_now:
-        store_for().retry_now(waiting_for(Outage.objects.get(), "default"))
+        arguments = ["--consumer", "ledger", "--status", "pending", "--all"]
+        call_command("outbox_requeue", *arguments, stdout=StringIO())
     after(0 if tries_now else 10)
     assert (len(booked()), problems()) == (8, [])
