@@ -756,13 +756,14 @@ class Lifecycle(DeliveryTable):
                 self.wake(ids)
 
         held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
-        ids, size = list(held), ROWS_PER_STATEMENT
+        ids, done = list(held), 0
         pending = self._rows.filter(which, status=DeliveryStatus.PENDING)
-        if pending.filter(outage_failure__isnull=False, attempts__gt=0).exists():
-            ids, size = sorted(ids, key=lambda pk: abs(pk - succeeded)), 1
-        while ids:  # Each group becomes due a little later than the one before.
-            self.database.retrying(partial(move, ids[:size]))
-            ids, size = ids[size:], min(2 * size, ROWS_PER_STATEMENT)
+        if is_mixed := pending.filter(outage_failure__isnull=False, attempts__gt=0).exists():
+            ids.sort(key=lambda pk: abs(pk - succeeded))
+        while done < len(ids):  # Each group becomes due a little later than the one before.
+            size = min(1 + done // 8, ROWS_PER_STATEMENT) if is_mixed else ROWS_PER_STATEMENT
+            self.database.retrying(partial(move, ids[done : done + size]))
+            done += size
 
     def _move(self, ids: Collection[int], applies: Q, delay: timedelta) -> int:
         if not ids:

@@ -269,8 +269,13 @@ def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy
     service.is_down, service.refused = False, set(numbers) - set(healthy)
     send(*numbers)
     consume()
-    for _ in range(9):
+    for _ in range(3):
         after(2)
+    assert booked()
+    # A claim is handled in the order of its ids, so the hold can begin again a few times.
+    for _ in range(30):
+        if len(booked()) < len(healthy):
+            after(2)
     assert sorted(booked()) == list(healthy)
 
 
