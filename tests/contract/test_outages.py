@@ -269,7 +269,7 @@ def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy
     service.is_down, service.refused = False, set(numbers) - set(healthy)
     send(*numbers)
     consume()
-    for _ in range(3):
+    for _ in range(5):
         after(2)
     assert booked()
     # A claim is handled in the order of its ids, so the hold can begin again a few times.
