@@ -274,6 +274,17 @@ def nobody_watches_afterwards() -> Iterator[None]:
 
 
 @pytest.fixture(autouse=True)
+def no_task_of_another_test_reacts(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Keep the check W220 from seeing the tasks that other test modules have imported."""
+    paths = getattr(sys.modules.get("django_outbox.django_tasks.options"), "_reacting", set())
+    own = getattr(request.module, "__name__", "")
+    others = {each for each in paths if not each.startswith(f"{own}.")}
+    paths -= others
+    yield
+    paths |= others
+
+
+@pytest.fixture(autouse=True)
 def no_migration_is_running() -> None:
     """Forget a ``migrate`` that an earlier test let fail, which would exempt task calls in this one."""
     if state := sys.modules.get("django_outbox.brokers.celery.state"):

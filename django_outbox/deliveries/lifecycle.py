@@ -722,22 +722,33 @@ class Lifecycle(DeliveryTable):
         self._move(ids[:1], _HELD_BACK, probe_in)
         return count
 
-    def line_up(self, which: Q, delays: Sequence[timedelta]) -> None:
+    def line_up(self, which: Q, delays: Sequence[timedelta], turn: int) -> None:
         """Choose the held deliveries to try next, one after each delay. A transaction must be open.
 
-        Those that have never failed come first, and then those that failed longest ago.
+        Those that have never failed come first, and then those that failed longest ago. Messages
+        that always fail often arrive together, so ``turn`` rotates the first choice between the newest,
+        the oldest and the middle one of those that have never failed.
         """
         held = self._rows.filter(which, _HELD_BACK).values_list("id", flat=True)
         soon = held.filter(available_at__lt=DatabaseNow() + HOLD / 2)
         self._move(list(soon[:ROWS_PER_STATEMENT]), _HELD_BACK, HOLD)
         ids = list(held.order_by(F("outage_failure").asc(nulls_first=True), "id")[: len(delays)])
+        untried = held.filter(outage_failure=None).order_by("id")
+        if count := untried.count():
+            position = (count - 1, 0, count // 2)[turn % 3]
+            ids = list(dict.fromkeys([*untried[position : position + 1], *ids]))
         for pk, delay in zip(ids, delays, strict=False):
             self._move([pk], _HELD_BACK, delay)
         if ids:
             self.wake(ids)
 
-    def end_hold(self, which: Q) -> None:
-        """Make the held deliveries due now, except for locked ones."""
+    def end_hold(self, which: Q, succeeded: int) -> None:
+        """Make the held deliveries due now, except for locked ones.
+
+        They usually keep their order. But if an exception of ``outage_on`` has already counted an
+        attempt, some messages fail although the service works. The neighbours of the delivery that has
+        ``succeeded`` then come first, so that they run before those messages cause the next hold.
+        """
 
         def move(ids: list[int]) -> None:
             with self.database.transaction():
@@ -745,8 +756,14 @@ class Lifecycle(DeliveryTable):
                 self.wake(ids)
 
         held = self._rows.filter(which, _HELD_BACK).order_by("id").values_list("id", flat=True)
-        for ids in chunks(list(held)):
-            self.database.retrying(partial(move, list(ids)))
+        ids, done = list(held), 0
+        pending = self._rows.filter(which, status=DeliveryStatus.PENDING)
+        if is_mixed := pending.filter(outage_failure__isnull=False, attempts__gt=0).exists():
+            ids.sort(key=lambda pk: abs(pk - succeeded))
+        while done < len(ids):  # Each group becomes due a little later than the one before.
+            size = min(1 + done // 8, ROWS_PER_STATEMENT) if is_mixed else ROWS_PER_STATEMENT
+            self.database.retrying(partial(move, ids[done : done + size]))
+            done += size
 
     def _move(self, ids: Collection[int], applies: Q, delay: timedelta) -> int:
         if not ids:

@@ -5,18 +5,19 @@ from io import StringIO
 from uuid import uuid4
 
 import pytest
-from django.core.management import call_command
+from django.core.management import CommandError, call_command
 from django.db.models import F
 
 from django_outbox.causes import Cause
-from django_outbox.consumers import consumer, outages
+from django_outbox.consumers import NOT_MADE, consumer, lost_connections, once_outside, outages
+from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.exceptions import RejectMessage, TimeLimitExceeded
+from django_outbox.exceptions import OutcomeUnknown, RejectMessage, TimeLimitExceeded
 from django_outbox.models import Delivery, Outage, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -189,6 +190,7 @@ def requeue(name):
     [
         (ValueError(), Cause.RAISED, {"batch": 5}),
         (RejectMessage("no"), Cause.HANDLER_REJECTED, {"mode": "seen"}),
+        (OutcomeUnknown(), Cause.RAISED, {"mode": "seen"}),
         (TimeLimitExceeded("too long"), Cause.TIMED_OUT, {}),
     ],
 )
@@ -245,3 +247,73 @@ def test_a_crash_in_the_last_attempt_has_a_reaction():
     store.start(store.claim(lane, 1, 10_000, Lease.new(timedelta(0), "killed")))
     consume()
     assert causes == [Cause.CRASHED]
+
+
+def test_the_cause_of_a_handler_that_keeps_losing_its_connection_is_not_a_rejection(monkeypatch):
+    monkeypatch.setattr(lost_connections, "_store", lambda *arguments: 1_000)
+    with pytest.raises(RejectMessage) as raised:
+        lost_connections.count_lost_connection("ledger", "default", [], ValueError(), 0)
+    assert failure_of(raised.value, "default").cause == Cause.RAISED
+
+
+def test_the_cause_of_a_celery_task_without_retries_left_is_not_a_rejection():
+    task = pytest.importorskip("django_outbox.brokers.celery.task")
+    error = task._NoRetriesLeft("no retries are left")
+    assert failure_of(error, "default").cause == task.rejection_of(error)[1] == Cause.RAISED
+
+
+@pytest.mark.parametrize("healthy", [range(40, 41), range(40, 60), range(18, 26)])
+def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy):
+    service = Service()
+    numbers = range(max(healthy.stop, 40))
+    service.is_down, service.refused = False, set(numbers) - set(healthy)
+    send(*numbers)
+    consume()
+    for _ in range(5):
+        after(2)
+    assert booked()
+    # A claim is handled in the order of its ids, so the hold can begin again a few times.
+    for _ in range(30):
+        if len(booked()) < len(healthy):
+            after(2)
+    assert sorted(booked()) == list(healthy)
+
+
+def test_the_status_says_that_the_calls_of_waiting_messages_need_no_action():
+    @consumer("order.#", name="ledger", mode="seen", outage_on=ConnectionError)
+    def pay(message):
+        def call(key):
+            raise ConnectionRefusedError
+
+        once_outside(message, call, look_up=lambda key: NOT_MADE)
+
+    send(1)
+    consume()
+    [problem] = [each for each in problems() if each.code == "calls_unresolved"]
+    assert "you need not do anything" in problem.advice
+
+
+def test_a_reaction_can_be_paused_before_its_first_dead_letter_but_not_replayed():
+    causes = failing(ValueError())
+    call_command("outbox_pause", "--consumer", REACTION, "--reason", "a bug", stdout=StringIO())
+    send(7)
+    consume()
+    assert (causes, states(REACTION)) == ([], [("pending", 0)])
+    with pytest.raises(CommandError, match="cannot be replayed"):
+        call_command(
+            "outbox_replay", "--consumer", REACTION, "--topic", "order.#", stdout=StringIO()
+        )
+
+
+@pytest.mark.parametrize("tries_now", [False, True])
+def test_the_wait_and_its_problem_end_after_outage_on_is_removed(tries_now):
+    with isolated_registry():
+        Service()
+        send(*range(8))
+        consume()
+    consumer("order.#", name="ledger")(lambda message: book(message))
+    if tries_now:
+        arguments = ["--consumer", "ledger", "--status", "pending", "--all"]
+        call_command("outbox_requeue", *arguments, stdout=StringIO())
+    after(0 if tries_now else 10)
+    assert (len(booked()), problems()) == (8, [])
