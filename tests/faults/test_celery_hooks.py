@@ -107,3 +107,14 @@ def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redi
     assert (LedgerEntry.objects.count(), dead.count()) == (1, 0)
     assert "will be retried" not in worker.text
     assert "Lovelace" not in worker.text
+
+
+def test_an_event_is_retried_if_a_surrounding_transaction_rolls_back(
+    database, redis_server, workers
+):
+    workers.celery(IN_TABLE, redis_server.url, "ledger")
+    expected = [(event("nowhere"), [1]), (event("raise"), [1, 2]), (event("roll back"), [1, 2])]
+    send(redis_server.url, "ledger", *(call_of(each, "ledger.atomic") for each, _ in expected))
+    wait_until(lambda: LedgerEntry.objects.count() == 3, "all have taken effect")
+    for message, attempts in expected:
+        assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == attempts

@@ -7,6 +7,7 @@ from typing import Any
 
 from celery import Task, shared_task
 from celery.exceptions import Reject
+from django.db import transaction
 
 from django_outbox import Message
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
@@ -159,6 +160,25 @@ class Meddling(ConsumerTask):
 def fail_despite_meddling(message: Message) -> None:
     note("handling", message)
     raise ValueError
+
+
+class Atomic(ConsumerTask):
+    """Its ``__call__`` opens a transaction, which fails once in the way that the payload says."""
+
+    def __call__(self, event: Any) -> Any:
+        how = "" if self.request.retries else event["data"]["where"]
+        with transaction.atomic():
+            result = super().__call__(event)
+            transaction.set_rollback(how == "roll back")
+            if how == "raise":
+                raise LookupError
+            return result
+
+
+@shared_task(base=Atomic, name="ledger.atomic")
+def book_in_a_transaction(message: Message) -> None:
+    note("handling", message)
+    behaviour.book(message, 1)
 
 
 class FailsAfterwards(Task):  # type: ignore[type-arg]

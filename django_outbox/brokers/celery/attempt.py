@@ -19,7 +19,7 @@ from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded, Work
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.hooks import call_hook, exception_info, log_error
+from django_outbox.brokers.celery.hooks import ROLLED_BACK, call_hook, exception_info, log_error
 from django_outbox.consumers.attempt import Attempt, report_failure
 from django_outbox.consumers.inbox import failure_of, inbox_alias
 from django_outbox.consumers.options import MAX_ATTEMPTS
@@ -33,7 +33,8 @@ from django_outbox.consumers.policy import (
     Result,
     RetryLater,
 )
-from django_outbox.exceptions import PostponeMessage, RejectMessage, TimeLimitExceeded
+from django_outbox.encryption.transactions import on_commit
+from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.tenants import UnknownTenant, in_tenant_of, unscoped
@@ -70,7 +71,7 @@ class CeleryAttempt(Attempt):
         __traceback_hide__ = True
         self._identified = message
         _intercept_run(self._task)
-        self._transactions = _open_transactions()
+        self._transactions = open_transactions()
         try:
             with self._in_request():
                 self._call(message)
@@ -104,9 +105,15 @@ class CeleryAttempt(Attempt):
         finally:
             self.consumer, self.is_in_handler = consumer, False
         # If the class has opened a transaction of its own, its error can still roll the handler back.
-        if _open_transactions() <= self._transactions:
+        if open_transactions() <= self._transactions:
             self.ending = processed
+        elif not self._transactions:  # Within a test's transaction, nothing ever commits.
+            self._outcome = RetryMessage(reason=ROLLED_BACK)
+            on_commit(partial(self._note_commit, processed), using=inbox_alias(consumer))
         return processed.name.lower()
+
+    def _note_commit(self, processed: Processed) -> None:
+        self._outcome = self.ending = processed
 
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception that has ended the attempt."""
@@ -137,7 +144,7 @@ class CeleryAttempt(Attempt):
                 task.pop_request()
 
 
-def _open_transactions() -> int:
+def open_transactions() -> int:
     """Return the number of atomic blocks that this thread has entered, on all databases."""
     return sum(
         len(each.atomic_blocks) + getattr(each, "in_atomic_block_mongo", False)

@@ -349,7 +349,8 @@ def repeated_on_sqs(task: str, others: int) -> checks.Warning:
     more = f" and {others} more" if others else ""
     return checks.Warning(
         f"On SQS, max_attempts cannot stop the consumer task {task!r}{more}. A message that crashes its"
-        " worker, reaches the hard time limit or fails its last attempt is repeated until SQS deletes it.",
+        " worker or reaches the hard time limit is repeated until SQS deletes it. One that fails its last"
+        " attempt is lost, or repeated too before kombu 5.7.",
         hint=f"Give the queue a redrive policy with a dead-letter queue, and silence this warning. Or {_CURE}",
         id="django_outbox.W200",
     )

@@ -25,10 +25,13 @@ from celery.app.task import Context
 from celery.exceptions import Ignore, Reject, Retry
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
+from django_outbox.exceptions import RetryMessage
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 
 logger = get_logger("django_outbox.consumers.celery")
+
+ROLLED_BACK: Final = "the __call__() of its class has rolled the attempt back"
 
 _LATER_HOOKS: Final = ("on_success", "on_retry", "on_failure", "after_return")
 #: The methods with which Celery stores the end of a task. They also call error callbacks and chords.
@@ -96,7 +99,7 @@ def _before_start(task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
 def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) -> Any:
     """Run a ``__call__`` that overrides the mixin's, and end the task as the mixin has decided.
 
-    An error that precedes the mixin is passed to the mixin.
+    An error that precedes the mixin, or that rolls its work back, is passed to the mixin.
     """
     request = task.request
     if request.called_directly:
@@ -113,7 +116,9 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
             log_error(task, "its __call__()", error)
     else:
         if ending_of(request) is None:
-            return result  # The class has skipped the mixin.
+            if not getattr(request, "outbox_awaits_commit", False):
+                return result  # The class has skipped the mixin.
+            request.outbox_error_before_start = RetryMessage(reason=ROLLED_BACK)
     ending = ending_of(request)
     if isinstance(ending, Exception):
         raise ending from None

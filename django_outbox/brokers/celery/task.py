@@ -380,11 +380,25 @@ class ConsumerMixin:
         if isinstance(ending := ending_of(request), Exception):
             raise ending from None
         try:
-            request.outbox_ending = result = self._decide(argument, args, kwargs)
+            result = self._decide(argument, args, kwargs)
         except Exception as error:
             request.outbox_ending = error
             raise
+        self._end_on_commit(result)
         return result
+
+    def _end_on_commit(self, result: str) -> None:
+        """Make the result final, but only once a transaction of a surrounding ``__call__`` has committed."""
+        from django_outbox.brokers.celery.attempt import open_transactions
+        from django_outbox.consumers.inbox import inbox_alias
+        from django_outbox.encryption.transactions import on_commit
+
+        end = partial(setattr, self.request, "outbox_ending", result)
+        if open_transactions():
+            self.request.outbox_awaits_commit = True
+            on_commit(end, using=inbox_alias(self.declared))
+        else:
+            end()
 
     def _decide(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Process the event of a task message, and retry or dead-letter it if that fails."""

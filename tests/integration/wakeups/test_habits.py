@@ -241,3 +241,17 @@ def test_update_state_stores_nothing_of_an_event(shop):
     assert shop.app.AsyncResult(str(sent.message_id)).state == "PENDING"
     other = shop.app.AsyncResult("another task")
     assert (other.state, other.args) == ("PROGRESS", None)
+
+
+@pytest.mark.parametrize("rolls_back", [False, True])
+def test_an_event_is_done_only_if_a_transaction_of_the_own_class_commits(shop, rolls_back):
+    class Atomic(ConsumerTask):
+        def __call__(self, message):
+            with transaction.atomic():
+                super().__call__(message)
+                transaction.set_rollback(rolls_back)
+
+    shop.task(base=Atomic, retry_schedule=[60])(book)
+    send(1)
+    shop.work()
+    assert (booked(), states()) == (([], [("pending", 1)]) if rolls_back else ([1], [("done", 1)]))
