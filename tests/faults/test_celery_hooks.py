@@ -112,9 +112,11 @@ def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redi
 def test_an_event_is_retried_if_a_surrounding_transaction_rolls_back(
     database, redis_server, workers
 ):
-    workers.celery(IN_TABLE, redis_server.url, "ledger")
-    expected = [(event("nowhere"), [1]), (event("raise"), [1, 2]), (event("roll back"), [1, 2])]
+    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    undone = [(event(how), [1, 2]) for how in ("raise", "retry", "roll back", "savepoint")]
+    expected = [(event("nowhere"), [1]), *undone]
     send(redis_server.url, "ledger", *(call_of(each, "ledger.atomic") for each, _ in expected))
-    wait_until(lambda: LedgerEntry.objects.count() == 3, "all have taken effect")
+    wait_until(lambda: LedgerEntry.objects.count() == 5, "all have taken effect")
+    assert "Lovelace" not in worker.text
     for message, attempts in expected:
         assert [it["attempt"] for it in workers.diary.entries("handling", message.id)] == attempts

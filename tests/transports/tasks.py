@@ -167,12 +167,20 @@ class Atomic(ConsumerTask):
 
     def __call__(self, event: Any) -> Any:
         how = "" if self.request.retries else event["data"]["where"]
-        with transaction.atomic():
-            result = super().__call__(event)
-            transaction.set_rollback(how == "roll back")
-            if how == "raise":
-                raise LookupError
-            return result
+        try:
+            with transaction.atomic():
+                before = transaction.savepoint()
+                result = super().__call__(event)
+                transaction.set_rollback(how == "roll back")
+                if how == "savepoint":
+                    transaction.savepoint_rollback(before)
+                if how in ("raise", "retry"):
+                    raise LookupError(event["data"]["name"])
+        except LookupError as error:
+            if how == "retry":
+                raise self.retry(exc=error, countdown=0) from error
+            raise
+        return result
 
 
 @shared_task(base=Atomic, name="ledger.atomic")

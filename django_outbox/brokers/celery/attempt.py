@@ -21,7 +21,7 @@ from django.db import connections
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.hooks import ROLLED_BACK, call_hook, exception_info, log_error
 from django_outbox.consumers.attempt import Attempt, report_failure
-from django_outbox.consumers.inbox import failure_of, inbox_alias
+from django_outbox.consumers.inbox import failure_of, inbox_alias, inbox_for, inbox_name
 from django_outbox.consumers.options import MAX_ATTEMPTS
 from django_outbox.consumers.policy import (
     Ack,
@@ -33,7 +33,8 @@ from django_outbox.consumers.policy import (
     Result,
     RetryLater,
 )
-from django_outbox.encryption.transactions import on_commit
+from django_outbox.databases.features import uses_sql
+from django_outbox.encryption.transactions import is_managed_by_hand
 from django_outbox.exceptions import PostponeMessage, RejectMessage, RetryMessage, TimeLimitExceeded
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
@@ -65,6 +66,8 @@ class CeleryAttempt(Attempt):
         self.ending: Processed | Retry | None = None
         """The handler's outcome, if it is final: it has committed, or has called ``self.retry()``."""
         self._outcome: Processed | BaseException = Processed.HANDLED
+        self._uncommitted: Processed | None = None
+        """The handler's outcome, if it has run inside a transaction of the task's class."""
 
     def apply(self, message: Message) -> Processed:
         """Call the task. If its class never calls ``run``, the message counts as handled."""
@@ -76,10 +79,13 @@ class CeleryAttempt(Attempt):
             with self._in_request():
                 self._call(message)
         except Exception as error:
+            self._confirm_commit()
             if self.ending is None:
                 raise
             if error is not self.ending:
                 log_error(self._task, "its __call__()", error)
+        else:
+            self._confirm_commit()
         # The class may have caught the error, but the handler's changes were rolled back.
         if isinstance(self._outcome, BaseException):
             raise self._outcome
@@ -105,15 +111,28 @@ class CeleryAttempt(Attempt):
         finally:
             self.consumer, self.is_in_handler = consumer, False
         # If the class has opened a transaction of its own, its error can still roll the handler back.
-        if open_transactions() <= self._transactions:
+        if open_transactions() > self._transactions and processed is not Processed.DUPLICATE:
+            self._uncommitted = processed
+        elif self._uncommitted is None:
             self.ending = processed
-        elif not self._transactions:  # Within a test's transaction, nothing ever commits.
-            self._outcome = RetryMessage(reason=ROLLED_BACK)
-            on_commit(partial(self._note_commit, processed), using=inbox_alias(consumer))
         return processed.name.lower()
 
-    def _note_commit(self, processed: Processed) -> None:
-        self._outcome = self.ending = processed
+    def _confirm_commit(self) -> None:
+        """Find out whether a transaction of the task's class has committed the handler's changes."""
+        if self._uncommitted is not None and self.ending is None:
+            if self.is_recorded():
+                self._outcome = self.ending = self._uncommitted
+            elif not isinstance(self._outcome, BaseException):
+                self._outcome = RetryMessage(reason=ROLLED_BACK)
+
+    def is_recorded(self) -> bool:
+        """Return whether the inbox has the message.
+
+        Only that proves a commit. Django also runs its ``on_commit`` callbacks after some rollbacks.
+        """
+        with in_tenant_of(self._identified):
+            inbox = inbox_for(inbox_alias(self.consumer), self.consumer.mode)
+            return inbox.contains(inbox_name(self.consumer), self._identified)
 
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception that has ended the attempt."""
@@ -145,9 +164,11 @@ class CeleryAttempt(Attempt):
 
 
 def open_transactions() -> int:
-    """Return the number of atomic blocks that this thread has entered, on all databases."""
+    """Return the number of atomic blocks and manual transactions of this thread, on all databases."""
     return sum(
-        len(each.atomic_blocks) + getattr(each, "in_atomic_block_mongo", False)
+        len(each.atomic_blocks)
+        + getattr(each, "in_atomic_block_mongo", False)
+        + (uses_sql(each) and is_managed_by_hand(each))
         for each in connections.all(initialized_only=True)
     )
 

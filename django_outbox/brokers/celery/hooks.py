@@ -22,7 +22,7 @@ from typing import Any, Final
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
 from celery.app.task import Context
-from celery.exceptions import Ignore, Reject, Retry
+from celery.exceptions import Ignore
 
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.exceptions import RetryMessage
@@ -90,7 +90,7 @@ def _wrap(cls: Any, name: str, stock: Any, guard: Callable[..., Any]) -> None:
 def _before_start(task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:
     try:
         hook(*args, **kwargs)
-    except (Retry, Reject, Ignore):
+    except Ignore:
         raise
     except Exception as error:
         task.request.outbox_error_before_start = error
@@ -104,25 +104,35 @@ def _own_call(mixin: Any, task: Any, call: Any, /, *args: Any, **kwargs: Any) ->
     request = task.request
     if request.called_directly:
         return call(*args, **kwargs)
+    result, error = None, None
     try:
         result = call(*args, **kwargs)
-    except Exception as error:
-        result = ending_of(request)
-        if result is None:
-            if isinstance(error, Retry | Reject | Ignore):
-                raise
-            request.outbox_error_before_start = error
-        elif error is not result:
-            log_error(task, "its __call__()", error)
-    else:
-        if ending_of(request) is None:
-            if not getattr(request, "outbox_awaits_commit", False):
-                return result  # The class has skipped the mixin.
-            request.outbox_error_before_start = RetryMessage(reason=ROLLED_BACK)
+    except Exception as raised:
+        error = raised
+    if ending_of(request) is None and hasattr(request, "outbox_uncommitted"):
+        error = _confirm_commit(request, error)
     ending = ending_of(request)
+    if ending is None:
+        if error is None:
+            return result  # The class has skipped the mixin.
+        request.outbox_error_before_start = error
+        return mixin.__call__(task, *args, **kwargs)
+    if error is not None and error is not ending:
+        log_error(task, "its __call__()", error)
     if isinstance(ending, Exception):
         raise ending from None
-    return mixin.__call__(task, *args, **kwargs) if ending is None else result
+    return result if error is None else ending
+
+
+def _confirm_commit(request: Any, error: Exception | None) -> Exception | None:
+    """Make the mixin's result final if the class's transaction has committed. Return the class's error."""
+    try:
+        if not request.outbox_is_recorded():
+            return error or RetryMessage(reason=ROLLED_BACK)
+    except Exception as failure:  # The next attempt finds the message in the inbox, if it is there.
+        return error or failure
+    request.outbox_ending = request.outbox_uncommitted
+    return error
 
 
 def _after_the_decision(name: str, task: Any, hook: Any, /, *args: Any, **kwargs: Any) -> None:

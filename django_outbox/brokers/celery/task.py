@@ -384,21 +384,14 @@ class ConsumerMixin:
         except Exception as error:
             request.outbox_ending = error
             raise
-        self._end_on_commit(result)
-        return result
-
-    def _end_on_commit(self, result: str) -> None:
-        """Make the result final, but only once a transaction of a surrounding ``__call__`` has committed."""
         from django_outbox.brokers.celery.attempt import open_transactions
-        from django_outbox.consumers.inbox import inbox_alias
-        from django_outbox.encryption.transactions import on_commit
 
-        end = partial(setattr, self.request, "outbox_ending", result)
-        if open_transactions():
-            self.request.outbox_awaits_commit = True
-            on_commit(end, using=inbox_alias(self.declared))
-        else:
-            end()
+        # In a transaction of a surrounding __call__, the result is final only if that commits.
+        if open_transactions() and result != "duplicate":
+            request.outbox_uncommitted = result
+        elif not hasattr(request, "outbox_uncommitted"):
+            request.outbox_ending = result
+        return result
 
     def _decide(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Process the event of a task message, and retry or dead-letter it if that fails."""
@@ -641,6 +634,8 @@ class ConsumerMixin:
             reason = "the task does not handle the message's topic"
             return Failed(Failure.REJECTED, reason), None, message
         attempt = self._new_attempt(message)
+        if is_delivery(self.request):
+            self.request.outbox_is_recorded = attempt.is_recorded
         try:
             if early := error_before_start(self.request):
                 raise early

@@ -1,9 +1,12 @@
 """What Celery does for each call, it does for each event of a consumer task."""
 
+from contextlib import suppress
+from functools import partial
+
 import pytest
 from celery import Task, current_task
 from celery.exceptions import Ignore, MaxRetriesExceededError, Reject, WorkerLostError
-from django.db import close_old_connections, connection, transaction
+from django.db import DatabaseError, close_old_connections, connection, transaction
 from django.utils import translation
 
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
@@ -243,15 +246,46 @@ def test_update_state_stores_nothing_of_an_event(shop):
     assert (other.state, other.args) == ("PROGRESS", None)
 
 
-@pytest.mark.parametrize("rolls_back", [False, True])
-def test_an_event_is_done_only_if_a_transaction_of_the_own_class_commits(shop, rolls_back):
-    class Atomic(ConsumerTask):
-        def __call__(self, message):
-            with transaction.atomic():
-                super().__call__(message)
-                transaction.set_rollback(rolls_back)
+def by_hand(call, ending):
+    transaction.set_autocommit(False)
+    try:
+        call()
+        ending()
+    finally:
+        transaction.set_autocommit(True)
 
-    shop.task(base=Atomic, retry_schedule=[60])(book)
+
+@transaction.atomic
+def then(call, ending):
+    call()
+    ending()
+
+
+def swallow_a_failing_query():
+    with suppress(DatabaseError), connection.cursor() as cursor:
+        cursor.execute("SELECT 1 / 0")
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@pytest.mark.parametrize(
+    ("around", "ending", "commits"),
+    [
+        (then, lambda: None, True),
+        (then, lambda: transaction.on_commit(lambda: 1 / 0), True),
+        (then, lambda: transaction.set_rollback(True), False),
+        (then, swallow_a_failing_query, False),
+        (by_hand, transaction.commit, True),
+        (by_hand, transaction.rollback, False),
+    ],
+)
+def test_an_event_is_done_only_if_the_transaction_of_the_own_class_commits(
+    shop, around, ending, commits
+):
+    class Own(ConsumerTask):
+        def __call__(self, message):
+            around(partial(super().__call__, message), ending)
+
+    shop.task(base=Own, retry_schedule=[60])(book)
     send(1)
     shop.work()
-    assert (booked(), states()) == (([], [("pending", 1)]) if rolls_back else ([1], [("done", 1)]))
+    assert (booked(), states()) == (([1], [("done", 1)]) if commits else ([], [("pending", 1)]))
