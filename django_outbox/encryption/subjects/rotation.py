@@ -42,6 +42,7 @@ from django_outbox.encryption.rotation import (
 from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import databases_with, in_tenant
 from django_outbox.encryption.scanning.survey import locations_of
+from django_outbox.encryption.shards import in_shard
 from django_outbox.encryption.subjects import Subject, moves
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import (
@@ -215,7 +216,7 @@ def _target_secrets(outdated: list[_Outdated], using: str) -> dict[Any, Any]:
             by_tenant[each.target[0]].add(each.target[1])
     secrets: dict[Any, Any] = {}
     for tenant, subjects in by_tenant.items():
-        with in_tenant(tenant or None):
+        with in_tenant(tenant or None), in_shard(using):
             for subject, secret in subject_keys.secrets_for_writing(subjects, using).items():
                 secrets[tenant, subject] = secret
     return secrets
