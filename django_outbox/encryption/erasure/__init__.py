@@ -13,6 +13,7 @@ import json
 import logging
 from base64 import b64encode
 from collections import Counter
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -35,6 +36,7 @@ from django_outbox.encryption.subjects import Subject, SubjectLike, topic_subjec
 from django_outbox.encryption.subjects import keys as subject_keys
 from django_outbox.encryption.subjects.columns import (
     Columns,
+    has_rows,
     lacks_rows,
     refuse_impossible_id,
     subject_fields,
@@ -111,7 +113,8 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
     The erasure joins the open transaction, or else commits by itself. It can be repeated. Erasing
     an unknown person prevents data from being stored for them later. In a project with tenants, the
     person is looked up in the active tenant. Otherwise, they are erased in each database of
-    ``OUTBOX["DATABASES"]`` that has a key of theirs.
+    ``OUTBOX["DATABASES"]`` that has a key or data of theirs, and the other shards then
+    refuse new data for them.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :param dry_run: If true, only report what would be erased.
@@ -122,10 +125,21 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         rows. Nothing has changed, and the message says how to resolve the doubt.
     :raises EncryptionSettingsError: If ``ERASURE_JOURNAL`` is not set.
     """
-    person, reports = Subject.of(subject), []
-    for alias in subject_keys.databases_with_keys(person):
-        with in_shard(alias):
-            reports.append(erase_in_tenant(person, dry_run=dry_run, is_repeat=False))
+    person = Subject.of(subject)
+    aliases = _databases_for(person)
+    if len(aliases) == 1:
+        return _erase_in(aliases[0], person, dry_run=dry_run)
+    # Planning comes first, so that one shard's refusal leaves all shards unchanged.
+    plans = {alias: _erase_in(alias, person, dry_run=True) for alias in aliases}
+    known = [alias for alias in aliases if plans[alias].erased or _knows(alias, person)]
+    shards = [alias for alias in subject_keys.databases_with_keys() if alias in aliases]
+    reports = [
+        plans[alias] if dry_run else _erase_in(alias, person, dry_run=False)
+        for alias in known or shards or aliases
+    ]
+    if known and not dry_run:
+        _block_on_commit(person, [alias for alias in shards if alias not in known], known[0])
+    is_found = bool(known) and any(NOT_FOUND not in each.not_reached for each in reports)
     report, *others = reports
     for other in others:
         report.had_key |= other.had_key
@@ -133,7 +147,56 @@ def erase(subject: SubjectLike, *, dry_run: bool = False) -> Erasure:
         report.erased = dict(Counter(report.erased) + Counter(other.erased))
         report.not_reached |= other.not_reached
         report.uncovered |= other.uncovered
+    if is_found:
+        report.not_reached.pop(NOT_FOUND, None)
     return report
+
+
+def _databases_for(subject: Subject) -> list[str]:
+    """Return the databases to search for this person."""
+    aliases = subject_keys.searched_databases()
+    if len(aliases) == 1:
+        return aliases
+    with suppress(InvalidSubject):
+        refuse_impossible_id(subject)
+        if subject.kind in declared_kinds():
+            return aliases
+    # No field can have this id today, so a shard without the person's key would refuse it.
+    return [it for it in aliases if subject_keys.current_rows([subject], it)] or aliases[:1]
+
+
+def _erase_in(alias: str, subject: Subject, *, dry_run: bool) -> Erasure:
+    with in_shard(alias):
+        return erase_in_tenant(subject, dry_run=dry_run, is_repeat=False)
+
+
+def _knows(alias: str, subject: Subject) -> bool:
+    """Return whether this shard has rows of the person, or has ever had a key of theirs."""
+    rows = _rows_of(subject, alias)
+    return any(row.wrapped_by for row in rows) or has_rows(_person(subject, rows, alias))
+
+
+def _block_on_commit(subject: Subject, aliases: list[str], erased_in: str) -> None:
+    """Make these shards refuse the person's data, once the erasure in ``erased_in`` has committed.
+
+    No signal is sent, because the shards have nothing of the person.
+    """
+
+    def block() -> None:
+        if subject_keys.current_rows([subject], erased_in)[subject].wrapped:
+            return  # begin_anew() was called in the same transaction.
+        for alias in aliases:
+            row = subject_keys.new_row(subject)
+            row.erased_at = timezone.now()
+            with in_shard(alias), transaction.atomic(using=alias):
+                if subject_keys.insert_or_read([row], alias)[subject].wrapped:
+                    # Somebody has stored the person here in the meantime.
+                    erase_in_tenant(subject, dry_run=False, is_repeat=False)
+                else:
+                    record_on_commit(_rows_of(subject, alias), alias, Erasure(subject))
+
+    # The erasure is committed by then, so an error is only logged.
+    transaction.on_commit(block, using=erased_in, robust=True)
 
 
 def erase_in_tenant(subject: Subject, *, dry_run: bool, is_repeat: bool) -> Erasure:
@@ -202,12 +265,20 @@ def begin_anew(subject: SubjectLike) -> bool:
     """Give an erased person a new key, so that data can be stored for them again.
 
     Their old values stay erased. The signal ``subject_began_anew`` is sent in the same transaction.
+    With shards, the person gets a key in each shard in which they are erased.
 
     :param subject: The person, as ``"customer:7"``, ``("customer", 7)`` or a ``Subject``.
     :returns: True if the person got a new key. False if the person is unknown or is not erased, in
         which case nothing changes.
     """
-    subject, using = Subject.of(subject), subject_keys.keys_alias()
+    person, has_new_key = Subject.of(subject), False
+    for alias in subject_keys.searched_databases():
+        with in_shard(alias):
+            has_new_key |= _begin_anew(person, alias)
+    return has_new_key
+
+
+def _begin_anew(subject: Subject, using: str) -> bool:
     subject_keys.refuse_database(using)
     last = subject_keys.current_rows([subject], using).get(subject)
     if last is None or last.wrapped:
@@ -322,12 +393,17 @@ def export_subject(subject: SubjectLike) -> dict[str, Any]:
     """
     __traceback_hide__ = True
     person, documents = Subject.of(subject), []
-    for alias in subject_keys.databases_with_keys(person):
+    for alias in _databases_for(person):
         with in_shard(alias):
             documents.append(_export(person, alias))
+    is_erased = any(it["erased"] for it in documents) and all(
+        it["erased"] or not it["data"] for it in documents
+    )
     document, *others = documents
+    document["erased"] = is_erased
     for other in others:
-        document["erased"] &= other["erased"]
+        names = document["not_searched"]
+        names += [it for it in other["not_searched"] if other["data"] and it not in names]
         for name, records in other["data"].items():
             document["data"].setdefault(name, []).extend(records)
     return document

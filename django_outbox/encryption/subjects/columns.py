@@ -33,6 +33,7 @@ from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.scanning.locations import all_rows, has_hidden_rows, has_table
 from django_outbox.encryption.scanning.views import shows_another_field
+from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Erased, Subject, has_uuid, history, ids, moves
 from django_outbox.encryption.subjects.fields import subject_named
 from django_outbox.encryption.subjects.ids import subject_column
@@ -187,11 +188,16 @@ def has_id_from_sequence(person: Person) -> bool:
     return any(isinstance(each, AutoField) for each in origins)
 
 
-def lacks_rows(person: Person) -> bool:
-    """Return whether fields name this kind of person, but no row has the person's id."""
+def has_rows(person: Person) -> bool:
+    """Return whether any row has the person's id."""
     columns = {subject_column(field) for field in _fields_for(person)}
     columns |= set(map(ids.origin_of, columns))
-    return bool(columns) and not any(_rows_with_id(each, person).exists() for each in columns)
+    return any(_rows_with_id(each, person).exists() for each in columns)
+
+
+def lacks_rows(person: Person) -> bool:
+    """Return whether fields name this kind of person, but no row has the person's id."""
+    return any(_fields_for(person)) and not has_rows(person)
 
 
 def has_erased_values(person: Person) -> bool:
@@ -242,6 +248,8 @@ def _fields_for(person: Person) -> Iterator[Any]:
         # With a schema for each tenant, a table may exist only in other schemas. A test database
         # lacks the tables of unmanaged models.
         is_expected = field.model._meta.managed and detected() is None
+        if person.using in shard_aliases():
+            is_expected &= router.allow_migrate_model(person.using, field.model)
         if _is_of_kind(field, person) and (is_expected or has_table(field.model, person.using)):
             yield field
 

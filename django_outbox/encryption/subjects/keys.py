@@ -18,7 +18,7 @@ from functools import cache, partial
 from typing import Any
 
 from django.db import Error as DatabaseError
-from django.db import connections
+from django.db import connections, router
 from django.db.models import QuerySet
 
 from django_outbox.encryption import conf, crypto
@@ -36,8 +36,8 @@ from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning import locations
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, has_table
+from django_outbox.encryption.shards import in_shard, shard_aliases
 from django_outbox.encryption.shards import keys_alias as keys_alias
-from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.tenancy import detected
 
@@ -65,19 +65,33 @@ def has_keys(using: str) -> bool:
     return is_usable and has_table(SubjectKey, using)
 
 
-def databases_with_keys(subject: Subject | None = None) -> list[str]:
-    """Return the shards that have a key of this person, or else the database that the routers choose.
+def searched_databases() -> list[str]:
+    """Return the database that the routers choose, and the shards that have a table of keys.
 
-    Without a person, return that database and every shard that has any key.
+    A shard without any key may still have values from before their field had a subject.
     """
     home, aliases = keys_alias(), shard_aliases()
     if set(aliases) <= {home}:
         return [home]
-    wanted = {} if subject is None else {"digest": subject.digest(active_tenant())}
-    found = [
-        it for it in aliases if has_table(SubjectKey, it) and key_rows(it).filter(**wanted).exists()
-    ]
-    return found if subject and found else list(dict.fromkeys([home, *found]))
+    found = [it for it in aliases if has_table(SubjectKey, it)]
+    if found and home not in found:
+        is_usable = locations.is_configured(home) and has_keys(home)
+        if not is_usable or database_identity(home) in map(database_identity, found):
+            return found
+    return list(dict.fromkeys([home, *found]))
+
+
+def databases_with_keys() -> list[str]:
+    """Return the searched databases that have any key, or to which the routers send keys."""
+    home = keys_alias()
+    return [
+        it for it in searched_databases() if it == home or _is_routed(it) or key_rows(it).exists()
+    ] or [home]
+
+
+def _is_routed(alias: str) -> bool:
+    with in_shard(alias):
+        return router.db_for_write(SubjectKey) == alias
 
 
 def active_tenant() -> str:

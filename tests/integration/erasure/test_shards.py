@@ -1,0 +1,140 @@
+"""Erasure, export and re-encryption in a project that is split by customer."""
+
+from uuid import uuid4
+
+import pytest
+from django.apps import apps
+from django.db import connections, transaction
+
+from django_outbox import current_outbox, using_outbox
+from django_outbox.encryption import Erased, begin_anew, erase, export_subject, is_erased, keyring
+from django_outbox.encryption.crypto import seal, subject_key_id
+from django_outbox.encryption.erasure import NOT_FOUND, subject_erased
+from django_outbox.encryption.exceptions import SubjectErased
+from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.models import SubjectKey
+from tests.integration.erasure.conftest import patient, run, subject
+from tests.integration.erasure.models import Patient
+
+NORTH = "sqlite"
+SHARDS = ["default", NORTH]
+NAME = Patient._meta.get_field("name")
+
+
+class ShardRouter:
+    def db_for_write(self, model, **hints):
+        is_sharded = model._meta.app_label in ("clinic", "django_outbox_encryption")
+        return current_outbox() if is_sharded else None
+
+    db_for_read = db_for_write
+
+
+@pytest.fixture(autouse=True)
+def _shards(settings, clinic):
+    if connections["default"].vendor in ("sqlite", "mongodb"):
+        pytest.skip("The default database must be an SQL server.")
+    settings.OUTBOX = {**getattr(settings, "OUTBOX", {}), "DATABASES": SHARDS}
+    settings.DATABASE_ROUTERS = [ShardRouter()]
+    models = list(apps.get_app_config("clinic").get_models())
+    with connections[NORTH].schema_editor() as editor:
+        for model in models:
+            editor.create_model(model)
+    yield
+    with connections[NORTH].schema_editor() as editor:
+        for model in reversed(models):
+            editor.delete_model(model)
+    for model in apps.get_app_config("django_outbox_encryption").get_models():
+        model._base_manager.using(NORTH).all()._raw_delete(NORTH)
+
+
+def patient_in(alias, uid):
+    with using_outbox(alias):
+        return patient("Ada", uid=uid)
+
+
+def make_old(alias):
+    """Leave the shard as it was before the field had a subject."""
+    old = seal(b"Ada", keyring().primary, NAME.seal_context)
+    with connections[alias].cursor() as cursor:
+        cursor.execute(f"UPDATE {Patient._meta.db_table} SET name = %s", [old])
+    SubjectKey.objects.using(alias).all()._raw_delete(alias)
+
+
+def old_patient():
+    with using_outbox(NORTH):
+        ada = Patient.objects.create(uid=uuid4(), name="Ada")
+    make_old(NORTH)
+    return ada
+
+
+@pytest.mark.parametrize("has_key_elsewhere", [False, True])
+def test_a_value_from_before_the_subject_is_found_in_its_shard(has_key_elsewhere):
+    ada = old_patient()
+    if has_key_elsewhere:
+        patient_in("default", ada.uid)
+    rows = export_subject(subject(ada))["data"]["clinic.Patient"]
+    assert [row["name"] for row in rows] == ["Ada"] * (1 + has_key_elsewhere)
+    assert NOT_FOUND not in erase(subject(ada)).not_reached
+    assert isinstance(Patient.objects.using(NORTH).get().name, Erased)
+    assert export_subject(subject(ada))["erased"]
+
+    make_old(NORTH)  # A restore.
+    run("outbox_erase", "--again")
+    assert isinstance(Patient.objects.using(NORTH).get().name, Erased)
+
+
+def test_reencrypt_uses_the_keys_of_each_shard():
+    old_patient()
+    run("outbox_reencrypt", "clinic.patient.name")
+    raw = Patient.objects.using(NORTH).values_list(stored_text(NAME), flat=True).get()
+    assert subject_key_id(raw) == SubjectKey.objects.using(NORTH).get().id
+    assert not SubjectKey.objects.exists()
+
+
+@pytest.mark.parametrize("home", [None, *SHARDS])
+def test_every_shard_refuses_an_erased_person_until_they_come_back(home):
+    uid, signals = uuid4(), []
+    if home:
+        patient_in(home, uid)
+
+    def note(using, **kwargs):
+        signals.append(using)
+
+    subject_erased.connect(note)
+    try:
+        assert (NOT_FOUND in erase(("patient", uid)).not_reached) is (home is None)
+    finally:
+        subject_erased.disconnect(note)
+    assert signals == ([home] if home else SHARDS)
+    for alias in SHARDS:
+        Patient.objects.using(alias).all()._raw_delete(alias)
+        with pytest.raises(SubjectErased):
+            patient_in(alias, uid)
+    assert begin_anew(("patient", uid))
+    for alias in SHARDS:
+        patient_in(alias, uid)
+
+
+def test_a_rolled_back_erasure_leaves_nothing_in_other_shards():
+    ada = patient_in(NORTH, uuid4())
+    with transaction.atomic(using=NORTH):
+        erase(subject(ada))
+        transaction.set_rollback(True, using=NORTH)
+    assert not is_erased(subject(ada))
+
+
+def test_a_split_by_app_keeps_all_keys_in_one_database(settings):
+    class ByApp:
+        def allow_migrate(self, db, app_label, **hints):
+            return db == "default" if app_label == "clinic" else None
+
+    settings.DATABASE_ROUTERS = [ByApp()]
+    table = Patient._meta.db_table
+    with transaction.atomic(using=NORTH), connections[NORTH].cursor() as cursor:
+        cursor.execute(f"ALTER TABLE {table} RENAME TO elsewhere")
+        ada = patient()
+        assert export_subject(subject(ada))["data"]
+        assert erase(subject(ada)).had_key
+        assert NOT_FOUND in erase(("patient", uuid4())).not_reached
+        assert not SubjectKey.objects.using(NORTH).exists()
+        transaction.set_rollback(True, using=NORTH)
