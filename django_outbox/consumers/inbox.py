@@ -85,6 +85,8 @@ from django_outbox.tenants import (
     unscoped,
 )
 
+#: The exceptions with which Celery's pools end a task. Their packages may not be installed.
+_POOLS_TIME_LIMITS = ("SoftTimeLimitExceeded", "gevent.timeout.Timeout")
 #: The lengths of the inbox's text columns. A message with a longer value is refused, because the
 #: value could not be stored in full.
 _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
@@ -490,7 +492,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
             return Failed(
                 Failure.RAISED, reason, specific_cause=Cause.TIMED_OUT, exception=type(error)
             )
-        case _ if type(error).__name__ == "SoftTimeLimitExceeded":  # Celery may not be installed.
+        case _ if class_name(error).endswith(_POOLS_TIME_LIMITS):
             return Failed(
                 Failure.RAISED,
                 class_name(error),

@@ -528,11 +528,21 @@ class Relay:
         )
         alias = self.database.alias
         with serving(alias), relaying(alias), closing(self._in_flight):
-            yield
-            while self._in_flight and monotonic() < self._stop_deadline:
-                self._settle_next(_RECEIPTS_WAIT)
-            for each in self._in_flight.abandon():
-                self._settle(each)
+            try:
+                yield
+            except DatabaseError as error:
+                # Settling waits for the database. Without it, these messages would be sent again.
+                if self._in_flight and is_transient(error) and not self.database.is_in_transaction:
+                    self.database.connection.close()
+                    self._settle_all()
+                raise
+            self._settle_all()
+
+    def _settle_all(self) -> None:
+        while self._in_flight and monotonic() < self._stop_deadline:
+            self._settle_next(_RECEIPTS_WAIT)
+        for each in self._in_flight.abandon():
+            self._settle(each)
 
     def _prolong(self, batch: Batch, waiting: Set[int]) -> Batch:
         if self._forwarder.holds(batch):

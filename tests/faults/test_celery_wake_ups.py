@@ -1,6 +1,7 @@
 """Real Celery workers that run the deliveries, with each pool, broker and database."""
 
 import json
+import time
 from contextlib import closing
 
 import pytest
@@ -183,3 +184,32 @@ def test_a_database_outage_during_a_handler_counts_no_attempt(woken, database, t
         proxy.accept()
         wait_until(lambda: [each[:2] for each in outcomes()] == [("done", 1)] * 2, "both are done")
     assert list(LedgerEntry.objects.order_by("id").values_list("reference", flat=True)) == ids
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_database_outage_repeats_no_webhook(woken, database, settings, outbox_settings):
+    woken.outbox |= {
+        "LEASE": 60,
+        "PUBLISHERS": {"default": {"BACKEND": "django_outbox.webhooks.WebhookPublisher"}},
+    }
+    outbox_settings(**woken.outbox)
+    settings.OUTBOX_WEBHOOKS = LOOPBACK
+    server = database.connection.settings_dict
+    with (
+        closing(Receiver()) as receiver,
+        event_types(),
+        TcpProxy(server["HOST"], int(server["PORT"] or 5432)) as proxy,
+    ):
+        receiver.answers["/"] = receiver.hang
+        create_endpoint(url=receiver.url(), owner="7", topics=["order.placed"])
+        more = {"CHILD_WEBHOOKS": "1", "CHILD_SETTINGS": json.dumps({"OUTBOX_WEBHOOKS": LOOPBACK})}
+        woken.worker(database={"HOST": "127.0.0.1", "PORT": proxy.port}, **more)
+        woken.send("order.placed", {"account": "7"})
+        wait_until(lambda: receiver.requests, "the request has arrived")
+        proxy.refuse()
+        proxy.cut()
+        receiver.released.set()
+        time.sleep(6)  # The outage outlasts the call's slice.
+        proxy.accept()
+        wait_until(lambda: outcomes() == [("done", 1, "")], "the answer is recorded")
+    assert len(receiver.requests) == 1

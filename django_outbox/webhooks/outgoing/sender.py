@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable
 from contextlib import closing, nullcontext, suppress
 from datetime import timedelta
-from time import monotonic
+from time import monotonic, sleep
 from typing import Final
 
 from django.db import Error as DatabaseError
@@ -68,8 +68,10 @@ _FAIR_TURN: Final = 2.0
 _SHORT_WAIT: Final = 1.0
 #: The most endpoints that are leased in one loop iteration.
 _NEW_TURNS: Final = 50
-#: How often a sender that runs only once tries to reconnect to the database.
+#: How often a sender that runs only once tries to reconnect to the database. While it has leased
+#: endpoints, it tries for about half a minute, because their results would otherwise be lost.
 _PATIENCE: Final = 4
+_PATIENCE_WITH_LEASES: Final = 12
 
 
 class Sender:
@@ -133,10 +135,17 @@ class Sender:
         ):
             while not stop.is_set and not (until_empty and self._is_idle):
                 if not self._step(is_stopping=False):
-                    stop.wait(min(0.1 * 2 ** min(self._outages, 10), self._slack / 3))
+                    stop.wait(self._outage_pause)
             deadline = monotonic() + self._outbox.shutdown_timeout.total_seconds()
-            while self._turns and monotonic() < deadline and self._step(is_stopping=True):
-                pass
+            while self._turns and monotonic() < deadline:
+                if not self._step(is_stopping=True):
+                    if not until_empty:
+                        break
+                    sleep(self._outage_pause)
+
+    @property
+    def _outage_pause(self) -> float:
+        return min(0.1 * 2.0 ** min(self._outages, 10), self._slack / 3)
 
     def run_due(self, stop: Stop) -> int:
         """Send the webhooks that are due now, and return the number of requests that were made."""
@@ -164,7 +173,8 @@ class Sender:
             self._outages = 0
             self._sleep(is_stopping)
         except DatabaseError as error:
-            if not is_transient(error) or (self._until_empty and self._outages >= _PATIENCE):
+            patience = _PATIENCE_WITH_LEASES if self._turns else _PATIENCE
+            if not is_transient(error) or (self._until_empty and self._outages >= patience):
                 raise
             if not self._outages:
                 logger.warning(
