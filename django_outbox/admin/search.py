@@ -11,13 +11,14 @@ from django.apps import apps
 from django.contrib import messages
 from django.db import Error as DatabaseError
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
+from django.utils.html import format_html, format_html_join
 from django.utils.translation import gettext as _
 from django.views.decorators.debug import sensitive_variables
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.lists import SECONDS, query_string, split_aggregate
 from django_outbox.admin.outboxes import in_outbox
-from django_outbox.databases import outbox_alias, serving
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption.conf import INDEX, encryption_settings
 from django_outbox.encryption.exceptions import EncryptionError
@@ -26,6 +27,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.personal_data.index_tags import tags_to_search
+from django_outbox.runtime.visiting import read_each
 from django_outbox.startup.parts import outbox_mailers
 
 logger = get_logger("django_outbox.admin.messages")
@@ -60,24 +62,8 @@ def search_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     text = request.POST.get("text", "").strip()
     if request.method != "POST" or not text:
         return HttpResponseRedirect(admin.list_address())
-    nothing, is_address = admin.list_address(_NOTHING), bool(_ADDRESS.fullmatch(text))
-    try:
-        address = _in_any_outbox(admin, partial(_search, admin, request, text))
-    except DatabaseError as error:
-        # Do not re-raise, because an error report would show the search term in Django's frames.
-        kind = type(error).__name__
-        logger.error(
-            "The search in the admin failed: %s.",
-            kind,
-            extra={"event": "search_failed", "error": kind},
-        )
-        words = _("The database could not be searched (%(error)s). Try again in a moment.")
-        return admin.redirect_with_message(
-            request, words % {"error": kind}, nothing, level=messages.ERROR
-        )
-    if address is None:
-        return admin.redirect_with_message(request, _not_found(is_address=is_address), nothing)
-    return HttpResponseRedirect(address)
+    found = _in_each_outbox(admin, partial(_search, admin, request, text))
+    return _show(admin, request, found, _not_found(is_address=bool(_ADDRESS.fullmatch(text))))
 
 
 @sensitive_variables()
@@ -94,24 +80,68 @@ def _search(admin: MessagesAdmin, request: HttpRequest, text: str) -> str | None
 
 
 @sensitive_variables()
-def _in_any_outbox(admin: MessagesAdmin, find: Callable[[], str | None]) -> str | None:
-    """Return the first URL that ``find`` returns, in the page's own outbox and then in the others.
+def _in_each_outbox(
+    admin: MessagesAdmin, find: Callable[[], str | None], *, is_unique: bool = False
+) -> dict[str, str | Exception]:
+    """Return the URL that ``find`` returns, or its database error, for each outbox that has either.
 
-    :raises DatabaseError: Nothing was found, and a database could not be searched.
+    The page's own outbox comes first. With ``is_unique``, a match there ends the search.
     """
-    if address := find():
-        return address
-    errors = []
-    for alias in [each for each in listed_aliases() if each != outbox_alias()]:
-        try:
-            with serving(alias):
-                if address := find():
-                    return in_outbox(admin.admin_site, address, alias)
-        except DatabaseError as error:
-            errors.append(error)
-    if errors:
-        raise errors[0]
-    return None
+    own, found = outbox_alias(), dict[str, str | Exception]()
+    try:
+        if address := find():
+            found[own] = address
+            if is_unique:
+                return found
+    except DatabaseError as error:
+        # Do not re-raise, because an error report would show the search term in Django's frames.
+        found[own] = error
+
+    @sensitive_variables()
+    def read(alias: str) -> str | None:
+        return find()
+
+    for alias, result in read_each([it for it in listed_aliases() if it != own], read).items():
+        if isinstance(result, str):
+            found[alias] = in_outbox(admin.admin_site, result, alias)
+        elif isinstance(result, DatabaseError):
+            found[alias] = result
+        elif result is not None:
+            raise result
+    return found
+
+
+@sensitive_variables()
+def _show(
+    admin: MessagesAdmin, request: HttpRequest, found: dict[str, str | Exception], not_found: str
+) -> HttpResponse:
+    """Redirect to the first match, and name the other databases that have matches or have failed."""
+    for alias, error in found.items():
+        if isinstance(error, Exception):
+            _report_failure(admin, request, alias, type(error).__name__)
+    matches = [(url, alias) for alias, url in found.items() if isinstance(url, str)]
+    if not found:
+        admin.message_user(request, not_found, messages.WARNING)
+    if len(matches) > 1:
+        links = format_html_join(", ", '<a href="{}">{}</a>', matches[1:])
+        words = _("These are the matches in {alias}. Other databases have matches too: {links}.")
+        text = format_html(words, alias=matches[0][1], links=links)
+        admin.message_user(request, text, messages.WARNING)
+    return HttpResponseRedirect(matches[0][0] if matches else admin.list_address(_NOTHING))
+
+
+def _report_failure(admin: MessagesAdmin, request: HttpRequest, alias: str, kind: str) -> None:
+    logger.error(
+        "The search in the admin failed: %s.",
+        f"{kind} in the database {alias!r}" if listed_aliases() else kind,
+        extra={"event": "search_failed", "error": kind},
+    )
+    words = (
+        _("The database %(alias)r could not be searched (%(error)s). Try again in a moment.")
+        if listed_aliases()
+        else _("The database could not be searched (%(error)s). Try again in a moment.")
+    )
+    admin.message_user(request, words % {"alias": alias, "error": kind}, messages.ERROR)
 
 
 def _not_found(*, is_address: bool) -> str:
@@ -138,11 +168,8 @@ def by_id(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> HttpResponse
         pk = _by_message_id(admin.get_queryset(request), str(key))
         return None if pk is None else admin.page_address(pk)
 
-    if (address := _in_any_outbox(admin, find)) is None:
-        return admin.redirect_with_message(
-            request, _("There is no such message."), admin.list_address(_NOTHING)
-        )
-    return HttpResponseRedirect(address)
+    found = _in_each_outbox(admin, find, is_unique=True)
+    return _show(admin, request, found, _("There is no such message."))
 
 
 def _by_message_id(among: OutboxMessageQuerySet, text: str) -> int | None:
