@@ -5,7 +5,7 @@ Call these functions before the action runs, so that an action that cannot be lo
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from copy import copy
 from typing import TYPE_CHECKING, Any, Final, cast
 
@@ -13,12 +13,14 @@ from django.contrib.admin.models import CHANGE, LogEntry
 from django.contrib.contenttypes.models import ContentType
 from django.db import router
 
-from django_outbox.databases import is_secondary
+from django_outbox.admin.outboxes import as_operator
+from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.models import ExternalCall, OutboxMessage
 
 if TYPE_CHECKING:
+    from django.db.models import Model
     from django.http import HttpRequest
 
 logger = get_logger("django_outbox.admin.actions")
@@ -39,10 +41,9 @@ def audit_rows(
     ``what`` names the action, such as "Requeue". The action is also sent to the Python logger, but
     without the reason.
     """
-    logged: list[Any] = [copy(row) for row in rows]
-    for each in logged:
-        each.pk = _object_id(each)
-    LogEntry.objects.log_actions(_user_id(request), logged, CHANGE, _entry(what, reason))
+    logged = as_logged(rows)
+    with as_operator():
+        LogEntry.objects.log_actions(_user_id(request), logged, CHANGE, _entry(what, reason))
     for row in rows:
         logger.info(
             "%s: %s by user %s",
@@ -64,16 +65,17 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
     a pause. The Python logger gets the entry's id instead of ``which``, because that text may
     contain an aggregate id that identifies a person.
     """
-    entry = LogEntry.objects.create(
-        user_id=_user_id(request),
-        content_type=ContentType.objects.get_for_model(OutboxMessage),
-        object_id=None,
-        object_repr=printable(which)[:_OBJECT_NAME_LENGTH],
-        action_flag=CHANGE,
-        # If the filter is too long for object_repr, store it here in full.
-        change_message=_entry(what, reason)
-        + (f"\n{which}" if len(which) > _OBJECT_NAME_LENGTH else ""),
-    )
+    with as_operator():
+        entry = LogEntry.objects.create(
+            user_id=_user_id(request),
+            content_type=ContentType.objects.get_for_model(OutboxMessage),
+            object_id=None,
+            object_repr=printable(which)[:_OBJECT_NAME_LENGTH],
+            action_flag=CHANGE,
+            # If the filter is too long for object_repr, store it here in full.
+            change_message=_entry(what, reason)
+            + (f"\n{which}" if len(which) > _OBJECT_NAME_LENGTH else ""),
+        )
     logger.info(
         "%s by user %s: entry %d of the admin log identifies the messages",
         what,
@@ -83,18 +85,28 @@ def audit_selection(request: HttpRequest, which: str, what: str, reason: str = "
     )
 
 
-def entries_of(row: OutboxMessage | ExternalCall) -> list[LogEntry]:
+def entries_of(row: Model) -> list[LogEntry]:
     """Return the row's entries in the admin log, newest first."""
-    # From the primary database: a replica may not have the newest entries yet.
-    entries = LogEntry.objects.using(router.db_for_write(LogEntry)).filter(
-        content_type=ContentType.objects.get_for_model(type(row)), object_id=_object_id(row)
-    )
-    return list(entries.select_related("user").order_by("-action_time"))
+    object_id = _object_id(row)
+    with as_operator():
+        # From the primary database: a replica may not have the newest entries yet.
+        entries = LogEntry.objects.using(router.db_for_write(LogEntry)).filter(
+            content_type=ContentType.objects.get_for_model(type(row)), object_id=object_id
+        )
+        return list(entries.select_related("user").order_by("-action_time"))
 
 
-def _object_id(row: OutboxMessage | ExternalCall) -> str:
+def as_logged(rows: Iterable[Model]) -> list[Any]:
+    """Return copies of the rows whose primary keys are their ids in the admin log."""
+    copies = [copy(row) for row in rows]
+    for each in copies:
+        each.pk = _object_id(each)
+    return copies
+
+
+def _object_id(row: Model) -> str:
     """Return the row's id in the admin log, which all outboxes share."""
-    alias = row._state.db or ""
+    alias = row._state.db or outbox_alias()
     return f"{alias}:{row.pk}" if is_secondary(alias) else str(row.pk)
 
 

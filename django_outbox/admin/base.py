@@ -8,8 +8,10 @@ from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ActionForm
-from django.contrib.admin.views.main import ORDER_VAR, ChangeList
+from django.contrib.admin.utils import unquote
+from django.contrib.admin.views.main import ORDER_VAR, PAGE_VAR, ChangeList
 from django.core.exceptions import PermissionDenied
+from django.core.paginator import Paginator
 from django.db.models import Model, QuerySet
 from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.template.response import TemplateResponse
@@ -18,8 +20,9 @@ from django.utils.cache import add_never_cache_headers
 from django.views.decorators.debug import sensitive_post_parameters
 
 from django_outbox.admin.display import keeping_direction, with_times
-from django_outbox.admin.outboxes import patterns_for_outboxes
+from django_outbox.admin.outboxes import as_operator, patterns_for_outboxes
 from django_outbox.admin.paginator import CappedPaginator
+from django_outbox.conf import outbox_settings
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.databases.connecting import outside_transactions
 from django_outbox.encryption.tenancy import confined_tenant
@@ -72,11 +75,45 @@ class OutboxAdmin(_ModelAdmin[Row], Generic[Row]):
         for each in patterns:
             if each.callback is not None:  # An include() has none.
                 each.callback = keeping_direction(each.callback)
-        return [*patterns_for_outboxes(self.admin_site, patterns), *patterns]
+        return [*patterns_for_outboxes(self, patterns), *patterns]
 
     def get_list_display(self, request: HttpRequest) -> Any:
         """Return the list's columns."""
         return with_times(self.model, super().get_list_display(request))
+
+    def log_addition(self, request: HttpRequest, obj: Any, message: Any) -> Any:
+        """Log the addition in the user's database, under an id that names the row's database."""
+        [logged] = on_use("admin.audit.as_logged")([obj])
+        with as_operator():
+            return super().log_addition(request, logged, message)
+
+    def log_change(self, request: HttpRequest, obj: Any, message: Any) -> Any:
+        """Log the change in the same way as ``log_addition()``."""
+        [logged] = on_use("admin.audit.as_logged")([obj])
+        with as_operator():
+            return super().log_change(request, logged, message)
+
+    def log_deletions(self, request: HttpRequest, queryset: Any) -> Any:
+        """Log the deletions in the same way as ``log_addition()``."""
+        logged = on_use("admin.audit.as_logged")(queryset)
+        with as_operator():
+            return super().log_deletions(request, logged)
+
+    def history_view(
+        self, request: HttpRequest, object_id: str, extra_context: dict[str, Any] | None = None
+    ) -> HttpResponse:
+        """Show a row's history, without the entries of rows with the same id in other outboxes."""
+        row = self.get_object(request, unquote(object_id)) if outbox_settings().databases else None
+        if row is not None:
+            paginator = Paginator(on_use("admin.audit.entries_of")(row)[::-1], 100)
+            page = paginator.get_page(request.GET.get(PAGE_VAR, 1))
+            extra_context = {
+                "action_list": page,
+                "page_range": paginator.get_elided_page_range(page.number),
+                "pagination_required": page.has_other_pages(),
+                **(extra_context or {}),
+            }
+        return super().history_view(request, object_id, extra_context)
 
 
 class ReadOnlyAdmin(OutboxAdmin[Row], Generic[Row]):

@@ -177,6 +177,14 @@ def _serving_listed(alias: str) -> Iterator[None]:
             yield
 
 
+@contextmanager
+def not_serving() -> Iterator[None]:
+    """Suspend, during the block, a ``serving()`` of a listed outbox that began without a tenant."""
+    hook = configured()
+    with set_to(_served, None), hook.activate(None) if hook else nullcontext():
+        yield
+
+
 def _listed_owner(hook: Tenants, alias: str) -> str | None:
     with hook.activate(None):
         return None if routed_alias() == alias else _owner(hook, alias, must_own=True)

@@ -87,5 +87,9 @@ def outbox_databases(context: Any) -> dict[str, Any]:
     # A page about one row has no counterpart in another database, so the links lead to a list.
     start, rest = _PAGE.fullmatch(request.path).groups()  # type: ignore[union-attr]  # It matches any path.
     rest = rest if re.fullmatch(r"[a-z_-]+/", rest) and request.method == "GET" else ""
+    from django_outbox.admin.outboxes import has_pages
+
+    app_label = getattr(context.get("opts"), "app_label", "")
+    aliases = tuple(alias for alias in aliases if has_pages(app_label, alias))
     links = [(alias, f"{start}in/{quote(alias, safe='')}/{rest}") for alias in aliases]
-    return {"databases": links, "current": outbox_alias()}
+    return {"databases": links, "current": context.get("unreachable") or outbox_alias()}
