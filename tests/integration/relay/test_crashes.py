@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import threading
 from contextlib import suppress
 from datetime import UTC, datetime
 
 import pytest
+from django.db import OperationalError
 
 from django_outbox import enqueue
 from django_outbox.conf import outbox_settings as current_settings
@@ -18,6 +20,7 @@ from django_outbox.relay.settle import begin_alone, prolong_lease
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.conftest import WITH_MONGODB
 from tests.support.rows import LIMITS, enqueue_numbered
+from tests.support.threads import PATIENCE
 
 on_every_database = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 
@@ -134,3 +137,24 @@ def test_a_suspect_keeps_its_place_if_the_lease_is_extended_before_it_is_publish
     prolong_lease(database, part.batch, part.waiting)
     expire_leases()
     assert [each.row_id for each in database.claim(LIMITS, "another relay").claimed] == [first.pk]
+
+
+@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+def test_a_batch_in_flight_is_settled_before_an_outage_ends_the_drain(database, monkeypatch):
+    class InAThread(ScriptedPublisher):
+        supports_concurrent_publish = True
+
+    has_failed = threading.Event()
+    publisher = InAThread(lambda message: has_failed.wait(PATIENCE) and Outcome.CONFIRMED)
+    relay = Relay(publisher_for=lambda alias: publisher)
+
+    def lose_the_database(**kwargs):
+        has_failed.set()
+        with database.connection.cursor() as cursor:
+            cursor.execute("SELECT pg_terminate_backend(pg_backend_pid())")
+
+    monkeypatch.setattr(relay, "_report_condition", lose_the_database)
+    enqueue_numbered(database, 1)
+    with pytest.raises(OperationalError):
+        relay.drain()
+    assert OutboxMessage.objects.get().status == Status.PUBLISHED
