@@ -25,7 +25,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.schedules import registry, schedule
 from django_outbox.tenants import current_tenant
 from django_outbox.testing import Outbox
-from django_outbox.wakeups import counting, running
+from django_outbox.wakeups import counting, loops, running
 from django_outbox.wakeups.running import SLICE, slice_for
 from tests.support import tenants
 from tests.support.celery_apps import no_app_stays
@@ -310,7 +310,7 @@ def test_a_slice_grows_with_the_wait_and_leaves_most_of_the_time_limit(waited, l
 def test_the_relay_runs_a_quick_consumer_that_travels_like_itself(
     shop, monkeypatch, options, is_in_relay
 ):
-    monkeypatch.setattr(running, "_QUICK", 30)
+    monkeypatch.setattr(loops, "_QUICK", 30)
     shop.task(**options)(lambda message: None)
     for has_been_timed in (False, True):
         send(1)
@@ -319,7 +319,7 @@ def test_the_relay_runs_a_quick_consumer_that_travels_like_itself(
 
 
 def test_the_relay_leaves_a_quick_consumer_to_the_workers_of_its_own_queue(shop, monkeypatch):
-    monkeypatch.setattr(running, "_QUICK", 30)
+    monkeypatch.setattr(loops, "_QUICK", 30)
     shop.app.conf.task_routes = {"ledger": {"queue": (own := f"{shop.queue}-ledger")}}
     shop.task()(book)
     for number in (1, 2):
