@@ -16,6 +16,7 @@ from django.db import connections
 from django_outbox.encryption.databases import address_of, uses_sql
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
+from django_outbox.encryption.shards import shard_aliases
 
 LABEL_LENGTH = 12
 
@@ -48,7 +49,12 @@ def remember_after_migrate(*, using: str, **kwargs: Any) -> None:
 
 
 def labels(using: str) -> set[str]:
-    """Return the labels of all addresses that the database has had, including the current one."""
+    """Return the labels of all addresses that the database has had, including the current one.
+
+    A shard that began as a copy of another one does not count that shard's address as its own.
+    """
     home = _home(using)
     stored = [] if home is None else all_rows(DatabaseAddress, home).values_list("pk", flat=True)
-    return {current(using).label, *stored}
+    shards = shard_aliases()
+    of_others = {current(alias).label for alias in shards} if using in shards else set()
+    return {current(using).label, *set(stored) - of_others}

@@ -9,7 +9,7 @@ from django.db import connections, transaction
 from django_outbox import current_outbox, using_outbox
 from django_outbox.encryption import Erased, begin_anew, erase, export_subject, is_erased, keyring
 from django_outbox.encryption.crypto import seal, subject_key_id
-from django_outbox.encryption.erasure import NOT_FOUND, subject_erased
+from django_outbox.encryption.erasure import NOT_FOUND, addresses, subject_erased
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.models import SubjectKey
@@ -138,3 +138,11 @@ def test_a_split_by_app_keeps_all_keys_in_one_database(settings):
         assert NOT_FOUND in erase(("patient", uuid4())).not_reached
         assert not SubjectKey.objects.using(NORTH).exists()
         transaction.set_rollback(True, using=NORTH)
+
+
+def test_a_shard_that_began_as_a_copy_does_not_own_the_erasures_of_its_original():
+    original, own = addresses.remember("default"), addresses.current(NORTH)
+    patient_in(NORTH, uuid4())
+    original.save(using=NORTH, force_insert=True)
+    with using_outbox(NORTH):
+        assert addresses.labels(NORTH) == {own.label}
