@@ -78,8 +78,8 @@ stop_afterwards(Stop, Stop.wait)
 CELERY = """
 import sys
 del sys.modules["resource"], sys.modules["fcntl"]  # Celery decides by sys.platform.
-from django_outbox.brokers.celery.heartbeat import _datagram_pair
-reading, writing = _datagram_pair()
+from django_outbox.brokers.celery.heartbeat import datagram_pair
+reading, writing = datagram_pair()
 writing.send(b"a"), writing.send(b"b")
 assert reading.recv(9) == b"a"
 """

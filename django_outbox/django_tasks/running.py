@@ -11,7 +11,7 @@ import os
 import socket
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from datetime import UTC, datetime
 from functools import lru_cache, partial
 from importlib import import_module
@@ -156,6 +156,16 @@ class TaskAttempt(Attempt):
         payload = self.message.payload
         is_marked = isinstance(payload, dict) and payload.get("on_give_up")
         return bool(is_marked or options_of_message(self.message).on_give_up)
+
+    def writing(self) -> AbstractContextManager[object]:
+        """Return the block in which to store a result outside the task's transaction."""
+        database = self.lease.store.database if self.lease else None
+        is_apart = database is not None and database.alias != runs_alias()
+        if database and is_apart and not database.connection.features.has_select_for_update:
+            # SQLite locks the whole file, which would keep out a write through another alias.
+            with super().writing():
+                return nullcontext()
+        return super().writing()
 
     def apply(self, message: Message) -> Processed:
         """Run the task, as ``run_task()`` describes."""

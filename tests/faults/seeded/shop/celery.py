@@ -21,6 +21,8 @@ else:
         Queue("work", Exchange(""), routing_key="work", no_declare=True, queue_arguments=quorum)
     ]
 app.conf.worker_hijack_root_logger = False
+# Workers with one host name would compete for the exclusive queue of remote control.
+app.conf.worker_enable_remote_control = False
 app.conf.broker_connection_retry_on_startup = True
 app.conf.broker_heartbeat = 4
 
