@@ -27,7 +27,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings, settings_problems
 from django_outbox.databases import not_serving, outbox_alias, serving, set_to
-from django_outbox.databases.outboxes import listed_aliases
+from django_outbox.databases.outboxes import has_tables_of, listed_aliases
 
 if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
@@ -44,15 +44,6 @@ def as_operator() -> AbstractContextManager[object]:
     that tenant active, but the user is not stored there.
     """
     return not_serving() if _is_named.get() else nullcontext()
-
-
-def has_pages(app_label: str, alias: str) -> bool:
-    """Return whether a listed database has the tables that this app's pages show."""
-    if app_label != _WEBHOOKS:
-        return True
-    from django_outbox.webhooks.outgoing.publisher import has_webhook_tables
-
-    return has_webhook_tables(alias)
 
 
 def patterns_for_outboxes(admin: ModelAdmin[Any], patterns: list[URLPattern]) -> list[Any]:
@@ -94,7 +85,7 @@ def _in_outbox(admin: ModelAdmin[Any], view: Callable[..., Any]) -> Callable[...
             return view(request, *args, **kwargs)  # It redirects to the login.
         if outbox not in listed_aliases():
             raise Http404(f"OUTBOX['DATABASES'] has no {outbox!r}, or a tenant is active.")
-        if not has_pages(admin.opts.app_label, outbox):
+        if not has_tables_of(admin.opts.app_label, outbox):
             raise Http404(f"The routers exclude {admin.opts.app_label} from {outbox!r}.")
         request.user.get_all_permissions()  # A router may look for them in the other database later.
         try:
@@ -136,7 +127,7 @@ def _unreachable(
 def in_outbox(site: AdminSite, text: str, alias: str) -> str:
     """Return a URL, or a page, with each link to an outbox's page leading to this database."""
     root = re.escape(reverse("admin:index", current_app=site.name))
-    has_webhooks = apps.is_installed("django_outbox.webhooks") and has_pages(_WEBHOOKS, alias)
+    has_webhooks = apps.is_installed("django_outbox.webhooks") and has_tables_of(_WEBHOOKS, alias)
     labels = f"django_outbox|{_WEBHOOKS}" if has_webhooks else "django_outbox"
     links = rf'(?:^|(?<==")){root}(?:{labels})/\w+/(?!in/)'
     return re.sub(links, lambda found: f"{found[0]}in/{quote(alias, safe='')}/", text)

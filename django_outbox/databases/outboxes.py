@@ -52,6 +52,17 @@ def listed_aliases() -> tuple[str, ...]:
     return listed if listed and current_tenant() is None else ()
 
 
+def has_tables_of(app_label: str, alias: str) -> bool:
+    """Return False if the routers give this listed database an outbox, but exclude the webhook app's tables."""
+    if app_label != "django_outbox_webhooks" or alias not in outbox_settings().databases:
+        return True
+    endpoint = apps.get_model(app_label, "Endpoint")
+    message = apps.get_model("django_outbox", "OutboxMessage")
+    # The routers may allow no migration at all, for example through a connection pooler.
+    has_outbox = router.allow_migrate_model(alias, message)
+    return router.allow_migrate_model(alias, endpoint) or not has_outbox
+
+
 def serving_if_listed(alias: str) -> AbstractContextManager[object]:
     """Return ``serving(alias)`` if the alias is in ``OUTBOX["DATABASES"]``, or else a block that changes nothing."""
     return serving(alias) if alias in outbox_settings().databases else nullcontext()

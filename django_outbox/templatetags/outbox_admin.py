@@ -18,7 +18,7 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import current_outbox, outbox_alias
-from django_outbox.databases.outboxes import listed_aliases
+from django_outbox.databases.outboxes import has_tables_of, listed_aliases
 from django_outbox.logs.times import as_element, in_words
 
 if TYPE_CHECKING:
@@ -87,9 +87,7 @@ def outbox_databases(context: Any) -> dict[str, Any]:
     # A page about one row has no counterpart in another database, so the links lead to a list.
     start, rest = _PAGE.fullmatch(request.path).groups()  # type: ignore[union-attr]  # It matches any path.
     rest = rest if re.fullmatch(r"[a-z_-]+/", rest) and request.method == "GET" else ""
-    from django_outbox.admin.outboxes import has_pages
-
     app_label = getattr(context.get("opts"), "app_label", "")
-    aliases = tuple(alias for alias in aliases if has_pages(app_label, alias))
+    aliases = tuple(alias for alias in aliases if has_tables_of(app_label, alias))
     links = [(alias, f"{start}in/{quote(alias, safe='')}/{rest}") for alias in aliases]
     return {"databases": links, "current": context.get("unreachable") or outbox_alias()}

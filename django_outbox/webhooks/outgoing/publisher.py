@@ -14,6 +14,7 @@ from django.db import connections, router
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import as_utc
+from django_outbox.databases.outboxes import has_tables_of
 from django_outbox.deliveries.fan_out import fan_out_alias, ordering_key
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
@@ -146,12 +147,7 @@ def webhook_publishers() -> list[str]:
 
 def has_webhook_tables(alias: str) -> bool:
     """Return False if the routers give this listed database an outbox, but no tables for webhooks."""
-    return (
-        alias not in outbox_settings().databases
-        or router.allow_migrate_model(alias, Endpoint)
-        # The routers may allow no migration at all, for example through a connection pooler.
-        or not router.allow_migrate_model(alias, OutboxMessage)
-    )
+    return has_tables_of(Endpoint._meta.app_label, alias)
 
 
 def create_deliveries(messages: Sequence[Message], *, using: str | None = None) -> None:
