@@ -768,7 +768,9 @@ class Lifecycle(DeliveryTable):
     def _move(self, ids: Collection[int], applies: Q, delay: timedelta) -> int:
         if not ids:
             return 0
-        values = {"available_at": DatabaseNow() + delay, "last_cause": Cause.SERVICE_DOWN.value}
+        # SQLite compares text, and a sum has more digits than its clock: "00.745000" > "00.745".
+        due = DatabaseNow() + delay if delay else DatabaseNow()
+        values = {"available_at": due, "last_cause": Cause.SERVICE_DOWN.value}
         return lock_matching(self._rows, ids, applies).update(**values)
 
     # What applications do.

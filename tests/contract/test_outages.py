@@ -6,7 +6,8 @@ from uuid import uuid4
 
 import pytest
 from django.core.management import CommandError, call_command
-from django.db.models import F
+from django.db import connection
+from django.db.models import F, Q
 
 from django_outbox.causes import Cause
 from django_outbox.consumers import NOT_MADE, consumer, lost_connections, once_outside, outages
@@ -14,6 +15,7 @@ from django_outbox.consumers.inbox import failure_of
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.prometheus.gauges import gauges
 from django_outbox.databases.claims import Lease
+from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.deliveries.vendors import store_for
@@ -90,6 +92,19 @@ def test_an_outage_causes_only_the_first_calls_and_the_probes_and_keeps_the_orde
     assert states() == [("done", 1)] * 13
     assert all(booked().index(n) < booked().index(n + 6) for n in range(6))
     assert problems() == []
+
+
+@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+def test_held_deliveries_are_due_in_the_millisecond_in_which_the_hold_ends():
+    def stop_the_clock(execute, sql, *arguments):
+        return execute(sql.replace("'NOW'", "'2020-01-01 12:00:00.745'"), *arguments)
+
+    Service()
+    send(*range(5))
+    consume()
+    with connection.execute_wrapper(stop_the_clock):
+        store_for().end_hold(Q(), succeeded=0)
+        assert Delivery.objects.filter(available_at__lte=DatabaseNow()).count() == 5
 
 
 @pytest.mark.slow
