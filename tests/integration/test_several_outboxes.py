@@ -33,6 +33,7 @@ from django_outbox.tasks import relay
 from django_outbox.tenants import TENANT_HEADER
 from django_outbox.webhooks.outgoing import capture, publisher
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
+from tests.support.tables import empty_tables
 from tests.support.tasks import default_task_backend, task
 from tests.support.tenants import OwnTables, active, tenant
 
@@ -48,6 +49,7 @@ LOCMEM = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublishe
 def _has_two_databases(settings):
     if connections["default"].vendor in ("sqlite", "mongodb"):
         pytest.skip("The default database must be an SQL server.")
+    empty_tables(OTHER)  # Other tests use it as their default database.
     settings.OUTBOX = {"PUBLISHERS": LOCMEM, "MAIL": {}}
     settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
 

@@ -19,9 +19,9 @@ _APPS = {
 }
 
 
-def empty_tables() -> None:
-    """Delete what a test has written on ``default``."""
-    connection = connections["default"]
+def empty_tables(alias: str = "default") -> None:
+    """Delete what a test has written on this database."""
+    connection = connections[alias]
     if connection.vendor == "mongodb":
         for name in connection.introspection.table_names():
             connection.get_collection(name).delete_many({})
@@ -82,7 +82,7 @@ def _empty_postgresql(cursor: Any) -> None:
 def _tables_with_rows(cursor: Any, columns: str) -> list[Any]:
     """Return these columns for each table that is not empty. ``{0}`` is the table's quoted name."""
     query = f"SELECT {columns} FROM (SELECT 1 FROM {{0}} LIMIT 1) AS first_row"
-    quote = connections["default"].ops.quote_name
+    quote = getattr(cursor, "db", connections["default"]).ops.quote_name
     cursor.execute(
         " UNION ALL ".join(
             query.format(quote(model._meta.db_table))

@@ -18,6 +18,7 @@ from django_outbox.producer import uuid7
 from django_outbox.webhooks.outgoing.admin import EndpointAdmin
 from django_outbox.webhooks.outgoing.models import Endpoint
 from tests.integration.admin.conftest import LIST
+from tests.support.tables import empty_tables
 from tests.support.tenants import OWN_TABLES, active
 from tests.support.webhooks import LOOPBACK, event_types
 
@@ -43,6 +44,7 @@ class WebhooksInDefault:
 def site(settings, client):
     if connections["default"].vendor in ("sqlite", "mongodb"):
         pytest.skip("The default database must be an SQL server.")
+    empty_tables(OTHER)  # Other tests use it as their default database.
     publishers = {"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}}
     settings.OUTBOX = {"PUBLISHERS": publishers, "DATABASES": ["default", OTHER]}
     site, urls = AdminSite(), ModuleType("urls")

@@ -15,6 +15,7 @@ from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.models import SubjectKey
 from tests.integration.erasure.conftest import patient, run, subject
 from tests.integration.erasure.models import Patient
+from tests.support.tables import empty_tables
 
 NORTH = "sqlite"
 SHARDS = ["default", NORTH]
@@ -33,6 +34,7 @@ class ShardRouter:
 def _shards(settings, clinic):
     if connections["default"].vendor in ("sqlite", "mongodb"):
         pytest.skip("The default database must be an SQL server.")
+    empty_tables(NORTH)  # Other tests use it as their default database.
     settings.OUTBOX = {**getattr(settings, "OUTBOX", {}), "DATABASES": SHARDS}
     settings.DATABASE_ROUTERS = [ShardRouter()]
     models = list(apps.get_app_config("clinic").get_models())
