@@ -38,9 +38,10 @@ def _shards(settings, clinic):
     settings.OUTBOX = {**getattr(settings, "OUTBOX", {}), "DATABASES": SHARDS}
     settings.DATABASE_ROUTERS = [ShardRouter()]
     models = list(apps.get_app_config("clinic").get_models())
-    with connections[NORTH].schema_editor() as editor:
-        for model in models:
-            editor.create_model(model)
+    if Patient._meta.db_table not in connections[NORTH].introspection.table_names():
+        with connections[NORTH].schema_editor() as editor:
+            for model in models:
+                editor.create_model(model)
     yield
     with connections[NORTH].schema_editor() as editor:
         for model in reversed(models):
