@@ -534,11 +534,11 @@ class Relay:
                 # Settling waits for the database. Without it, these messages would be sent again.
                 if self._in_flight and is_transient(error) and not self.database.is_in_transaction:
                     self.database.connection.close()
-                    self._settle_all()
+                    self._settle_or_abandon()
                 raise
-            self._settle_all()
+            self._settle_or_abandon()
 
-    def _settle_all(self) -> None:
+    def _settle_or_abandon(self) -> None:
         while self._in_flight and monotonic() < self._stop_deadline:
             self._settle_next(_RECEIPTS_WAIT)
         for each in self._in_flight.abandon():
