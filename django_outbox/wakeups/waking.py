@@ -72,14 +72,12 @@ class Waker:
         else:
             self._is_failing = False
 
-    def wake_consumers(
-        self, names: Collection[str] | None = None, *, is_forced: bool = False
-    ) -> dict[Job, float]:
-        """Wake those of these consumers, by default of all, that have due deliveries and are not paused.
+    def wake_consumers(self, *, is_forced: bool = False) -> dict[Job, float]:
+        """Wake the consumers that have due deliveries and are not paused.
 
         Return the seconds until the next delivery is due, for those that have only later ones.
         """
-        waits = self.waits(names)
+        waits = self.waits()
         for job, seconds in waits.items():
             if seconds <= 0:
                 self.wake(job, is_forced=is_forced)
