@@ -1,4 +1,4 @@
-"""The guides for a Celery project, followed with real beat and prefork workers."""
+"""The README and the guides for a Celery project, followed with real beat and prefork workers."""
 
 from __future__ import annotations
 
@@ -17,17 +17,21 @@ from tests.support.small_project import own_database
 pytestmark = pytest.mark.thorough
 
 PAGE = (DOCS / "howto/celery-project.md").read_text()
+INSTALLATION = '$ python -m pip install "path/to/clone[celery]"\n'
 WORKER, BEAT = re.findall(r"^\$ (celery .*)", PAGE, re.MULTILINE)
 MAIL_WORKER = f"{WORKER} -n mail@here -Q mail -c 1"
 QUEUES = ("celery", "mail", "ledger", "ledger.dead")
 RETRY_QUEUES = tuple(f"ledger.retry.{seconds}s" for seconds in (1, 10, 60, 300))
 ENTRIES = "SELECT number FROM ledger_entry"
+REMINDERS = "SELECT number FROM ledger_reminder"
 OPEN_DELIVERIES = "SELECT id FROM django_outbox_delivery WHERE status <> 'done'"
 FRESH_RELAY = "SELECT 1 FROM django_outbox_relayprocess WHERE seen_at > now() - interval '1 minute'"
 TAX_NUMBER = "123-45-6789"
+SETTING = 'OUTBOX = {"CELERY": {"APP": "shop.celery:app"}}\n'
 APP = '    "CELERY": {"APP": "shop.celery:app"},\n'
 NAME = 'name="ledger.book_invoice"'
-TOPICS = f'{NAME}, topics=["invoice.*"]'
+TOPICS = 'topics=["invoice.*"]'
+SECOND_TASK = re.search(r"@shared_task.*\ndef plan_reminder.*\n.*\n", PAGE)[0]
 RELEASED_SETTINGS = """    "PUBLISHERS": {"default": {
         "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
         "APP": "shop.celery:app", "QUEUE": "ledger", "TASKS": {"invoice.*": "ledger.book_invoice"},
@@ -56,6 +60,15 @@ from django.db import models
 
 class Entry(models.Model):
     number = models.CharField(max_length=20)
+"""
+INVOICE = """
+class Invoice(models.Model):
+    number = models.CharField(max_length=20)
+    state = models.CharField(max_length=10, default="draft")
+"""
+ISSUE_INVOICE = """
+from billing.services import issue_invoice
+issue_invoice(Invoice.objects.create(number="A-1"))
 """
 CONSUMER = """
 from django_outbox.consumers import consumer
@@ -91,10 +104,31 @@ def delete_queues(broker):
 
 def follow_the_page(project, edit=lambda text: text):
     """Do what the page says before it starts the workers, and return the rest of the page."""
-    text = edit(PAGE.replace('$ python -m pip install "path/to/clone[celery]"\n', ""))
+    text = edit(PAGE.replace(INSTALLATION, ""))
     before, _, after = text.partition(f"```console\n$ {WORKER}\n$ {BEAT}\n```")
     project.reader.do(before)
     return after
+
+
+def follow_the_readme(project):
+    """Do what the README says, from after the installation to the encrypted field."""
+    for app, models in (("billing", INVOICE), ("ledger", MODELS)):
+        project.run(f"python manage.py startapp {app}")
+        project.append(f"{app}/models.py", models)
+    project.append("shop/settings.py", 'INSTALLED_APPS += ["billing", "ledger"]\n')
+    project.run("python manage.py makemigrations billing ledger")
+    story = (DOCS.parent / "README.md").read_text().partition("\n## Other set-ups")[0]
+    # The README names each file in a comment, because a caption needs Sphinx.
+    story = re.sub(r"```python\n# (.*)\n", r"```{code-block} python\n:caption: \1\n\n", story)
+    before, _, after = story.replace(INSTALLATION, "").partition(f"$ {WORKER}\n$ {BEAT}\n```")
+    project.reader.do(f"{before}```")
+    project.start("worker", WORKER)
+    project.start("beat", BEAT)
+    project.python(ISSUE_INVOICE)
+    wait_for_entries(project, ["A-1"])
+    project.reader.do(after)
+    (stored,) = project.query("SELECT tax_id FROM billing_customer")
+    assert TAX_NUMBER not in stored
 
 
 def as_released(project, text):
@@ -102,7 +136,8 @@ def as_released(project, text):
     settings = RELEASED_SETTINGS + RELEASED_TOPOLOGY * project.is_on_rabbitmq
     migrate = "$ python manage.py migrate\n"
     return (
-        text.replace(APP, settings)
+        text.replace(SETTING, f'OUTBOX = {{\n    "SOURCE": "/shop",\n{settings}}}\n')
+        .replace(SECOND_TASK, "")
         .replace("import add_periodic_tasks", "import add_consumer_queue, add_periodic_tasks")
         .replace("add_periodic_tasks(app)", RELEASED_SCHEDULE)
         .replace(TOPICS, NAME)
@@ -165,6 +200,11 @@ def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
     assert project.query(ENTRIES) == ["A-1"]
 
 
+@pytest.mark.parametrize("project", ["redis"], indirect=True)
+def test_the_readme_books_an_invoice_and_encrypts_a_field(project):
+    follow_the_readme(project)
+
+
 @pytest.mark.parametrize("project", ["rabbitmq", "redis"], indirect=True)
 def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.start("worker", WORKER)
@@ -175,8 +215,6 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     project.python(call_tasks("waiting"))
 
     rest = follow_the_page(project)
-    checked = project.run("python manage.py check --deploy --tag django_outbox")
-    assert "django_outbox" not in checked
     project.append("reports/tasks.py", HOLDS)
     project.start("worker", f"{WORKER} -l info")
     project.start("mail", MAIL_WORKER)
@@ -185,7 +223,10 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     assert separator
     project.reader.do(enqueuing)
     wait_for_entries(project, ["A-1"])
+    project.wait_until(lambda: project.query(REMINDERS), "the second task has run")
     project.reader.do(searching)
+    checked = project.run("python manage.py check --deploy --tag django_outbox")
+    assert "django_outbox" not in checked
     assert project.finished("waiting") == usual
     assert project.notes("periodic")
     assert project.python(ADMIN).split() == ["True", "True", "False", "False"]
@@ -237,12 +278,15 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     assert sorted(entries) == sorted(numbers)
     for ordered in (*pairs, later):
         assert [each for each in entries if each in ordered] == ordered
+    project.wait_until(lambda: not project.query(OPEN_DELIVERIES), "no delivery is left")
+    assert sorted(project.query(REMINDERS)) == sorted(numbers)
     project.wait_until(lambda: project.query(FRESH_RELAY), "beat has called the relay task")
     stats = outbox_stats(project)
     assert [(each["name"], each["is_alive"]) for each in stats["relays"]] == [("Celery beat", True)]
-    assert [(each["name"], each["attached"]) for each in stats["flow"]] == [
-        ("ledger.book_invoice", 1)
-    ]
+    assert {each["name"]: each["attached"] for each in stats["flow"]} == {
+        "ledger.tasks.book_invoice": 1,
+        "ledger.tasks.plan_reminder": 1,
+    }
     assert project.query("SELECT 1 FROM django_outbox_historyinterval WHERE is_measured")
 
 
@@ -259,7 +303,7 @@ def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
     steps = section("howto/celery.md", "Move from `CeleryPublisher`")
     assert re.findall(r"^(\d)\. ", steps, re.MULTILINE) == list("12345")
     replace_in(project, "shop/celery.py", RELEASED_RELAY, "add_periodic_tasks(app)")
-    replace_in(project, "ledger/tasks.py", NAME, TOPICS)
+    replace_in(project, "ledger/tasks.py", NAME, f"{NAME}, {TOPICS}")
     replace_in(project, "shop/settings.py", '    "SOURCE"', f'{APP}    "SOURCE"')
     project.python(enqueue("also in the broker") + relay_once)
     without_publisher = 'del OUTBOX["PUBLISHERS"]\n'
