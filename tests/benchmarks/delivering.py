@@ -18,7 +18,7 @@ from django.db.backends.utils import CursorWrapper
 from django.test import override_settings
 
 from django_outbox.consumers import consumer
-from django_outbox.databases.claims import Lease
+from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.deliveries import vendors
 from django_outbox.deliveries.dispatch import SLICE
 from tests.support.children import Say
@@ -65,9 +65,10 @@ def consume_without_worker() -> None:
             lanes = []
             time.sleep(0.002)
             continue
+        messages = [row[-len(MESSAGE_COLUMNS) :] for row in rows]
         with transaction.atomic():
-            store.database.insert_new("bench", [{"message_id": row[10]} for row in rows])
-            insert(*[json.loads(row[11])["n"] for row in rows])
+            store.database.insert_new("bench", [{"message_id": each[0]} for each in messages])
+            insert(*[json.loads(each[1])["n"] for each in messages])
             store.finish(
                 [SimpleNamespace(id=row[0], token=lease.token, failures=0) for row in rows]
             )
