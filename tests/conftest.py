@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import gc
 import os
+import random
 import sys
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
@@ -240,6 +241,22 @@ def pages_take_their_time() -> Iterator[None]:
             "brokers.rabbitmq.dead_letters._RETURN_TIMEOUT",
         ):
             patched.setattr(f"django_outbox.{name}", 15.0)
+        yield
+
+
+@pytest.fixture(scope="session", autouse=True)
+def no_retry_is_due_at_once() -> Iterator[None]:
+    """Keep the random backoff out of the lowest quarter of its range.
+
+    After a backoff of a few milliseconds, ``drain()`` would try a failed message a second time, and a
+    test that counts attempts would fail by chance. Tests of the backoff pass their own generator.
+    """
+
+    def uniform(self: random.Random, lowest: float, highest: float) -> float:
+        return random.Random.uniform(self, lowest or highest / 4, highest)
+
+    with pytest.MonkeyPatch.context() as patched:
+        patched.setattr(random.SystemRandom, "uniform", uniform)
         yield
 
 
