@@ -14,7 +14,7 @@ from django_outbox.operations.messages.changes import CHUNK
 from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
 from django_outbox.operations.pauses.status import RECENT
 
-PAGE = (Path(__file__).parents[2] / "docs/reference/admin.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
 
 
 def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
@@ -38,7 +38,7 @@ def test_the_numbers_are_the_real_ones() -> None:
     text = " ".join(PAGE.split())
     assert f"up to {lists.COUNTED:,}" in text
     assert f"at most {actions.MOST:,} matches" in text
-    assert (CHUNK, "a thousand messages each" in text) == (1_000, True)
+    assert (CHUNK, "a thousand messages at a time" in text) == (1_000, True)
     assert f"the {dashboard.STEPS} that most need attention" in text
     assert (problems.ALIKE, "the first three are shown" in text) == (3, True)
     assert f"up to {GROUPED:,} retrying, due and dead" in text

@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.ports import free_port
 from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/database-transport.md").read_text("utf-8")
@@ -30,9 +31,9 @@ def notes(count):
 
 @pytest.mark.thorough
 def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tmp_path):
-    lines = re.findall(r"^\$ python manage.py (outbox_.+)$", PAGE, re.MULTILINE)
+    lines = re.findall(r"^\$ python manage.py (outbox_(?:relay|consume)\b.*)$", PAGE, re.MULTILINE)
     lines = [re.sub(r" --processes \d+", "", line) for line in lines]  # It excludes --once.
-    together, *separate = [f"$ {line} --once" for line in lines if "--tasks" not in line]
+    together, *separate = [f"$ {line} --once" for line in lines]
     with small_project(tmp_path, "sqlite", "django_outbox", "shop") as project:
         project.write("settings.py", SETTINGS + EXAMPLES["settings.py"])
         project.write("shop/models.py", MODELS)
@@ -43,5 +44,6 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
             *(ENQUEUE, *separate, notes(2)),
             *(ENQUEUE, "$ outbox_relay --once", notes(2)),
         )
+        project.env["OUTBOX_BROKER_URL"] = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
         project.write("settings.py", SETTINGS + EXAMPLES["settings.py, while moving"])
         project.run("$ outbox_consume --once", notes(3))

@@ -10,6 +10,7 @@ from django.core.management import call_command
 from django_outbox.conf import settings_problems
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.models import Destination
+from tests.support.pages import section
 from tests.support.ports import free_port
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
 
@@ -30,10 +31,9 @@ def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, sett
 
 def test_the_commands_do_what_the_page_says(database, outbox_settings):
     outbox_settings(PUBLISHERS=PUBLISHERS)
-    replay = (PAGES / "replay.md").read_text().partition("## Replay to one consumer")[2]
     requeue = re.sub(r".* --id .*", "", (PAGES / "requeue.md").read_text())  # That id is made up.
     requeue = requeue.replace("invoice.paid", "order.cancelled")
-    page = requeue + replay + (PAGES / "operate-deliveries.md").read_text()
+    page = requeue + section("howto/database-transport.md", "Remove a consumer or a pattern")
     store_consumers([consumer("newsletter"), consumer("ledger", "order.#", "invoice.*")])
     publish(1)
     publish(2, topic="order.cancelled")

@@ -13,7 +13,8 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.operations.pauses import active_pauses
 from tests.support.deliveries import SETTINGS, book, booked, consume, send
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/pause.md").read_text()
+TEXT = (Path(__file__).parents[2] / "docs/howto/pause.md").read_text()
+PAGE = TEXT.partition("## Stop a running handler")[0]
 
 
 @pytest.mark.slow
