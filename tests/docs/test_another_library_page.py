@@ -1,21 +1,19 @@
-"""The moves in docs/howto/from-another-library.md work on rows that the real libraries wrote."""
+"""The moves in docs/howto/encrypt-a-column.md work on rows that the real libraries wrote."""
 
 from __future__ import annotations
 
 import os
 import re
 from pathlib import Path
-from types import SimpleNamespace
 
 import pytest
-from cryptography.fernet import Fernet
 
 from tests.conftest import EVERY_DATABASE
 from tests.support.other_libraries import LIBRARIES
 from tests.support.pypi import pypi_packages
 from tests.support.small_project import SETTINGS, small_project
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/from-another-library.md").read_text("utf-8")
+PAGE = (Path(__file__).parents[2] / "docs/howto/encrypt-a-column.md").read_text("utf-8")
 PACKAGES = (
     "django-fernet-encrypted-fields==0.4.0",
     "django-encrypted-model-fields==0.6.5",
@@ -80,11 +78,12 @@ def test_text_columns_are_converted_in_place(project):
     project.write("crm/models.py", before + others.format("one", "two", ""))
     write = "Customer.objects.create(tax_id='123'); Other.objects.create(**values)"
     project.run(*migrate, IMPORTS + values + write)
-    during = example("crm/models.py, during the move") + others.format("new", "new", both)
-    project.write("crm/models.py", during)
+    during_the_move = example("crm/models.py, during the move")
+    project.write("crm/models.py", during_the_move + others.format("new", "new", both))
     read_old = read + "assert Customer.objects.get().tax_id == '123'"
     project.run(*migrate, read_old, "$ outbox_reencrypt crm.customer.tax_id crm.other")
-    after = example("crm/models.py, afterwards") + others.format("new", "new", "")
+    after = during_the_move.replace(", previously=[FernetEncryptedFields()]", "")
+    after = after.replace('("tax_id")', '("tax_id", unique=True)') + others.format("new", "new", "")
     project.write("crm/models.py", after)
     project.run(*migrate, read + "assert Customer.objects.get(tax_id='123')")
 
@@ -110,11 +109,3 @@ def test_binary_columns_are_copied(project, library):
     read = "assert [each.tax_id for each in Customer.objects.order_by('pk')] == "
     read += repr(["123", original["clear"]])
     project.run("$ migrate -v0", "$ makemigrations --check", IMPORTS + read)
-
-
-def test_the_custom_decryptor(settings):
-    settings.LEGACY_KEY, module = Fernet.generate_key(), SimpleNamespace()
-    exec(example("crm/legacy.py"), vars(module))
-    token = Fernet(settings.LEGACY_KEY).encrypt(b"Ada").decode()
-    decrypt = module.LegacyTokens().decrypt
-    assert [decrypt(text, None) for text in (f"enc:{token}", token, "enc:x")] == ["Ada", None, None]

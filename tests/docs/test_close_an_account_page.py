@@ -321,7 +321,10 @@ def test_the_recipe_works_with_djangos_own_user_model(tmp_path):
 
 @pytest.mark.thorough
 def test_the_sign_up_event_is_reported_until_it_names_the_user(tmp_path):
-    events = EXAMPLES["accounts/events.py"]
+    # The page takes the schema from its link, and gives only the decorator.
+    linked = (DOCS / "howto/erase-a-person.md").read_text("utf-8")
+    events = re.search(r"# crm/events.py\n(.*?)```", linked, re.DOTALL)[1]
+    events = re.sub(r"@event_type.*", re.search(r"`(@event_type.*?)`", PAGE)[1], events)
     with small_project(tmp_path, "sqlite") as project:
         project.env |= {name: entry(name) for name in re.findall(r"\$ export (\w+)=", PAGE)}
         project.write("settings.py", BARE + EXAMPLES["settings.py"] + SITE)

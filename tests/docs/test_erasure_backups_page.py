@@ -15,7 +15,6 @@ from tests.support.small_project import small_project
 PAGE = (DOCS / "erasure-and-backups.md").read_text("utf-8")
 EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
 REFRESH = re.search(r"```sh\n(.*?)```", PAGE, re.DOTALL)[1]
-CAME_BACK = "consumers.py in the other service, for a person who came back"
 MANAGE = "from django.core.management import execute_from_command_line as run; run()"
 ERASE = f"$ outbox_erase customer:{UID} --noinput"
 SHOW = "from crm.models import *; print('read', repr(Customer.objects.get().email))"
@@ -34,7 +33,7 @@ def test_staging_and_tests_leave_production_alone(tmp_path):
         write_examples(project)
         project.write("manage.py", MANAGE)
         project.write("test_settings.py", EXAMPLES["test_settings.py"])
-        project.write("crm/consumers.py", ERASURE_EXAMPLES[CAME_BACK])
+        project.write("crm/consumers.py", ERASURE_EXAMPLES["consumers.py in the other service"])
         project.run("$ makemigrations crm", "$ migrate", CREATE)
         production = project.env
 

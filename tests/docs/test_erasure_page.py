@@ -13,10 +13,7 @@ from tests.support.small_project import SETTINGS, small_project
 DOCS = Path(__file__).parents[2] / "docs/howto"
 PAGE = (DOCS / "erase-a-person.md").read_text("utf-8")
 EXAMPLE = r"```python\n# ([^\n]+)\n(.*?)```"
-FURTHER = [
-    (DOCS / f"{n}.md").read_text("utf-8") for n in ("erase-existing-data", "merge-two-persons")
-]
-EXAMPLES = dict(re.findall(EXAMPLE, "".join([PAGE, *FURTHER]), re.DOTALL))
+EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
 COMMANDS = [f"$ {line}" for line in re.findall(r"^python manage.py (.+)$", PAGE, re.MULTILINE)]
 UID = re.search(r"customer:([0-9a-f-]{36})", PAGE)[1]
 CREATE = f"""
@@ -50,7 +47,7 @@ for name in ("acme", "beta"):
 def write_examples(project, more_settings=""):
     project.env |= {"SUBJECT_KEYS": entry("s1"), "ERASURE_JOURNAL": "journal"}
     project.write("settings.py", SETTINGS + EXAMPLES["settings.py"] + more_settings)
-    for name in ("crm/models.py", "crm/events.py", "crm/admin.py"):
+    for name in ("crm/models.py", "crm/events.py"):
         project.write(name, EXAMPLES[name])
 
 
@@ -146,7 +143,6 @@ def test_existing_customers_get_a_uuid_and_two_of_them_are_merged(tmp_path, data
     with small_project(tmp_path, database.connection.vendor, "crm") as project:
         write_examples(project)
         project.write("crm/models.py", before)
-        project.write("crm/admin.py", "")
         project.run("$ makemigrations crm", "$ migrate", THREE_CUSTOMERS)
         project.write(migration, EXAMPLES[migration])
         project.write("crm/models.py", models + EXAMPLES["crm/models.py, continued"])
@@ -188,7 +184,6 @@ def test_the_history_of_deleted_customers_gets_a_uuid_too(tmp_path, database):
     with small_project(tmp_path, database.connection.vendor, "crm") as project:
         write_examples(project, apps)
         project.write("crm/models.py", before)
-        project.write("crm/admin.py", "")
         project.run("$ makemigrations crm", "$ migrate", THREE_CUSTOMERS + DELETE_CEM)
         project.write(migration, EXAMPLES[migration] + EXAMPLES[f"{migration}, continued"])
         project.write("crm/models.py", models)

@@ -83,6 +83,35 @@ class Record(models.Model):
 class Blob(models.Model):
     data = e.EncryptedBinaryField()
 """
+GRAPHENE_TYPES = """
+from graphene_django import DjangoObjectType
+
+from crm.models import Customer
+from django_outbox.encryption import Erased
+
+
+class CustomerType(DjangoObjectType):
+    class Meta:
+        model = Customer
+        fields = "__all__"
+
+    def resolve_born(customer, info):
+        return None if isinstance(customer.born, Erased) else customer.born
+"""
+TABLES = """
+import django_tables2 as tables
+
+from crm.models import Customer
+
+
+class CustomerTable(tables.Table):
+    tax_id = tables.Column(orderable=False)
+    born = tables.DateColumn(orderable=False)
+
+    class Meta:
+        model = Customer
+        exclude = ["tax_id_index"]
+"""
 READERS = """
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -222,8 +251,8 @@ def test_factories_graphql_and_tables(tmp_path):
     with small_project(tmp_path, "sqlite", "crm", "django_tables2", *DJANGO) as project:
         project.write("settings.py", SITE)
         project.write("crm/models.py", CUSTOMER + EVERY_TYPE)
-        for name in ("crm/graphene_types.py", "crm/tables.py"):
-            project.write(name, EXAMPLES[name])
+        project.write("crm/graphene_types.py", GRAPHENE_TYPES)
+        project.write("crm/tables.py", TABLES)
         run(project, READERS, *MIGRATE)
 
 

@@ -1,4 +1,4 @@
-"""The pages on searching by parts, and on adding and removing an index, work as they are written."""
+"""The page on searching by parts, and its steps for adding and removing an index, work as written."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.pages import DOCS
 from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (DOCS / "howto/search-by-parts.md").read_text("utf-8")
-RECIPE = (DOCS / "howto/change-blind-indexes.md").read_text("utf-8")
-REINDEX = "$ " + re.search(r"\$ python manage.py (.*)", RECIPE)[1]
+REINDEX = "$ " + re.search(r"\$ python manage.py (.*)", PAGE)[1]
 CHECK = "$ check --database default --fail-level WARNING"
 
 
@@ -21,6 +20,27 @@ def example(title):
     return re.search(rf"```python\n# {title}\n(.*?)```", PAGE, re.DOTALL)[1]
 
 
+API = """
+from rest_framework import generics, serializers
+
+from crm.models import Customer
+from django_outbox.contrib.rest_framework import EncryptedSearchFilter
+
+
+class CustomerSerializer(serializers.ModelSerializer):
+    class Meta:
+        model = Customer
+        fields = ["id", "city", "name"]
+
+
+class CustomerList(generics.ListAPIView):
+    queryset = Customer.objects.order_by("pk")
+    serializer_class = CustomerSerializer
+    filter_backends = [EncryptedSearchFilter]  # GET /customers/?search=mull
+    search_fields = ["city"]
+    decrypt_search_fields = ["name"]
+    blind_search_fields = ["tax_id", "tax_id__last4"]
+"""
 REQUESTS = """
 from django.contrib import admin
 from django.test import RequestFactory
@@ -41,8 +61,9 @@ assert area_code("0301234") == "30"
 def test_the_examples_find_the_customer(tmp_path):
     apps = ["django.contrib.admin", "django.contrib.contenttypes", "django.contrib.auth", "crm"]
     with small_project(tmp_path, "sqlite", *apps) as project:
-        for path in ("crm/models.py", "crm/admin.py", "crm/api.py", "crm/parts.py"):
+        for path in ("crm/models.py", "crm/admin.py", "crm/parts.py"):
             project.write(path, example(path))
+        project.write("crm/api.py", API)
         project.run(
             "$ makemigrations crm --skip-checks",
             "$ migrate --skip-checks",
