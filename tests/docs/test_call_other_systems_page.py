@@ -121,7 +121,8 @@ def test_the_recipe_outlasts_an_outage_and_reacts_to_a_dead_letter(
 ):
     project, port, charges = SmallProject(tmp_path, "sqlite://"), free_port(), []
     project.env |= {"PSP": f"http://127.0.0.1:{port}", "C_FORCE_ROOT": "1"}
-    code = FIRST.partition("@consumer")[0] + RECIPE
+    handler = FIRST[FIRST.index("def pay(") :]
+    code = FIRST.partition("@consumer")[0] + RECIPE.partition("def pay(")[0] + handler
     outbox = {"PUBLISHERS": {"default": {"BACKEND": DATABASE_PUBLISHER}}}
     line = "django outbox_consume --relay --processes 2 --skip-checks"
     if workers == "celery":

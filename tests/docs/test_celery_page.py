@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import subprocess
 import sys
 
 import pytest
 
-from tests.support.pages import Reader, section
+from tests.support.pages import DOCS, Reader, section
 from tests.support.tasks import PACKAGE
 
 SETTINGS = """
@@ -40,8 +41,9 @@ def test_calls_of_old_and_new_code_both_reach_the_new_task(tmp_path):
     (tmp_path / "shop").mkdir()
     text = section("howto/move-from-celery.md", "Move a task")
     Reader(tmp_path).do(text.replace("from django.tasks", f"from {PACKAGE}"))
-    settings = tmp_path / "shop/settings.py"
-    settings.write_text(SETTINGS + settings.read_text())
+    guide = (DOCS / "howto/django-tasks.md").read_text("utf-8")
+    backend = re.findall(r"```python\n(.*?)```", guide, re.DOTALL)[0]
+    (tmp_path / "shop/settings.py").write_text(SETTINGS + backend)
     done = subprocess.run(
         [sys.executable, "-c", MOVE],
         cwd=tmp_path,

@@ -17,10 +17,11 @@ from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end,
 PAGES = Path(__file__).parents[2] / "docs/howto"
 
 
-def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, settings):
+def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, settings, monkeypatch):
     [code] = re.findall(r"```python\n(.*?)```", (PAGES / "several-publishers.md").read_text(), re.S)
     namespace = {}
-    exec(code.replace("localhost:5672", f"127.0.0.1:{free_port()}"), namespace)
+    monkeypatch.setenv("OUTBOX_BROKER_URL", f"amqp://guest:guest@127.0.0.1:{free_port()}/")
+    exec(code, namespace)
     settings.OUTBOX = namespace["OUTBOX"]
     assert settings_problems() == []
     with deployed(consumer("ledger")):

@@ -10,6 +10,10 @@ import pytest
 
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions, read_connection_options
 from django_outbox.brokers.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT, OPTIONS
+from django_outbox.brokers.rabbitmq.topology import topology
+from django_outbox.conf import settings_problems
+from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.messages.amqp import HEADERS_BYTES, bucket_of, header_problem
 from django_outbox.messages.cloudevents import ATTRIBUTES, PREFIXES
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
@@ -17,10 +21,23 @@ from django_outbox.publishers.rabbitmq import RabbitMQPublisher
 ROOT = Path(__file__).parents[2]
 HOWTO = (ROOT / "docs/howto/rabbitmq.md").read_text("utf-8")
 REFERENCE = (ROOT / "docs/reference/rabbitmq.md").read_text("utf-8")
-OPERATE = (ROOT / "docs/howto/operate-rabbitmq.md").read_text("utf-8")
 WIRE = (ROOT / "docs/reference/wire-format.md").read_text("utf-8")
 OF_PUBLISHER = REFERENCE.partition("## Publisher options")[2].partition("\n#")[0]
 ROWS = dict(re.findall(r"^\| `([A-Z_]+)` \| ([^|]+) \|", OF_PUBLISHER, re.MULTILINE))
+
+
+def test_the_first_screen_has_valid_settings_and_every_command(settings, monkeypatch):
+    screen = "\n".join(HOWTO.splitlines()[:45])
+    monkeypatch.setenv("OUTBOX_BROKER_URL", "amqp://mq.example.com/billing")
+    shown = {"INSTALLED_APPS": []}
+    exec(re.findall(r"```python\n(.*?)```", screen, re.DOTALL)[0], shown)
+    settings.OUTBOX = shown["OUTBOX"]
+    with isolated_registry():
+        consumer("invoice.issued", name="ledger.invoices")(lambda message: None)
+        assert settings_problems() == []
+        assert topology().work_queue("ledger").patterns == ("invoice.issued",)
+    commands = re.findall(r"manage.py (\w+)", screen)
+    assert commands == ["migrate", "outbox_topology", "outbox_relay", "outbox_consume"]
 
 
 def test_every_option_has_its_row_and_no_other_is_shown():
@@ -42,7 +59,7 @@ def test_the_longest_publish_is_the_one_that_is_promised():
 
 
 def test_the_urls_shown_can_be_read():
-    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO + REFERENCE + OPERATE)
+    shown = re.findall(r"amqps?://[\w.:@/%-]+[\w]", HOWTO + REFERENCE)
     assert len(shown) >= 3
     for url in shown:
         assert read_connection_options({"URL": url.replace(":port", "")}, "X")[1] == [], url

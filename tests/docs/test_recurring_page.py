@@ -11,6 +11,19 @@ from tests.support.tasks import PACKAGE
 PAGE = (Path(__file__).parents[2] / "docs/howto/recurring.md").read_text("utf-8")
 FILES = re.findall(r":caption: (\S+).*?\n\n(.*?)```", PAGE, re.DOTALL)
 MIGRATE, WORKER = re.findall(r"^\$ python manage.py (.+)$", PAGE, re.MULTILINE)
+[TEST] = re.findall(r"```python\n(outbox.run_schedule.*?)```", PAGE, re.DOTALL)
+TESTS = f"""
+from datetime import UTC, datetime
+from django.test import TestCase
+from django_outbox.testing import OutboxTestMixin
+
+class ScheduleTests(OutboxTestMixin, TestCase):
+    def test_without_a_time(self):
+        self.outbox.run_schedule("sales-report")
+
+    def test_of_the_page(self):
+        exec({TEST!r}, globals(), {{"outbox": self.outbox}})
+"""
 A_NIGHT_PASSES = """
 from django.db.models import F
 from django_outbox.models import Schedule, ScheduleTiming
@@ -23,7 +36,7 @@ ScheduleTiming.objects.filter(name="sales-report").update(next_due=F("next_due")
 @pytest.mark.thorough
 def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        files = {"shop/settings.py": SETTINGS + "INSTALLED_APPS = []\n"}
+        files = {"shop/settings.py": SETTINGS + "INSTALLED_APPS = []\n", "shop/tests.py": TESTS}
         for path, text in FILES:
             files[path] = files.get(path, "") + text.replace("django.tasks", PACKAGE)
         files["settings.py"] = files.pop("shop/settings.py")

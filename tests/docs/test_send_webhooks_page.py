@@ -25,6 +25,68 @@ OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": "a:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF
 """
 SETTINGS += """DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE"}"""
 MANAGE = "from django.core.management import execute_from_command_line as run; run()"
+RECEIVER = """
+import sys
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
+
+class Handler(BaseHTTPRequestHandler):
+    def do_POST(self):
+        request = {
+            "secret": Path("secret.txt").read_text(),
+            "body": self.rfile.read(int(self.headers["Content-Length"])),
+            "headers": dict(self.headers),
+        }
+        exec(Path("verify.py").read_text(), request)
+        print(request["event"]["type"], request["event"]["data"])
+        self.send_response(204)
+        self.end_headers()
+
+server = HTTPServer(("127.0.0.1", int(sys.argv[1])), Handler)
+print("Listening")
+server.serve_forever()
+"""
+ENQUEUE = """
+```pycon
+>>> from pathlib import Path
+>>> from django.db import transaction
+>>> from django_outbox import enqueue, webhooks
+>>> from shop.events import OrderShipped
+>>> endpoint = webhooks.create_endpoint(owner=7, url="http://127.0.0.1:%d/", topics=["order.*"])
+>>> _ = Path("secret.txt").write_text(endpoint.secret)
+>>> with transaction.atomic():
+...     mine = enqueue(OrderShipped(account_id=7, order_id=1, email="ada@example.com"))
+...     other = enqueue(OrderShipped(account_id=8, order_id=2, email="bob@example.com"))
+```
+```console
+$ python manage.py outbox_relay --once
+$ python manage.py outbox_webhooks --once
+Requests made: 1.
+```
+```console
+$ python manage.py test shop
+```
+"""
+TESTS = """
+from django.test import TestCase
+
+from django_outbox import enqueue, webhooks
+from django_outbox.testing import OutboxTestMixin
+from shop.events import OrderShipped
+
+
+class WebhookTests(OutboxTestMixin, TestCase):
+    def test_only_the_owner_is_told(self):
+        mine = webhooks.create_endpoint(owner=7, url="https://example.com/7", topics=["#"])
+        webhooks.create_endpoint(owner=8, url="https://example.com/8", topics=["#"])
+        enqueue(OrderShipped(account_id=7, order_id=1, email="ada@example.com"))
+
+        self.outbox.drain()
+
+        [request] = self.outbox.webhooks
+        self.assertEqual(request.endpoint_id, mine.pk)
+        self.assertEqual(request.data, {"account_id": 7, "order_id": 1})
+"""
 
 
 def listed(heading):
@@ -40,14 +102,19 @@ def test_the_how_to(tmp_path):
     (tmp_path / "manage.py").write_text(MANAGE)
     env = {"DJANGO_SETTINGS_MODULE": "mysite.settings", "PYTHONPATH": python_path(DOCS.parent)}
     reader = Reader(tmp_path, env)
-    text = (DOCS / "howto/send-webhooks.md").read_text("utf-8").replace("8001", str(free_port()))
-    before, after = text.split("Start `python receiver.py`.")
-    reader.do(before)
-    with reader.running("python receiver.py") as (_, log):
+    blocks = reader.do((DOCS / "howto/send-webhooks.md").read_text("utf-8"))
+    [verify] = [each.text for each in blocks if "standardwebhooks" in each.text]
+    for name, code in {
+        "verify.py": verify,
+        "receiver.py": RECEIVER,
+        "shop/tests.py": TESTS,
+    }.items():
+        (tmp_path / name).write_text(code)
+    port = free_port()
+    with reader.running(f"python receiver.py {port}") as (_, log):
         wait_until(lambda: "Listening" in log.read_text(), "the receiver listens")
-        blocks = reader.do(after)
-        [printed] = [each.text for each in blocks if each.language == "text"]
-        assert printed in log.read_text()
+        reader.do(ENQUEUE % port)
+        assert "order.shipped {'account_id': 7, 'order_id': 1}\n" in log.read_text()
 
 
 def test_the_reference_has_every_setting_with_its_default(settings):

@@ -52,6 +52,19 @@ def update(product_id):
 def publish(missing):
     record(f"published without {missing}", True)
 """
+#: The page describes these steps under "Show progress".
+STEPS = """
+@task
+def update_in_steps(group_id, product_ids):
+    now, later = product_ids[:100], product_ids[100:]
+    for product_id in now:
+        prices.update(product_id)
+    PriceUpdate.objects.filter(pk=group_id).update(remaining=len(later))
+    if later:
+        update_in_steps.enqueue(group_id, later)
+    else:
+        finish.enqueue(group_id)
+"""
 START = """
 from shop.models import PriceUpdate
 from shop.tasks import start, update_in_steps
@@ -97,6 +110,7 @@ def test_each_member_and_each_final_task_takes_effect_once(tmp_path, django_db_b
         page = (DOCS / "howto/task-groups.md").read_text("utf-8")
         Reader(tmp_path).do(page.replace("django.tasks", PACKAGE).replace("minutes=1", "seconds=1"))
         project.write("shop/models.py", (tmp_path / "shop/models.py").read_text() + MODELS)
+        project.write("shop/tasks.py", (tmp_path / "shop/tasks.py").read_text() + STEPS)
         project.run("$ makemigrations shop", "$ migrate", START)
         with psycopg.connect(project.env["DATABASE_URL"], autocommit=True) as database:
 

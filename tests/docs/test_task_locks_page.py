@@ -1,14 +1,16 @@
 """The recipe on the page about locks and deadlines, in a project of its own."""
 
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.support.pages import DOCS
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.tasks import PACKAGE
 
-PAGE = (Path(__file__).parents[2] / "docs/howto/task-locks-and-deadlines.md").read_text("utf-8")
+PAGE = (DOCS / "howto/task-locks-and-deadlines.md").read_text("utf-8")
+GUIDE = (DOCS / "howto/django-tasks.md").read_text("utf-8")
+BACKEND = re.findall(r"```python\n(.*?)```", GUIDE, re.DOTALL)[0]
 FILES = dict(re.findall(r":caption: (\S+).*?\n\n(.*?)```", PAGE, re.DOTALL))
 SESSION = "\n".join(re.findall(r"^>>> (.+)$", PAGE, re.MULTILINE))
 COMMANDS = [f"$ {each}" for each in re.findall(r"^\$ python manage.py (.+)$", PAGE, re.MULTILINE)]
@@ -26,7 +28,7 @@ assert has_expired
 @pytest.mark.thorough
 def test_the_recipe_runs_the_locked_tasks_and_not_the_late_one(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        settings = SETTINGS + 'INSTALLED_APPS = ["shop"]\n' + FILES["shop/settings.py"]
+        settings = SETTINGS + 'INSTALLED_APPS = ["shop"]\n' + BACKEND
         project.write("settings.py", settings)
         project.write("shop/tasks.py", FILES["shop/tasks.py"].replace("django.tasks", PACKAGE))
         output = project.run("$ migrate", SESSION, *COMMANDS, RESULT)

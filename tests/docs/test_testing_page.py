@@ -11,6 +11,39 @@ SECRET_KEY = "x"
 INSTALLED_APPS = ["django_outbox", "django_outbox.encryption", "ledger"]
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "real.sqlite3"}}
 """
+CONSUMERS = """
+from django.core import mail
+
+from django_outbox.consumers import consumer
+from django_outbox.event_types import event_type
+
+
+@event_type("invoice.issued")
+class InvoiceIssued:
+    schema = {
+        "type": "object",
+        "properties": {
+            "number": {"type": "string"},
+            "email": {"type": "string", "x-gdpr-sensitive": True},
+        },
+        "required": ["number"],
+    }
+
+
+@consumer("invoice.issued", name="ledger.notify")
+def notify(message):
+    address = message.payload.get("email", "accounts@example.com")
+    mail.send_mail(f"Invoice {message.payload['number']}", "", None, [address])
+"""
+#: What the page says in words: an event with a personal field, enqueued as the other team would.
+TEST_OF_THE_KEYS = """
+from django_outbox import enqueue
+
+def test_the_customer_is_notified_once(outbox, mailoutbox):
+    enqueue("invoice.issued", {"number": "2026-17", "email": "ada@example.com"})
+    outbox.drain(twice=True)
+    assert [mail.to for mail in mailoutbox] == [["ada@example.com"]]
+"""
 
 
 @pytest.mark.thorough
@@ -19,12 +52,15 @@ def test_the_example_tests_pass_with_the_keys_of_the_page(tmp_path):
     (tmp_path / "ledger").mkdir()
     (tmp_path / "ledger/__init__.py").touch()
     (tmp_path / "ledger/settings.py").write_text(SETTINGS)
+    (tmp_path / "ledger/consumers.py").write_text(CONSUMERS)
+    (tmp_path / "ledger/test_keys.py").write_text(TEST_OF_THE_KEYS)
     headings = (
         "Test settings with keys",
         "Test a consumer of another team's event",
         "Test delayed work",
     )
     text = "\n".join(section("howto/test-your-code.md", heading) for heading in headings)
-    blocks = Reader(tmp_path).do(text)
-    assert blocks[-1].text.startswith("$ pytest")
+    reader = Reader(tmp_path)
+    reader.do(text)
+    assert "3 passed" in reader.run(["pytest", "ledger"])
     assert not (tmp_path / "real.sqlite3").exists()

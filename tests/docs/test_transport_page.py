@@ -1,6 +1,7 @@
 """The transport of the how-to passes the conformance suite, and the commands run it."""
 
 import ast
+import re
 from importlib import import_module
 
 import pytest
@@ -67,18 +68,24 @@ $ python manage.py outbox_consume --publisher default
 ```
 """
 PAGE = (DOCS / "howto/add-a-transport.md").read_text(encoding="utf-8")
+EXAMPLES = {
+    name: (DOCS / "examples" / name).read_text(encoding="utf-8")
+    for name in re.findall(r"\(\.\./examples/(\w+\.py)\)", PAGE)
+}
 
 
 @pytest.mark.thorough
 def test_the_transport_of_the_page_conforms_and_delivers(tmp_path, redis_server):
-    page = PAGE.replace("redis://127.0.0.1:6379/0", redis_server.url)
-    Reader(tmp_path).do(PROJECT + page + USE)
+    for name, code in EXAMPLES.items():
+        (tmp_path / name).write_text(code, encoding="utf-8")
+    Reader(tmp_path, {"REDIS_URL": redis_server.url}).do(PROJECT + PAGE + USE)
     assert not redis_server.client.exists("events")
 
 
-def test_the_page_imports_only_names_of_the_api_reference():
+def test_the_examples_import_only_names_of_the_api_reference():
     reference = (DOCS / "reference/api.md").read_text(encoding="utf-8")
-    lines = [line for line in PAGE.splitlines() if line.startswith("from django_outbox")]
+    code = "".join(EXAMPLES.values())
+    lines = [line for line in code.splitlines() if line.startswith("from django_outbox")]
     assert lines
     for node in ast.parse("\n".join(lines)).body:
         for name in node.names:
