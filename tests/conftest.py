@@ -15,7 +15,6 @@ import celery
 import hypothesis
 import pytest
 import redis
-from django.apps import apps
 from django.conf import settings
 from django.db import connections
 from django.test.utils import setup_databases, teardown_databases
@@ -25,6 +24,7 @@ from django_outbox import observers
 from django_outbox.databases import Database, database_for
 from django_outbox.publishers import locmem
 from tests.support import services
+from tests.support.aliases import point_default_at
 from tests.support.children import python_path
 from tests.support.mongodb import mongodb
 from tests.support.rabbitmq import rabbitmq, rabbitmq_node, rabbitmq_publisher, rabbitmq_vhost
@@ -41,9 +41,6 @@ __all__ = [
     "redis_server",
 ]
 
-EVERY_DATABASE = ["postgresql", "mysql", "sqlite"]
-#: The models of these tests have no place in MongoDB; the outbox's own have.
-WITH_MONGODB = [*EVERY_DATABASE, "mongodb"]
 _URLS = {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}
 _NAMES = {"postgresql": "PostgreSQL", "mysql": "MariaDB"}
 
@@ -158,18 +155,6 @@ def pytest_make_parametrize_id(val: object, argname: str) -> str | None:
     return argname if isinstance(val, str | bytes) and len(val) > 30 else None
 
 
-def point_default_at(alias: str, found: dict[str, Any] | None = None) -> None:
-    """From here on every thread's ``default`` connection goes to this database.
-
-    ``found``: its settings, where it is no alias of all tests.
-    """
-    connections["default"].close()
-    del connections["default"]
-    connections.settings["default"] = {**(found or connections.settings[alias])}
-    # Django caches content types by alias, and each database has given them other ids.
-    apps.get_model("contenttypes", "ContentType").objects.clear_cache()
-
-
 @pytest.fixture(scope="session")
 def django_db_setup(django_db_blocker: DjangoDbBlocker) -> Iterator[None]:
     """Make the test databases of every alias: any test may ask for any of them."""
@@ -193,8 +178,8 @@ def database(
 ) -> Iterator[Database]:
     """The database of the test, with real commits; tables are emptied afterwards.
 
-    ``@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)`` runs one body on each;
-    without it the test runs on the default one (PostgreSQL where it answers).
+    The markers in ``tests/support/databases.py`` run one test on several databases. Without one,
+    the test runs on the default database, which is PostgreSQL if it is reachable.
     """
     alias: str = getattr(request, "param", settings.TEST_DEFAULT_DATABASE)
     found = request.getfixturevalue("mongodb") if alias == "mongodb" else None

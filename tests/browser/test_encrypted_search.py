@@ -10,10 +10,10 @@ import pytest
 from playwright.sync_api import expect
 
 from tests.acceptance.example import PATIENCE, command, environment, manage_well
-from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.children import python_path
+from tests.support.databases import EVERY_DATABASE
 from tests.support.small_project import own_database
 from tests.support.threads import wait_until
 

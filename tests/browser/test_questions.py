@@ -14,6 +14,7 @@ from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.publishers.registry import close_publishers
 from tests.browser.conftest import LIST
 from tests.integration.django_tasks.conftest import project
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import SETTINGS, booked, consume, running
 from tests.support.smtp import SmtpServer
 from tests.support.tasks import task
@@ -22,7 +23,7 @@ from tests.testapp.models import LedgerEntry
 
 __all__ = ["project"]
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 begun, released = threading.Event(), threading.Event()
 
 

@@ -14,10 +14,13 @@ from django_outbox.models import CapturedMessage, OutboxMessage
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import (
+    on_every_database,
+    on_mysql,
+    on_postgresql_and_mysql,
+)
 from tests.support.threads import PATIENCE, elsewhere
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 BY_DEBEZIUM = [("invoice.*", {"published_by": "debezium"}), ("#", {})]
 
 
@@ -26,7 +29,7 @@ def write(**options: object) -> OutboxMessage:
         return enqueue("invoice.issued", {"total": "120.00"}, aggregate=("invoice", 17), **options)
 
 
-@everywhere
+@on_every_database
 def test_no_relay_takes_a_message_for_debezium_and_it_is_never_due(database, outbox_settings):
     outbox_settings(ROUTES=BY_DEBEZIUM)
     written = write()
@@ -45,7 +48,7 @@ def test_no_relay_takes_a_message_for_debezium_and_it_is_never_due(database, out
     assert Relay(database).drain().published == 1
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("when", [{"delay": 60}, {"available_at": timezone.now()}])
 def test_debezium_publishes_at_once_so_that_a_later_time_is_refused(
     database, outbox_settings, when
@@ -56,7 +59,7 @@ def test_debezium_publishes_at_once_so_that_a_later_time_is_refused(
     assert not OutboxMessage.objects.exists()
 
 
-@everywhere
+@on_every_database
 def test_a_message_goes_when_it_was_read_long_enough_ago_or_in_its_own_transaction(
     database, outbox_settings
 ):
@@ -70,7 +73,7 @@ def test_a_message_goes_when_it_was_read_long_enough_ago_or_in_its_own_transacti
     assert not CapturedMessage.objects.exists()
 
 
-@everywhere
+@on_every_database
 def test_a_replay_goes_the_way_that_the_route_leads_today(database, outbox_settings):
     message = write()
     assert Relay(database).drain().published == 1
@@ -89,7 +92,7 @@ def test_a_replay_goes_the_way_that_the_route_leads_today(database, outbox_setti
     assert Relay(database).drain().published == 1
 
 
-@everywhere
+@on_every_database
 def test_what_was_written_stays_with_whom_it_was_written_for(database, outbox_settings):
     write()
     outbox_settings(ROUTES=BY_DEBEZIUM)
@@ -101,7 +104,7 @@ def test_what_was_written_stays_with_whom_it_was_written_for(database, outbox_se
     assert OutboxMessage.objects.filter(kind="debezium").count() == 1
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 @pytest.mark.parametrize("published", [timedelta(days=1), 0])
 def test_no_transaction_waits_for_another_that_writes_for_debezium(
     database, outbox_settings, published
@@ -117,7 +120,7 @@ def test_no_transaction_waits_for_another_that_writes_for_debezium(
         assert len(elsewhere(write_some).result(PATIENCE / 2)) == 3
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_database_with_a_small_character_set_copies_every_character(database, outbox_settings):
     outbox_settings(ROUTES=BY_DEBEZIUM)
     name = connection.ops.quote_name(connection.settings_dict["NAME"])

@@ -17,12 +17,12 @@ from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.messages.batches import Batch, Limits, Released, Retry
 from django_outbox.models import OutboxMessage
-from tests.conftest import WITH_MONGODB
 from tests.support.bulk_rows import fill
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 LONG = 30.0
 

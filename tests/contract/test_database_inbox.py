@@ -14,13 +14,13 @@ from django.db import connection
 
 from django_outbox.databases import Database
 from django_outbox.models import ProcessedMessage
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.isolation import isolation
 from tests.support.threads import elsewhere, wait_until
 
 __all__ = ["isolation"]
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 LONG = 60.0
 BOTH_LEVELS = pytest.mark.parametrize(

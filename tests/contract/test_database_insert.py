@@ -12,10 +12,10 @@ from django.test.utils import CaptureQueriesContext
 
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import new_message, statements, write
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 
 @pytest.mark.parametrize("count", [1, 3])

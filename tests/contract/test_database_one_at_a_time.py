@@ -10,11 +10,11 @@ from django.db import DatabaseError, connection
 
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import new_message, write
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 LONG = 60.0
 

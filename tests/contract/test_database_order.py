@@ -27,12 +27,12 @@ from django_outbox.messages.batches import (
 )
 from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC, TopicSelection
 from django_outbox.models import OutboxMessage, Status
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.isolation import isolation  # noqa: F401 - a fixture
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 LONG = 60.0
 AT_ONCE = timedelta(0)

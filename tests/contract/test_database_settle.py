@@ -12,11 +12,11 @@ from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.messages.batches import Batch, Dead, Expired, Published, Released, Retry
 from django_outbox.models import OutboxMessage, Status
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import PATIENCE, elsewhere
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 
 def claim(database: Database) -> Batch:

@@ -16,10 +16,10 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import Delivery, Destination, OutboxMessage, ProcessedMessage
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 HOUR = timedelta(hours=1)
 

@@ -17,10 +17,10 @@ from django_outbox.models import Delivery, DeliveryStatus, Destination, OutboxMe
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 HOUR = timedelta(hours=1)
 LARGE = 10**7

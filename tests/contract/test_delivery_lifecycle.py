@@ -40,12 +40,9 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 from tests.support.threads import Worker, wait_for, wait_until
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
-with_row_locks = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 
 HOUR = timedelta(hours=1)
 
@@ -144,7 +141,7 @@ def test_each_delivery_is_in_exactly_one_state():
 # Locks.
 
 
-@with_row_locks
+@on_postgresql_and_mysql
 def test_a_locked_delivery_is_restored_when_its_lock_ends():
     ledger()
     send(1, key=Unique("k"))
@@ -173,7 +170,7 @@ def test_a_delivery_that_an_earlier_release_left_parked_is_restored():
     assert booked() == [2]
 
 
-@with_row_locks
+@on_postgresql_and_mysql
 def test_a_loop_never_waits_for_a_locked_delivery_and_keeps_its_aggregate_in_order():
     ledger()
     send(1, key=Unique("k"), aggregate="a")
@@ -194,7 +191,7 @@ def test_a_loop_never_waits_for_a_locked_delivery_and_keeps_its_aggregate_in_ord
     assert booked() == [1, 2]
 
 
-@with_row_locks
+@on_postgresql_and_mysql
 def test_unblocking_waits_for_a_fan_out_to_the_same_destination():
     ledger()
     send(1, aggregate="a")

@@ -17,11 +17,11 @@ from django_outbox.operations.messages import changes
 from django_outbox.operations.messages.replay_to_consumer import messages_of
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
 from tests.support.waiting import wait_until
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 archived = []
 

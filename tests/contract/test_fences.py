@@ -15,12 +15,12 @@ from django_outbox.messages.batches import Published
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import prolong_lease
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, send
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 
 def take_over(model):

@@ -13,9 +13,9 @@ from django_outbox.exceptions import InvalidPayload
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 _random = random.Random(1)
 NUMBERS = {

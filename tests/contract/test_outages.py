@@ -26,10 +26,9 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.stored_consumers import stored_destinations
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
 
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 REACTION = "ledger.on_give_up"
 
 
@@ -94,7 +93,7 @@ def test_an_outage_causes_only_the_first_calls_and_the_probes_and_keeps_the_orde
     assert problems() == []
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_held_deliveries_are_due_in_the_millisecond_in_which_the_hold_ends():
     def stop_the_clock(execute, sql, *arguments):
         return execute(sql.replace("'NOW'", "'2020-01-01 12:00:00.745'"), *arguments)

@@ -2,7 +2,6 @@
 
 from datetime import timedelta
 
-import pytest
 from django.core.management import call_command
 from django.db import connection, transaction
 
@@ -16,14 +15,17 @@ from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages import changes
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.relay.gate import PauseGate
-from tests.conftest import EVERY_DATABASE
 from tests.contract.test_pauses import WHO, drain, project, put
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.rows import LIMITS
 from tests.support.threads import elsewhere
 
 __all__ = ["project"]
 
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 messages = OutboxMessage.objects.order_by("id")
 
 
@@ -99,7 +101,7 @@ def test_a_replayed_message_is_held_back_and_then_sent_in_the_same_order_as_with
     assert after_the_pause() == [number - 1 for number in unpaused]
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_aggregates_are_not_searched_for_parked_messages_if_there_are_none(database):
     def index_scans():
         with connection.cursor() as cursor:
@@ -119,7 +121,7 @@ def test_aggregates_are_not_searched_for_parked_messages_if_there_are_none(datab
         assert 0 < index_scans() - before < 10
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_the_messages_behind_a_locked_paused_message_stay_parked():
     put("invoice.issued a", "shipped a", "shipped a")
     pause(topic="invoice.#", **WHO)

@@ -23,11 +23,11 @@ from django_outbox.publishers import locmem
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, elsewhere, wait_until
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 WHO = {"by": "ada", "reason": "wrong prices"}
 HOUR = timedelta(hours=1)

@@ -21,10 +21,10 @@ from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox, ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.threads import Worker, elsewhere, wait_until
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 HOUR = timedelta(hours=1)
 

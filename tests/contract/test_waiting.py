@@ -20,13 +20,13 @@ from django_outbox.messages.batches import Dead, Published, Released, Retry
 from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages.changes import REPLAY, REQUEUE
 from django_outbox.operations.prune import prune
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.rows import LIMITS, statements
 from tests.support.threads import PATIENCE, Worker, elsewhere, wait_for
 from tests.support.waiting import wait_for_a_waiting_connection
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    on_every_database,
     pytest.mark.usefixtures("database"),
 ]
 

@@ -17,6 +17,7 @@ from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, ProcessedMessage
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
 from tests.support.proxy import TcpProxy
@@ -27,7 +28,6 @@ from tests.testapp.models import Balance, LedgerEntry
 
 __all__ = ["plant", "workers"]
 
-ON_SERVERS = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 BOOK = "ledger.book"
 
 
@@ -67,7 +67,7 @@ def wait_for_ends(worker: Process, count: int) -> None:
     )
 
 
-@ON_SERVERS
+@on_postgresql_and_mysql
 @pytest.mark.deep_on("mysql", "sqlite")
 def test_an_event_takes_effect_once_and_a_stopped_worker_leaves_nothing_behind(
     database: Database, plant: Plant, workers: Workers
@@ -290,7 +290,7 @@ def test_a_task_class_has_the_inbox_name_that_it_says(
     assert ProcessedMessage.objects.get().consumer == "invoices"
 
 
-@ON_SERVERS
+@on_postgresql_and_mysql
 @pytest.mark.deep_on("mysql", "sqlite")
 def test_two_processes_get_the_same_message_and_it_is_handled_once(
     database: Database, plant: Plant, workers: Workers

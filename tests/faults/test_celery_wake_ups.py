@@ -13,6 +13,7 @@ from django_outbox.models import Delivery, Destination, WakeUpCount
 from django_outbox.operations.diagnoses.celery import advice_without_worker
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.webhooks import create_endpoint
+from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
 from tests.support.sqs import sqs
 from tests.support.threads import wait_until
@@ -168,7 +169,7 @@ def test_the_advice_tells_old_code_from_a_queue_without_a_worker(woken):
         assert f"-Q {woken.queue}-apart" in advice("routed")
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_database_outage_during_a_handler_counts_no_attempt(woken, database, tmp_path):
     woken.outbox["LEASE"] = 3600
     server = database.connection.settings_dict
@@ -186,7 +187,7 @@ def test_a_database_outage_during_a_handler_counts_no_attempt(woken, database, t
     assert list(LedgerEntry.objects.order_by("id").values_list("reference", flat=True)) == ids
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_database_outage_repeats_no_webhook(woken, database, settings, outbox_settings):
     woken.outbox |= {
         "LEASE": 60,

@@ -22,14 +22,14 @@ from django_outbox.exceptions import CallInProgress, OutcomeUnknown
 from django_outbox.idempotency.calls import NotMade
 from django_outbox.idempotency.http import REPLAYED
 from django_outbox.models import CallState, ExternalCall, ProcessedMessage, StoredResponse
-from tests.conftest import EVERY_DATABASE
 from tests.support import consumer_children as children
 from tests.support.children import Child
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.support.threads import wait_until
 from tests.testapp.models import Balance, LedgerEntry
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 LEDGER = Consumer(name="ledger", handler=children.book)
 

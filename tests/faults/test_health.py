@@ -16,6 +16,7 @@ from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.health import BrokerProbes, Condition, ReadinessFile
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
+from tests.support.databases import on_postgresql
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.support.plants import plant
@@ -96,7 +97,7 @@ def test_a_relay_process_tells_systemd_probes_and_prometheus_how_it_is(
     assert not ready.exists()
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_relay_without_its_database_is_alive_and_not_ready(database, settings, tmp_path):
     conditions: list[Condition] = []
     ready = ReadinessFile(tmp_path / "ready", BrokerProbes({"default": publisher_for("default")}))

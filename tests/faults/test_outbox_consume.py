@@ -9,7 +9,6 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
-import pytest
 from django.db import connection
 
 from django_outbox.brokers.rabbitmq.connection import Connection
@@ -20,6 +19,7 @@ from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.messages.amqp import to_amqp
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.transports.headers import POISON
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.journeys import consume
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of
@@ -30,8 +30,6 @@ from tests.support.workers import Process, Workers, workers
 from tests.testapp.models import Balance, LedgerEntry
 
 __all__ = ["plant", "workers"]
-
-ON_SERVERS = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 
 
 def order(**payload: Any) -> Any:
@@ -49,7 +47,7 @@ def booked(message: Any) -> int:
     return LedgerEntry.objects.filter(reference=str(message.id)).count()
 
 
-@ON_SERVERS
+@on_postgresql_and_mysql
 def test_an_event_takes_effect_once_and_is_acknowledged(database, plant, workers):
     messages = [order(amount=n) for n in range(20)]
     last = order(amount=0)
@@ -116,7 +114,7 @@ def test_messages_that_are_read_together_are_handled_and_acknowledged_one_by_one
     wait_until(lambda: plant.broker.count(plant.queue) == 2, "the rest is in the queue again")
 
 
-@ON_SERVERS
+@on_postgresql_and_mysql
 def test_two_workers_get_the_same_message_and_it_is_handled_once(database, plant, workers):
     message = order(do="sleep", seconds=0.2)
     consumers = [start(workers, plant, "--prefetch", "1") for _ in range(2)]
@@ -247,7 +245,7 @@ def test_what_a_handler_enqueues_carries_the_chain_on_and_names_its_cause(databa
     assert by_cause == {str(chained.id): "chain-1", str(first.id): str(first.id)}
 
 
-@ON_SERVERS
+@on_postgresql_and_mysql
 def test_killed_between_handling_and_commit_it_runs_again(database, plant, workers):
     message = order(do="die", until=2)
     good = order()
@@ -266,7 +264,7 @@ def test_killed_between_handling_and_commit_it_runs_again(database, plant, worke
     assert booked(message) == booked(good) == 1
 
 
-@ON_SERVERS
+@on_postgresql_and_mysql
 def test_killed_after_the_commit_and_before_the_ack_it_is_not_handled_again(
     database, plant, workers
 ):

@@ -20,6 +20,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.isolation import isolation
 from tests.support.threads import Worker, wait_until
 
@@ -29,7 +30,6 @@ WRITERS, RELAYS, PRUNERS = 2, 2, 2
 LONG_AGO = timezone.now() - timedelta(days=60)
 OLD = f"'{LONG_AGO:%Y-%m-%d %H:%M:%S}'"
 
-everywhere = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 at_both_levels = pytest.mark.parametrize(
     "isolation", ["read committed", "repeatable read"], indirect=True
 )
@@ -125,14 +125,14 @@ def short_retention(outbox_settings):
     )
 
 
-@everywhere
+@on_postgresql_and_mysql
 @at_both_levels
 def test_pruners_relays_and_writers_get_along(database, isolation, caplog):
     run(database, caplog, settled=3_000, messages=100)
 
 
 @pytest.mark.deep
-@everywhere
+@on_postgresql_and_mysql
 @at_both_levels
 def test_pruners_relays_and_writers_get_along_for_long(database, isolation, caplog):
     run(database, caplog, settled=200_000, messages=3_000)

@@ -17,7 +17,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.stop import EXIT_AT_ONCE, Stop
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_databases, on_every_database, on_postgresql
 from tests.support.relay_children import rabbitmq_outbox, relay_process
 from tests.support.threads import Worker, wait_until
 from tests.support.workers import workers
@@ -43,9 +43,7 @@ def in_flight():
     return OutboxMessage.objects.in_flight().count()
 
 
-@pytest.mark.parametrize(
-    "database", ["postgresql", pytest.param("mysql", marks=pytest.mark.deep)], indirect=True
-)
+@on_databases("postgresql", pytest.param("mysql", marks=pytest.mark.deep))
 def test_a_relay_killed_in_the_middle_of_a_window_loses_nothing(database, rabbitmq, settings):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange)
@@ -133,7 +131,7 @@ def test_once_drains_and_says_by_its_exit_code_whether_all_went_out(
         assert "312 NO_ROUTE" in reason
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_four_relays_and_failing_publishes_keep_every_aggregate_in_order(database, outbox_settings):
     outbox_settings(
         BATCH_SIZE=20,
@@ -177,7 +175,7 @@ def test_four_relays_and_failing_publishes_keep_every_aggregate_in_order(databas
     assert sum(bool(publisher.received) for publisher in publishers) > 1, "they shared the work"
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_long_queue_behind_a_waiting_head_does_not_hold_back_others(database):
     with connection.cursor() as cursor:
         cursor.execute(

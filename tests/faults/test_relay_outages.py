@@ -17,6 +17,7 @@ from django_outbox.relay.settle import Totals
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.support.aliases import set_up
+from tests.support.databases import on_postgresql, on_postgresql_and_mysql, on_sqlite
 from tests.support.outages import database_away
 from tests.support.rabbitmq import impatient
 from tests.support.relay_children import rabbitmq_outbox
@@ -151,7 +152,7 @@ def backends_of_others():
         return len(cursor.fetchall())
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize("wakeup", ["poll", "notify"])
 def test_a_database_connection_terminated_while_idle_is_replaced(
     database, outbox_settings, running, wakeup
@@ -166,7 +167,7 @@ def test_a_database_connection_terminated_while_idle_is_replaced(
         assert backends_of_others() >= 1
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_database_connection_terminated_before_a_settle_is_replaced(database, outbox_settings):
     outbox_settings(BACKOFF_BASE=0.05)
     enqueued(3)
@@ -200,7 +201,7 @@ class AwayWhileSettled(ScriptedPublisher):
         return super().publish(messages)
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_settle_is_given_up_when_the_lease_is_over(
     database, outbox_settings, caplog, monkeypatch
 ):
@@ -218,7 +219,7 @@ def test_a_settle_is_given_up_when_the_lease_is_over(
     wait_until(lambda: relay.run_once() == Totals(3, 3), "they are published again", every=0.1)
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_stop_does_not_wait_for_a_database_longer_than_it_may(database, outbox_settings):
     outbox_settings(SHUTDOWN_TIMEOUT=0.5)
     enqueued(3)
@@ -238,7 +239,7 @@ def test_a_stop_does_not_wait_for_a_database_longer_than_it_may(database, outbox
     assert OutboxMessage.objects.in_flight().count() == 3
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_a_database_that_somebody_holds_locked_is_waited_for(
     database, running, monkeypatch, caplog
 ):
@@ -253,7 +254,7 @@ def test_a_database_that_somebody_holds_locked_is_waited_for(
     wait_until(lambda: "The database is back" in caplog.text, "and says so")
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_database_that_is_away_is_not_said_to_be_back_while_the_broker_is_down(
     database, outbox_settings, caplog
 ):
@@ -290,7 +291,7 @@ def test_a_database_that_gives_statements_up_is_waited_for(database, running, ca
         wait_until(lambda: publisher.received, "the relay goes on")
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_bad_message_does_not_hold_up_its_neighbours(database, rabbitmq, settings):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange, "good.*")

@@ -9,6 +9,7 @@ from django_outbox import enqueue
 from django_outbox.models import Delivery
 from tests.faults.stuck_tasks import never_return
 from tests.integration.django_tasks.conftest import project
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import SETTINGS, states
 from tests.support.messages import received
 from tests.support.plants import Plant
@@ -17,7 +18,6 @@ from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
 
 __all__ = ["project", "workers"]
-on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 OUTBOX = {**SETTINGS, "LEASE": 2, "CONFIRM_TIMEOUT": 0.5, "SHUTDOWN_TIMEOUT": 1}
 
 
@@ -36,7 +36,7 @@ def start(workers, *arguments, **consumers):
     return workers.outbox_consume(outbox, "--relay", *arguments, CHILD_GRACE="0.7")
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+@on_every_database
 def test_the_failure_is_recorded_and_the_process_exits(workers):
     order(do="never return")
     worker = start(workers, TIMEOUT=1.5)

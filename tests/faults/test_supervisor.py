@@ -18,12 +18,13 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.models import Delivery
 from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.runtime.stop import stop_on_signals
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import SETTINGS, states
 from tests.support.threads import PATIENCE, wait_until
 from tests.support.workers import workers
 
 __all__ = ["workers"]
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 OUTBOX = {**SETTINGS, "LEASE": 3, "CONFIRM_TIMEOUT": 0.5, "SHUTDOWN_TIMEOUT": 1}
 
 

@@ -15,6 +15,7 @@ from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
 from tests.support.children import Child
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, booked
 from tests.support.tasks import task
 from tests.support.threads import wait_until
@@ -43,7 +44,7 @@ def work(say):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_tasks_with_one_lock_never_overlap_while_workers_are_killed(database):
     random, running = Random(), Delivery.objects.running()
     with override_settings(**PROJECT), isolated_registry(), ExitStack() as stack:

@@ -1,10 +1,8 @@
-import pytest
-
 from django_outbox.models import OutboxMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_database_fills_in_status_and_times(database):
     import uuid
 

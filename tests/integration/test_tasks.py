@@ -18,14 +18,12 @@ from django_outbox.databases import Database, database_for
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers import locmem
 from django_outbox.relay import loop
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.plants import Plant, plant
 from tests.support.threads import elsewhere, wait_until
 from tests.support.workers import Workers, workers
 
 __all__ = ["plant", "workers"]
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def enqueue_some(count: int) -> set[str]:

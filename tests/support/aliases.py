@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from django.apps import apps
 from django.db import connections
 
 
@@ -23,3 +24,15 @@ def set_up(**changes: Any) -> Iterator[None]:
         connections["default"].close()
         del connections["default"]
         connections.settings["default"] = settings
+
+
+def point_default_at(alias: str, found: dict[str, Any] | None = None) -> None:
+    """From here on every thread's ``default`` connection goes to this database.
+
+    ``found``: its settings, where it is no alias of all tests.
+    """
+    connections["default"].close()
+    del connections["default"]
+    connections.settings["default"] = {**(found or connections.settings[alias])}
+    # Django caches content types by alias, and each database has given them other ids.
+    apps.get_model("contenttypes", "ContentType").objects.clear_cache()

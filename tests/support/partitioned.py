@@ -13,8 +13,9 @@ from pytest_django.plugin import DjangoDbBlocker
 
 from django_outbox.databases import Database
 from django_outbox.databases.partitioning import PartitionOutbox
-from tests.conftest import empty_tables, point_default_at
 from tests.support import services
+from tests.support.aliases import point_default_at
+from tests.support.tables import empty_tables
 
 
 def migrate(*, back: bool = False) -> None:

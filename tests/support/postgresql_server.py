@@ -13,7 +13,7 @@ from django.db.utils import ConnectionHandler
 from pytest_django.plugin import DjangoDbBlocker
 
 from django_outbox.databases import Database, database_for
-from tests.conftest import point_default_at
+from tests.support.aliases import point_default_at
 from tests.support.database_servers import PostgreSQLServer
 from tests.support.services import env
 

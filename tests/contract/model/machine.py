@@ -31,7 +31,6 @@ from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.prune import prune
 from django_outbox.operations.stopping import stop
 from django_outbox.webhooks.outgoing.flow import flow_row
-from tests.conftest import empty_tables
 from tests.contract.model import loops
 from tests.contract.model.loops import HOUR, LOOPS
 from tests.contract.model.reference import (
@@ -49,6 +48,7 @@ from tests.contract.model.reference import (
     Reference,
 )
 from tests.contract.model.tables import Tables
+from tests.support.tables import empty_tables
 from tests.support.threads import PATIENCE
 
 HAS_TASKS = django.VERSION >= (6, 0)

@@ -27,6 +27,7 @@ from tests.contract.model.reference import (
     OUTBOX,
 )
 from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
+from tests.support.databases import on_databases, on_postgresql
 
 
 @pytest.fixture(autouse=True)
@@ -36,10 +37,8 @@ def in_project(database, monkeypatch):
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize(
-    "database",
-    ["postgresql", *(pytest.param(it, marks=pytest.mark.thorough) for it in ("mysql", "sqlite"))],
-    indirect=True,
+@on_databases(
+    "postgresql", *(pytest.param(it, marks=pytest.mark.thorough) for it in ("mysql", "sqlite"))
 )
 def test_the_features_keep_their_promises_together():
     seen, only = Counter(), os.environ.get("TEST_SEQUENCE")
@@ -144,7 +143,7 @@ def stopped_handler_fails_by_itself(outbox):
     outbox.do("step", ("worker", 0), lambda: FAIL)
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize(
     ("fault", "sequence", "violation"),
     [

@@ -15,6 +15,7 @@ from django_outbox.models import Delivery, OutboxMessage
 from tests.contract.model.machine import HOUR, Outbox
 from tests.contract.model.project import project
 from tests.contract.model.reference import CONSUMER, FAIL, OUTAGE, OUTBOX, REJECT
+from tests.support.databases import on_postgresql
 
 pytestmark = pytest.mark.slow
 
@@ -115,7 +116,7 @@ def apply_actions(place, state, seen):
                     break
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize(("place", "state"), [(at, it) for at in STATES for it in STATES[at]])
 def test_every_action_is_right_in_the_state(place, state, database, monkeypatch):
     seen = Counter()

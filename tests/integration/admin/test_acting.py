@@ -17,10 +17,9 @@ from django_outbox.admin.actions import ACTIONS, Chosen, preview
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import Action, Changed
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, hours, in_flight, make, to_the_end
+from tests.support.databases import on_every_database
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 REASON = "the queue is bound now"
 
 
@@ -59,7 +58,7 @@ def statuses(*messages: OutboxMessage) -> list[str]:
     return [message.status for message in messages]
 
 
-@everywhere
+@on_every_database
 def test_dead_messages_are_requeued_and_the_rest_is_left_alone(browse):
     dead, published, flying = make(attempts=10), make(Status.PUBLISHED), in_flight()
     client = browse("view", "requeue")
@@ -75,7 +74,7 @@ def test_dead_messages_are_requeued_and_the_rest_is_left_alone(browse):
     assert (dead.attempts, flying.attempts, flying.lease_token is None) == (0, 1, False)
 
 
-@everywhere
+@on_every_database
 def test_a_message_that_waits_for_its_next_try_is_requeued_from_its_page(browse):
     later = timezone.now() + hours(1)
     waits = make(Status.PENDING, attempts=2, available_at=later, last_error="312 NO_ROUTE")
@@ -87,7 +86,7 @@ def test_a_message_that_waits_for_its_next_try_is_requeued_from_its_page(browse)
     assert LogEntry.objects.get().get_change_message() == f"Requeue: {REASON}"
 
 
-@everywhere
+@on_every_database
 def test_messages_are_discarded_and_keep_the_reason(browse):
     dead, pending, flying = make(last_error="nack"), make(Status.PENDING), in_flight()
     client = browse("view", "discard")
@@ -96,7 +95,7 @@ def test_messages_are_discarded_and_keep_the_reason(browse):
     assert dead.last_error == f"nack\ndiscarded: {REASON}"
 
 
-@everywhere
+@on_every_database
 def test_published_messages_are_replayed_under_the_same_message_id(browse):
     published, dead = make(Status.PUBLISHED), make()
     client = browse("view", "replay")
@@ -183,7 +182,7 @@ def test_what_cannot_be_noted_down_does_not_happen(browse, monkeypatch):
     assert statuses(dead) == [Status.DEAD]
 
 
-@everywhere
+@on_every_database
 def test_everything_that_matches_is_what_the_filter_shows(browse, monkeypatch):
     monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)
     mine = [make(topic="invoice.issued", last_error="nack") for _ in range(5)]
@@ -223,7 +222,7 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
     assert "jeannette" not in caplog.text
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize(
     "bound", ["admin.actions.MOST", "operations.messages.search.ROWS_PER_QUERY"]
 )
@@ -298,7 +297,7 @@ def test_from_a_message_s_page_the_way_leads_back_to_it(browse):
     assert done.redirect_chain[-1][0] == f"{LIST}{dead.pk}/change/"
 
 
-@everywhere
+@on_every_database
 def test_confirming_twice_changes_nothing_more(browse):
     dead = make()
     client = browse("view", "requeue")

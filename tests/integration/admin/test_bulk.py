@@ -19,7 +19,8 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.prune import prune
 from tests.integration.admin.conftest import LIST, hours, make, to_the_end
-from tests.integration.admin.test_acting import confirm, everything, everywhere
+from tests.integration.admin.test_acting import confirm, everything
+from tests.support.databases import on_every_database
 
 
 @pytest.fixture(autouse=True)
@@ -41,7 +42,7 @@ def started(browse):
     return client, answer.redirect_chain[-1][0], page
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("is_shown_again", [False, True])
 def test_a_message_that_dies_after_the_count_is_not_discarded(browse, is_shown_again):
     older, *_ = make(Status.PENDING), make(), make(), make()
@@ -72,7 +73,7 @@ def step(client, address):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_double_click_and_later_steps_replay_each_message_once(started):
     client, address, page = started
     assert publish_again() == 2
@@ -92,7 +93,7 @@ def test_a_double_click_and_later_steps_replay_each_message_once(started):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_process_that_dies_before_its_commit_loses_and_repeats_nothing(started, monkeypatch):
     client, address, _ = started
     publish_again()
@@ -116,7 +117,7 @@ def test_a_process_that_dies_before_its_commit_loses_and_repeats_nothing(started
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_step_that_is_cancelled_while_it_runs_is_undone(started, browse, monkeypatch):
     client, address, _ = started
     other, apply = browse("view", "replay"), Action.apply
@@ -177,7 +178,7 @@ def test_an_action_of_two_days_ago_is_not_continued(started):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_pruning_cancels_an_abandoned_action_and_removes_its_filter(started):
     prune()
     AuditEntry.objects.update(updated_at=timezone.now() - hours(25))

@@ -9,8 +9,8 @@ import pytest
 from django.contrib.admin.models import LogEntry
 
 from django_outbox.models import CallState, ExternalCall, Status
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, make
+from tests.support.databases import on_every_database
 
 CALLS = "/admin/django_outbox/externalcall/"
 RESOLVE = f"{CALLS}resolve/"
@@ -28,7 +28,7 @@ def states() -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_person_on_call_says_that_a_call_took_effect(browse, caplog):
     caplog.set_level("DEBUG", "django_outbox")
     published = make(Status.PUBLISHED)

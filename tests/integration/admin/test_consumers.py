@@ -21,14 +21,13 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import AuditEntry, Delivery, Destination, OutboxMessage
 from django_outbox.operations.pauses import active_pauses
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, make, to_the_end
 from tests.integration.django_tasks.conftest import BACKEND, LOCAL
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import SETTINGS, consume
 from tests.support.stored_deliveries import consumer, deployed, publish, to
 from tests.support.tasks import task
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 DASHBOARD, CONSUMERS = f"{LIST}dashboard/", f"{LIST}consumers/"
 LEDGER = f"{CONSUMERS}consumer/?name=ledger"
 RETRY, DISCARD = f"{LIST}deliveries/requeue/", f"{LIST}deliveries/discard/"
@@ -110,7 +109,7 @@ def states(name):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_every_figure_of_a_consumer_leads_to_as_many_messages(browse, failing):
     with transaction.atomic():
         enqueue("order.placed", {"n": 1}, aggregate=("order", "7"))
@@ -145,7 +144,7 @@ def test_the_totals_count_the_outbox_and_all_consumers(browse, failing):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(browse, failing):
     client = browse(*OPERATOR)
     page = client.get(LEDGER)
@@ -170,7 +169,7 @@ def test_failures_are_grouped_by_exception_and_line_and_one_group_is_retried(bro
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_discarding_everything_asks_first_and_spares_what_failed_later(
     browse, failing, monkeypatch
 ):
@@ -193,7 +192,7 @@ def test_discarding_everything_asks_first_and_spares_what_failed_later(
     assert set(states("search")) == {"done"}
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize(("chunk", "counted"), [(1, 1), (1, 10), (500, 10)])
 def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
     browse, monkeypatch, chunk, counted
@@ -211,7 +210,7 @@ def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
     assert states("ledger") == ["discarded"] * 2 + ["done"] * 4
 
 
-@everywhere
+@on_every_database
 def test_discarding_all_due_messages_spares_those_that_the_page_did_not_count(browse):
     for number in (4, 5):
         for order in ("7", "8"):
@@ -262,7 +261,7 @@ def test_a_selected_message_that_has_moved_on_is_skipped(browse, failing):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_blocked_message_names_its_blocker_which_is_discarded_for_one_consumer(browse):
     with transaction.atomic():
         first, second = (enqueue("order.paid", {"n": n}, aggregate=("order", "7")) for n in (1, 0))
@@ -300,7 +299,7 @@ def test_a_viewer_sees_no_button_and_can_press_none(browse, failing):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_odd_input_gets_an_answer(browse, failing):
     client = browse(*OPERATOR)
     for query in ("state=x", "page=-1", "page=x", f"page={10**30}", "state=dead&fault=%00"):
@@ -364,7 +363,7 @@ def test_consumers_are_paused_and_resumed_in_bulk(browse):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_task_has_its_own_name_and_failures(browse, tasks):
     with transaction.atomic():
         failed = render.enqueue(0), render.using(queue_name="eu.mail").enqueue(0)
@@ -412,7 +411,7 @@ def test_a_task_is_paused_by_its_name_in_every_queue(browse, tasks):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_the_page_of_a_task_links_to_its_calls_that_are_still_in_the_outbox(browse, tasks):
     client, later = browse(*OPERATOR), timezone.now() + timedelta(hours=1)
     with transaction.atomic():
@@ -427,7 +426,7 @@ def test_the_page_of_a_task_links_to_its_calls_that_are_still_in_the_outbox(brow
         assert len(client.get(each.url).context["cl"].result_list) == 1
 
 
-@everywhere
+@on_every_database
 def test_a_misspelt_task_has_no_page(browse, tasks):
     client, page = browse("view"), f"{CONSUMERS}task/?name="
     for name in (f"{render.module_path}x", book.__module__ + ".book", "shop.jobs.elsewhere", "x"):
@@ -463,7 +462,7 @@ def test_the_database_transport_is_not_told_about_brokers(browse, failing):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 @pytest.mark.deep_on("mysql")
 def test_a_thousand_failing_consumers_take_no_more_queries_and_fit_on_a_page(browse, failing):
     client = browse(*OPERATOR)

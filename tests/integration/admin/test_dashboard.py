@@ -21,12 +21,11 @@ from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.models import CallState, ExternalCall, OutboxMessage, RelayProcess, Status
 from django_outbox.operations.messages.states import blocking_the_oldest
 from django_outbox.operations.monitoring import stats
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, hours, in_flight, make, one_in_every_state
 from tests.support.bulk_rows import fill
+from tests.support.databases import on_every_database, on_mysql
 from tests.support.plans import explained
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 DASHBOARD = f"{LIST}dashboard/"
 
 
@@ -42,7 +41,7 @@ def problems(page: Any) -> dict[str, Any]:
     return {each.code: each for each in page.context["diagnoses"]}
 
 
-@everywhere
+@on_every_database
 def test_it_shows_counts_failures_and_relays(browse):
     one_in_every_state()
     make(topic="invoice.issued", last_error="no queue is bound")
@@ -53,7 +52,7 @@ def test_it_shows_counts_failures_and_relays(browse):
     assert "2 dead messages" in shown
 
 
-@everywhere
+@on_every_database
 def test_it_takes_few_statements_and_so_does_its_panel(browse):
     one_in_every_state()
     client = browse("view")
@@ -170,7 +169,7 @@ def waiting(status=Status.PENDING, **fields: Any) -> OutboxMessage:
     return make(status, **{"available_at": timezone.now() - hours(24), **aggregate, **fields})
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("status", [Status.PENDING, Status.DEAD])
 def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_settings, status):
     outbox_settings(ROUTES=[("#", {"on_dead": "block"})])
@@ -187,7 +186,7 @@ def test_what_waits_behind_a_failed_message_leads_to_that_one(browse, outbox_set
     assert len([q for q in queries if "django_outbox_" in q["sql"]]) <= 21
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_the_failed_message_is_found_without_walking_through_the_published(database):
     fill(40_000, "CONCAT('', n)", status="'published'", published_at="UTC_TIMESTAMP(6)")
     failed = waiting(attempts=3, available_at=timezone.now() + hours(1))
@@ -201,7 +200,7 @@ def test_the_failed_message_is_found_without_walking_through_the_published(datab
     assert [each for each in statements if whole.search(each.plan)] == []
 
 
-@everywhere
+@on_every_database
 def test_what_waits_for_a_message_in_flight_is_the_relays_to_send(browse):
     relay()
     in_flight(aggregate_type="invoice", aggregate_id="7")

@@ -20,7 +20,7 @@ from django_outbox import Message
 from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.advice import advice_for
 from tests.integration.admin.conftest import LIST, NAME, TOPIC
-from tests.integration.admin.test_acting import everywhere
+from tests.support.databases import on_every_database
 from tests.support.plants import Plant
 from tests.support.publishing import make_message
 from tests.support.rabbitmq import Broker
@@ -225,7 +225,7 @@ def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     browse, plant, outbox_settings, monkeypatch
 ):

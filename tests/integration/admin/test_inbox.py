@@ -27,11 +27,10 @@ from django_outbox.models import (
     RelayProcess,
     StoredResponse,
 )
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import hours, make
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.plans import explained
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 ROOT = "/admin/django_outbox/"
 SECRET = "Zyxwvut-Qrstu"
 
@@ -56,7 +55,7 @@ def rows(client: Client, model: str, query: str = "") -> list[object]:
     return [row.pk for row in page.context["cl"].result_list]
 
 
-@everywhere
+@on_every_database
 def test_what_consumers_have_processed_is_found_by_message_id_and_consumer(browse):
     first = processed("ledger", processed_at=timezone.now() - hours(1))
     again = processed("mailer", message_id=first.message_id)
@@ -74,7 +73,7 @@ def test_what_consumers_have_processed_is_found_by_message_id_and_consumer(brows
         assert set(rows(client, "processedmessage", "?consumer=ledger")) == {first.pk, other.pk}
 
 
-@everywhere
+@on_every_database
 def test_unresolved_calls_come_first(browse):
     gone = called(CallState.RESERVED, lease_expires_at=timezone.now() - hours(1))
     unknown = called(CallState.UNKNOWN)
@@ -87,7 +86,7 @@ def test_unresolved_calls_come_first(browse):
     assert rows(client, "externalcall", f"?q={at_work.message_id}") == [at_work.pk]
 
 
-@everywhere
+@on_every_database
 def test_neither_outcomes_nor_bodies_nor_headers_nor_keys_are_shown(browse):
     call = called(CallState.SUCCEEDED)
     response = StoredResponse.objects.create(
@@ -112,7 +111,7 @@ def test_neither_outcomes_nor_bodies_nor_headers_nor_keys_are_shown(browse):
                 assert not any(f".{c}" in ours.replace('"', "") for c in ("outcome", "body"))
 
 
-@everywhere
+@on_every_database
 def test_cursors_are_found_by_aggregate(browse):
     for name in ("ledger", "mailer"):
         AggregateCursor.objects.create(
@@ -126,7 +125,7 @@ def test_cursors_are_found_by_aggregate(browse):
     assert len(rows(client, "aggregatecursor", "?q=invoice:7")) == 2
 
 
-@everywhere
+@on_every_database
 def test_relays_tell_what_they_do(browse):
     outage = {
         "default": {"reason": "the broker cannot be reached", "since": "2026-01-01T00:00:00Z"}
@@ -152,7 +151,7 @@ def test_nobody_edits_them_and_no_other_look_up_or_order_is_taken(model, browse)
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_every_list_comes_from_an_index(browse):
     now = timezone.now()
     for number in range(50):

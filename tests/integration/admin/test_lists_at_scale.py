@@ -20,8 +20,9 @@ from django_outbox.operations.messages import search, states
 from django_outbox.operations.messages.states import MessageState
 from tests.integration.admin.conftest import LIST
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_postgresql
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 TABLE = "django_outbox_outboxmessage"
 _LATER = "statement_timestamp() + n * interval '1 second'"
 #: What people fill in; ``nothing`` matches no row, so that nothing ends a search early.

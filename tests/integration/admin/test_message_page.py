@@ -11,7 +11,6 @@ from django.contrib.admin.models import LogEntry
 from django.utils import timezone
 
 from django_outbox.models import OutboxMessage, Status
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import (
     LIST,
     NAME,
@@ -22,8 +21,8 @@ from tests.integration.admin.conftest import (
     make,
     one_in_every_state,
 )
+from tests.support.databases import on_every_database
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 OLD = "2026a:{state}:{key}"
 KEY = "ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
 NEW = "2027a:primary:o1dJz1bJ4bNq9RkXwzKD8l8Xrme4S8s0mAKK5s0q2Wc="
@@ -44,7 +43,7 @@ def life(page: str) -> list[str]:
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_page_tells_the_life_of_a_message_in_any_state(browse):
     messages = one_in_every_state()
     client = browse("view")
@@ -87,7 +86,7 @@ def test_the_permission_to_reveal_does_not_include_the_arguments_of_a_task(brows
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_blocked_message_names_the_one_that_blocks_it_and_that_one_what_waits(browse):
     mine = {"aggregate_type": "invoice", "aggregate_id": "7"}
     later = timezone.now() + hours(1)
@@ -101,7 +100,7 @@ def test_a_blocked_message_names_the_one_that_blocks_it_and_that_one_what_waits(
     assert "Blocked by" not in page_of(client, head)
 
 
-@everywhere
+@on_every_database
 def test_a_dead_message_that_blocks_is_named(browse, outbox_settings):
     outbox_settings(ROUTES=[("#", {"on_dead": "block"})])
     mine = {"aggregate_type": "invoice", "aggregate_id": "7"}
@@ -166,7 +165,7 @@ def test_an_act_that_a_message_cannot_take_is_not_offered(browse):
         assert offered[state] == {"discard"}
 
 
-@everywhere
+@on_every_database
 def test_personal_members_are_masked(browse, person):
     page = page_of(browse("view"), person)
     assert "the key 2026a" in page
@@ -174,7 +173,7 @@ def test_personal_members_are_masked(browse, person):
     assert not any(part in page for part in (NAME, TAX_ID, "eyJhbGciOi"))
 
 
-@everywhere
+@on_every_database
 def test_marked_members_are_masked_even_where_they_were_never_sealed(browse, person_registered):
     plain = {"id": 1, "person": {"name": NAME, "tax_id": TAX_ID, "country": "TR"}}
     page = page_of(browse("view"), make(topic=TOPIC, schema_version=9, payload=plain))
@@ -189,7 +188,7 @@ def test_sealed_members_of_topics_that_nobody_has_registered_are_masked(browse, 
     assert "eyJhbGciOi" not in page
 
 
-@everywhere
+@on_every_database
 def test_personal_data_is_revealed_to_who_may_see_it(browse, person, caplog):
     caplog.set_level(logging.DEBUG)
     client = browse("view", "reveal", name="ayse")

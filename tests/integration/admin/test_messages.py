@@ -17,7 +17,6 @@ from django.views.debug import ExceptionReporter
 
 from django_outbox.admin.paginator import COUNTED, CappedPaginator
 from django_outbox.models import OutboxMessage, Status
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import (
     LIST,
     NAME,
@@ -30,9 +29,8 @@ from tests.integration.admin.conftest import (
     to_the_end,
 )
 from tests.support import services
+from tests.support.databases import on_every_database
 from tests.support.threads import Worker, wait_for
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def shown(client: Any, query: str = "") -> set[str]:
@@ -42,7 +40,7 @@ def shown(client: Any, query: str = "") -> set[str]:
     return {message.topic for message in page.context["cl"].result_list}
 
 
-@everywhere
+@on_every_database
 def test_each_state_has_a_list_of_its_messages(browse):
     messages = one_in_every_state()
     client = browse("view")
@@ -54,7 +52,7 @@ def test_each_state_has_a_list_of_its_messages(browse):
         assert shown(client, f"?state={state}") == expected, state
 
 
-@everywhere
+@on_every_database
 def test_a_row_says_what_state_its_message_is_in(browse):
     one_in_every_state()
     page = browse("view").get(LIST).content.decode()
@@ -66,7 +64,7 @@ def test_a_row_says_what_state_its_message_is_in(browse):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_topic_error_and_time_of_creation_narrow_the_list(browse):
     old = timezone.now() - hours(48)
     make(topic="invoice.issued", last_error="nack", created_at=old)
@@ -115,7 +113,7 @@ def test_no_other_order_than_that_of_an_index_can_be_asked_for(browse):
     )
 
 
-@everywhere
+@on_every_database
 def test_the_list_takes_three_statements_and_fetches_no_payload(browse):
     make(topic="invoice.issued")
     client = browse("view")
@@ -137,7 +135,7 @@ def test_a_table_beyond_the_cap_is_counted_up_to_it(browse, monkeypatch):
     assert "3+ outbox messages" in browse("view").get(LIST).content.decode()
 
 
-@everywhere
+@on_every_database
 def test_a_filter_looks_through_every_message_range_by_range(browse, monkeypatch):
     monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)
     monkeypatch.setattr("django_outbox.operations.messages.search.AT_ONCE", 2)
@@ -156,7 +154,7 @@ def test_a_filter_looks_through_every_message_range_by_range(browse, monkeypatch
     assert shown(client, "?state=retrying&topic=a.*") == {"a.published-later", "a.dead-later"}
 
 
-@everywhere
+@on_every_database
 def test_a_search_that_ends_early_says_so_and_leads_further(browse, monkeypatch):
     for number in range(6):
         make(Status.PUBLISHED, topic=f"invoice.no{number}")
@@ -178,7 +176,7 @@ def test_a_search_that_ends_early_says_so_and_leads_further(browse, monkeypatch)
     assert "Replay everything that matches" in page
 
 
-@everywhere
+@on_every_database
 def test_a_day_long_ago_is_found_at_once_however_many_messages_came_since(browse, monkeypatch):
     """And everything of that day can be replayed, though there is no time to look through the table."""
     now = timezone.now()
@@ -211,7 +209,7 @@ def search(client: Any, text: str) -> Any:
     return client.post(f"{LIST}search/", {"text": text})
 
 
-@everywhere
+@on_every_database
 def test_a_message_is_found_by_its_id(browse):
     wanted, _other = make(), make(Status.PENDING)
     answer = search(browse("view"), f" {wanted.message_id} ")
@@ -219,7 +217,7 @@ def test_a_message_is_found_by_its_id(browse):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("status", [Status.PENDING, Status.PUBLISHED])
 def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
     make(status, topic="a.mine", aggregate_type="invoice", aggregate_id="7", correlation_id="req-1")
@@ -240,7 +238,7 @@ def test_messages_are_found_by_aggregate_and_correlation_id(status, browse):
         )
 
 
-@everywhere
+@on_every_database
 def test_what_is_not_found_is_not_repeated_in_an_address(browse):
     make()
     client = browse("view")
@@ -249,7 +247,7 @@ def test_what_is_not_found_is_not_repeated_in_an_address(browse):
     assert shown(client, answer["Location"].removeprefix(LIST)) == set()
 
 
-@everywhere
+@on_every_database
 def test_a_person_is_found_by_a_value_that_gets_nowhere(browse, person, caplog):
     make(topic="a.other")
     client = browse("view")
@@ -352,7 +350,7 @@ def test_the_list_reads_where_the_outbox_is_written(browse, outbox_settings):
     assert str(message.message_id) not in client.get(LIST).content.decode()
 
 
-@everywhere
+@on_every_database
 def test_a_lease_that_is_over_is_no_flight(browse):
     in_flight(topic="a.flying")
     in_flight(topic="a.fallen", lease_expires_at=timezone.now() - hours(1))

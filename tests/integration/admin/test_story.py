@@ -34,11 +34,15 @@ from django_outbox.operations.prune import prune
 from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.loop import Relay
 from django_outbox.transports.dead_letters import Decision
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, make
 from tests.integration.consumers.test_celery_tasks import event
 from tests.integration.encryption.conftest import entry, rings
 from tests.support import deliveries
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+    on_mongodb,
+)
 from tests.support.deliveries import consume, send
 from tests.support.kafka import Group, kafka
 from tests.support.messages import received
@@ -80,7 +84,7 @@ def published():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_each_delivery_has_its_own_state(outbox_settings, browse):
     memory = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
     outbox_settings(
@@ -120,7 +124,7 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_local_publisher_shows_the_consumer_that_failed(outbox_settings):
     outbox_settings(PUBLISHERS=LOCAL, MAX_ATTEMPTS=2, **SLOW)
     broken = [True]
@@ -238,7 +242,7 @@ def test_without_a_keyring_the_text_is_stored_only_with_full_errors(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_failures_are_bounded_rotated_and_pruned(monkeypatch, rings):
     monkeypatch.setattr(failures, "MAX_ROWS", 2)
     monkeypatch.setattr(failures, "TRIM_EVERY", 1)
@@ -282,7 +286,7 @@ def test_with_an_unusable_keyring_the_text_is_not_stored(settings, outbox_settin
     assert StoredFailure.objects.values_list("location", "traceback").get() == (LOCATION, None)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_failure_that_cannot_be_stored_breaks_nothing(caplog):
     def without_table(execute, sql, params, many, context):
         return execute(sql.replace("_storedfailure", "_missing"), params, many, context)
@@ -300,7 +304,7 @@ def test_a_success_does_not_touch_the_table():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_causes_and_effects_are_linked_by_a_bounded_search(monkeypatch):
     def links(row):
         return {int(pk) for pk in re.findall(rf'href="{LIST}(\d+)/change/"', page_of(row))}
@@ -330,7 +334,7 @@ def test_a_handler_is_the_cause_of_what_it_enqueues(outbox_settings):
     assert f"{LIST}{OutboxMessage.objects.get(topic='invoice.issued').pk}/change/" in page_of(row)
 
 
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_the_story_is_found_on_mongodb(database, outbox_settings, monkeypatch):
     """The test project cannot log in on MongoDB, so this test does not open the page."""
     outbox_settings(PUBLISHERS=LOCAL, **SLOW)

@@ -14,6 +14,7 @@ from django_outbox.admin.steps import visible_status
 from django_outbox.models import Pause
 from django_outbox.operations.audit import audited
 from tests.integration.admin.conftest import LIST, make
+from tests.support.databases import on_postgresql
 from tests.support.plants import Plant
 from tests.support.tenants import HOOK, OWN_TABLES, tenant
 
@@ -118,7 +119,7 @@ def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings,
         plant.remove()
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_tenant_is_not_shown_the_sessions_of_the_server(database, settings, outbox_settings):
     settings.OUTBOX_TENANTS = OWN_TABLES
     outbox_settings(ALERT_AGE=0.001)

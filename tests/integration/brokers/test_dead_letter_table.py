@@ -33,9 +33,9 @@ from django_outbox.operations.personal_data.answer_reencryption import DeadLette
 from django_outbox.operations.prune import prune
 from django_outbox.runtime.stop import Stop
 from django_outbox.transports.dead_letters import Decision
-from tests.conftest import WITH_MONGODB
 from tests.integration.brokers.test_dead_letters import give_up
 from tests.integration.encryption.conftest import entry, rings
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.plants import Plant
 from tests.support.publishing import make_message, make_messages
 from tests.support.stored_deliveries import consumer, deployed
@@ -74,7 +74,7 @@ def wait_for(plant, queue, number):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_letters_are_moved_searched_counted_requeued_discarded_and_pruned(plant, monkeypatch):
     monkeypatch.setattr(dead_letter_table, "STEP", 2)
     monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 2)

@@ -6,6 +6,7 @@ from django.db import connections
 from django_outbox.checks.databases import check_server
 from tests.support import services
 from tests.support.aliases import set_up
+from tests.support.databases import on_mysql, on_postgresql
 from tests.support.isolation import isolation_option
 from tests.support.tenants import HOOK, OWN_TABLES, active, tenant
 
@@ -161,7 +162,7 @@ def test_mysql_as_django_sets_it_up_is_right(options, add_database, write_to, id
     assert "django_outbox.W012" not in ids()
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_the_server_is_asked_for_its_isolation_only_where_a_database_is_named(
     database, add_database, write_to, ids
 ):
@@ -172,7 +173,7 @@ def test_the_server_is_asked_for_its_isolation_only_where_a_database_is_named(
     assert "django_outbox.W012" in ids(databases=["other"])
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_server_without_skip_locked_is_an_error(database, add_database, write_to, ids):
     other = add_database("other", "mysql")
     write_to("other")
@@ -238,7 +239,7 @@ def test_connections_that_cannot_carry_every_character_are_reported(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_isolation_that_django_does_not_know_of_is_reported(database, run_checks):
     def reported():
         with set_up(OPTIONS=options):
@@ -253,7 +254,7 @@ def test_an_isolation_that_django_does_not_know_of_is_reported(database, run_che
     assert "repeatable read" in message
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_server_that_a_relay_cannot_work_with_is_reported(database, run_checks, monkeypatch):
     assert not [m for m in run_checks(databases=["default"]) if m.id == "django_outbox.W014"]
     variables = "SELECT 'log_bin', 'ON' UNION SELECT 'binlog_format', 'STATEMENT' UNION SELECT 'wsrep_on', 'ON'"
@@ -262,7 +263,7 @@ def test_a_server_that_a_relay_cannot_work_with_is_reported(database, run_checks
     assert ["binlog_format" in found[0], "Galera" in found[1]] == [True, True]
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_table_in_latin1_is_reported_with_the_sql_that_converts_it(database):
     def hints():
         return [m.hint for m in check_server(databases=["default"]) if "latin1" in m.msg]

@@ -11,6 +11,7 @@ from django_outbox.models import RelayProcess
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.relay.loop import Relay
+from tests.support.databases import on_mongodb
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed
 
 TWO = {**PUBLISHERS, "local": {"BACKEND": LOCAL_PUBLISHER}}
@@ -46,7 +47,7 @@ def test_the_local_publisher_beside_others_is_reported(outbox_settings):
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_mongodb_is_refused(database, outbox_settings):
     outbox_settings(PUBLISHERS=TWO, ROUTES=[("#", {"publisher": "local"})])
     assert ids(deliveries.check_routes) == ids(deliveries.check_stored_consumers) == []

@@ -9,7 +9,7 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases import database_for
 from django_outbox.event_types import event_type, upcasts
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC = "letter.sent"
@@ -51,7 +51,7 @@ def test_a_version_that_a_typed_consumer_cannot_read_is_reported(classes, has_up
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_messages_that_were_indexed_differently_are_reported(database):
     def is_reported(**options):
         event_type(TOPIC, **options)(Sent)

@@ -11,9 +11,10 @@ from django_outbox import enqueue
 from django_outbox.checks.databases import check_database, check_server
 from django_outbox.databases import Database
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from tests.support.databases import on_mongodb
 from tests.support.mongodb import another_server
 
-pytestmark = pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+pytestmark = on_mongodb
 
 
 def test_without_its_app_nobody_would_make_the_collections(

@@ -18,7 +18,7 @@ from django_outbox.checks.databases import check_operation
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.event_types import event_type
 from django_outbox.models import ExternalCall, OutboxMessage, RelayProcess
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.registries import forget_event_type
 from tests.support.services import session_name
 from tests.support.threads import wait_until
@@ -139,7 +139,7 @@ def test_personal_members_without_a_keyring_are_an_error(personal, settings, onl
     assert ["'default'" in messages[0].msg, "'index'" in messages[1].msg] == [True, True]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_an_outbox_that_works_is_reported_for_nothing(database, only):
     RelayProcess.objects.create(name="host:1")
     with transaction.atomic():
@@ -158,7 +158,7 @@ def test_a_relay_that_was_never_seen_or_long_ago_is_reported(database, only):
     assert not only("W020", **RUNNING)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_message_that_waits_for_longer_than_the_alert_age_is_reported(database, only):
     with transaction.atomic():
         enqueue("invoice.issued", {})
@@ -169,7 +169,7 @@ def test_a_message_that_waits_for_longer_than_the_alert_age_is_reported(database
     assert "5 min" in message.msg
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize(
     ("change", "back"),
     [
@@ -190,7 +190,7 @@ def test_a_table_that_is_rarely_vacuumed_is_reported(database, only, change, bac
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_server_that_vacuums_nothing_is_reported(database, only):
     with connections["default"].cursor() as cursor:
         cursor.execute("SELECT current_setting('autovacuum')")
@@ -205,7 +205,7 @@ def test_a_server_that_vacuums_nothing_is_reported(database, only):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_session_that_holds_back_vacuum_is_named_with_its_age(database, only, outbox_settings):
     outbox_settings(ALERT_AGE=0.001)
     idle = connections["postgresql"]
@@ -221,7 +221,7 @@ def test_a_session_that_holds_back_vacuum_is_named_with_its_age(database, only, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_long_query_that_holds_back_vacuum_is_named_without_its_text(
     database, only, outbox_settings
 ):
@@ -249,7 +249,7 @@ def test_a_long_query_that_holds_back_vacuum_is_named_without_its_text(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_session_that_holds_nothing_back_is_not_reported(database, only, outbox_settings):
     outbox_settings(ALERT_AGE=0.001)
     with transaction.atomic(using="postgresql"):
@@ -259,7 +259,7 @@ def test_a_session_that_holds_nothing_back_is_not_reported(database, only, outbo
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_tables_that_may_not_be_read_are_said_so_and_no_error(database, only):
     connection = connections["default"]
     role = session_name("reads_nothing")

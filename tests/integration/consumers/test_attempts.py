@@ -15,6 +15,7 @@ from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import ProcessedMessage
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.threads import Worker, wait_for
 
@@ -45,7 +46,7 @@ def test_an_attempt_with_a_result_leaves_no_record(database: Database) -> None:
     assert not ProcessedMessage.objects.exists()
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+@on_every_database
 def test_an_attempt_that_ended_its_process_has_failed(database: Database) -> None:
     record = record_of(received(), Consumer(name="ledger", handler=ignore))
     leave_behind(record, 2)
@@ -63,7 +64,7 @@ def test_an_attempt_that_ended_its_process_after_the_commit_has_succeeded(
     assert record.unfinished(3) == (3, Processed.DUPLICATE)
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 @pytest.mark.thorough
 def test_an_attempt_that_another_worker_still_makes_has_no_result_yet(database: Database) -> None:
     handling, go_on = threading.Event(), threading.Event()
@@ -106,7 +107,7 @@ def test_where_nothing_is_locked_the_last_attempt_has_as_long_as_the_broker_wait
     assert record.unfinished(3) == (3, ENDED)
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+@on_every_database
 def test_a_kept_record_is_as_old_as_its_last_attempt(database: Database) -> None:
     ledger = Consumer(name="ledger", handler=ignore, mode=Mode.SEEN)
     record = replace(record_of(replace(received(), attempt=3), ledger), is_kept=True)

@@ -13,11 +13,11 @@ from django_outbox.consumers.batches import process_batch
 from django_outbox.consumers.policy import Failed, Failure
 from django_outbox.exceptions import RejectMessage
 from django_outbox.models import AggregateCursor, ProcessedMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.testapp.models import Balance, LedgerEntry
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 
 class Bad(Exception):

@@ -7,10 +7,10 @@ from django.test.utils import CaptureQueriesContext
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed, inbox, process_once
 from django_outbox.models import AggregateCursor, ProcessedMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 
 class Broken(Exception):

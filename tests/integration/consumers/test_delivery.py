@@ -17,7 +17,7 @@ from django_outbox.consumers.policy import Ack, Failure, GiveUp, Postpone, Retry
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.models import ProcessedMessage
 from django_outbox.signals import consumer_failed
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.testapp.models import Balance, LedgerEntry
@@ -45,7 +45,7 @@ def nothing_happened() -> bool:
     return not LedgerEntry.objects.exists() and not ProcessedMessage.objects.exists()
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_what_is_handled_or_known_is_acknowledged(database):
     consumer = Consumer(name="ledger", handler=book)
     message = received()
@@ -53,7 +53,7 @@ def test_what_is_handled_or_known_is_acknowledged(database):
     assert deliver(consumer, message) == Ack(Processed.DUPLICATE)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_what_raises_is_rolled_back_and_tried_again_up_to_the_limit(database):
     consumer = raising(Broken())
     first = deliver(consumer, received(attempt=1))
@@ -99,7 +99,7 @@ def test_a_keyboard_interrupt_is_not_taken_for_a_failure(database):
     assert nothing_happened()
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_neither_log_nor_reason_holds_what_the_exception_says(database, caplog):
     Balance.objects.create(account=SECRET)
 
@@ -159,7 +159,7 @@ def test_a_batch_has_a_disposition_for_each_message(database):
     assert told == [messages[2]]
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_database_that_is_away_charges_nobody(database):
     consumer = Consumer(name="ledger", handler=book)
     batch = Consumer(name="ledger", handler=lambda messages: None, batch=10)
@@ -221,10 +221,7 @@ def caught_at_a_save() -> None:
         Balance.objects.create(account="after")
 
 
-with_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
-
-
-@with_servers
+@on_postgresql_and_mysql
 @pytest.mark.parametrize(
     "lose",
     [
@@ -270,7 +267,7 @@ def test_another_database_that_is_lost_in_a_handler_is_no_attempt_either(databas
 
 
 @pytest.mark.slow
-@with_servers
+@on_postgresql_and_mysql
 def test_a_message_that_loses_the_connection_each_time_comes_to_an_end(database):
     fatal, harmless = received(), received()
 
@@ -297,7 +294,7 @@ def test_inside_a_transaction_the_connection_is_left_alone(database):
 
 
 @pytest.mark.slow
-@with_servers
+@on_postgresql_and_mysql
 def test_a_loss_that_the_handler_hides_comes_to_an_end_too(database):
     message = received()
 

@@ -31,14 +31,14 @@ from django_outbox.exceptions import (
     OutcomeUnknown,
 )
 from django_outbox.models import CallState, ExternalCall
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.error_reports import reported
 from tests.support.messages import received
 from tests.support.strategies import nested
 from tests.support.threads import Worker, wait_for
 from tests.testapp.models import LedgerEntry
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 
 class Timeout(Exception):

@@ -27,14 +27,17 @@ from django_outbox.runtime.limits import running_calls
 from django_outbox.runtime.stop import stop_on_signals
 from django_outbox.transports.memory import InMemorySource
 from django_outbox.transports.worker import Worker, share_process
+from tests.support.databases import (
+    on_every_database,
+    on_mysql,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.messages import received
 from tests.support.threads import PATIENCE, elsewhere, wait_until
 from tests.testapp.models import LedgerEntry
 
 pytestmark = pytest.mark.usefixtures("database")
-on_all = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
-on_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
-on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 forks = pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
 
 
@@ -93,7 +96,7 @@ def test_a_handler_is_interrupted_at_its_time_limit(hang):
     assert_only_the_next_one_succeeds()
 
 
-@on_all
+@on_every_database
 @pytest.mark.parametrize("mode", ["transactional", "seen"])
 @pytest.mark.parametrize("in_thread", [False, True])
 def test_a_query_is_cancelled_at_the_time_limit(mode, in_thread):
@@ -184,7 +187,7 @@ def test_an_invalid_time_limit_is_refused(timeout):
         consumer("a.b", name="refused", timeout=timeout)(book)
 
 
-@on_all
+@on_every_database
 @pytest.mark.parametrize(
     ("begin", "mode"),
     [
@@ -201,20 +204,20 @@ def test_a_transaction_that_is_left_open_fails_only_its_own_message(begin, mode)
     assert_only_the_next_one_succeeds()
 
 
-@on_all
+@on_every_database
 def test_an_aborted_transaction_is_rolled_back():
     disposition = run(lambda: sql("BEGIN"), book, lambda: sql("SELECT nonsense"), mode="seen")
     assert isinstance(disposition, RetryLater)
     assert_only_the_next_one_succeeds()
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_autocommit_that_a_statement_has_turned_off_is_restored():
     assert run(lambda: sql("SET autocommit = 0"), mode="seen") == Ack(Processed.HANDLED)
     assert connection.connection.get_autocommit()
 
 
-@on_all
+@on_every_database
 def test_autocommit_is_turned_on_again():
     steps = (lambda: transaction.set_autocommit(False), book, transaction.commit)
     assert run(*steps, mode="seen") == Ack(Processed.HANDLED)
@@ -243,7 +246,7 @@ def test_the_worker_still_stops_after_a_handler_has_replaced_its_signal_handler(
         assert stop.reason == "SIGTERM"
 
 
-@on_all
+@on_every_database
 def test_closing_the_connection_counts_as_an_attempt():
     disposition = run(book, close_old_connections, book)
     assert isinstance(disposition, RetryLater)
@@ -264,7 +267,7 @@ def test_idling_out_counts_as_an_attempt(then):
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_idling_out_is_recognised_if_the_server_gives_no_reason(monkeypatch):
     options = connection.settings_dict.setdefault("OPTIONS", {})
     if connection.vendor == "mysql":
@@ -283,7 +286,7 @@ def test_a_handler_without_a_transaction_is_not_repeated_if_its_session_has_idle
     assert run(*steps, mode="seen") == Ack(Processed.HANDLED)
 
 
-@on_servers
+@on_postgresql_and_mysql
 def test_lost_connections_are_still_counted_after_a_restart(monkeypatch):
     def cut():
         is_mysql = connection.vendor == "mysql"

@@ -26,7 +26,11 @@ from django_outbox.exceptions import (
 )
 from django_outbox.idempotency.http import REPLAYED, IdempotencyPolicy
 from django_outbox.models import StoredResponse
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql_and_mysql,
+    on_sqlite,
+)
 from tests.support.error_reports import reported
 from tests.support.threads import Worker, wait_for
 from tests.testapp.models import Balance, LedgerEntry
@@ -34,7 +38,6 @@ from tests.testapp.models import Balance, LedgerEntry
 pytestmark = pytest.mark.urls("tests.support.idempotent_views")
 
 KEY = "8e03978e-40d5-43e8-bc93-6894a57f9324"
-every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def post(
@@ -74,7 +77,7 @@ def atomic_requests(database: Any) -> Iterator[None]:
     settings["ATOMIC_REQUESTS"] = before
 
 
-@every_database
+@on_every_database
 @pytest.mark.parametrize("url", ["/order", "/class", "/required", "/async", "/async-class"])
 def test_the_same_request_again_gets_the_stored_response(database, url):
     first, second = post(url), post(url)
@@ -85,7 +88,7 @@ def test_the_same_request_again_gets_the_stored_response(database, url):
     assert booked() == 1
 
 
-@every_database
+@on_every_database
 def test_what_describes_the_answer_is_replayed_and_cookies_are_not(database):
     first, second = post("/order"), post("/order")
     assert second["Content-Type"] == first["Content-Type"]
@@ -152,7 +155,7 @@ def test_without_a_key_nothing_is_stored_where_none_is_required(database):
     assert not StoredResponse.objects.exists()
 
 
-@every_database
+@on_every_database
 def test_a_missing_key_is_refused_where_one_is_required(database):
     for url in ("/required", "/async-class"):
         assert_problem(post(url, key=None), 400, "missing")
@@ -173,7 +176,7 @@ def test_quoted_and_bare_are_the_same_key(database):
     assert post("/order", key=f'"{KEY}"')[REPLAYED] == "true"
 
 
-@every_database
+@on_every_database
 def test_the_same_key_for_another_body_is_refused(database):
     post("/order", '{"item": 1}')
     assert_problem(post("/order", '{"item": 2}'), 422, "reused")
@@ -229,7 +232,7 @@ def request(body: bytes = b"1") -> Any:
     )
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_while_a_request_is_in_progress_its_repetition_is_told_to_wait(database):
     slow = Slow()
     view = idempotent_request(slow)
@@ -244,7 +247,7 @@ def test_while_a_request_is_in_progress_its_repetition_is_told_to_wait(database)
     assert booked() == 1
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_on_sqlite_a_repetition_waits_for_the_first(database):
     slow = Slow()
     view = idempotent_request(slow)
@@ -257,7 +260,7 @@ def test_on_sqlite_a_repetition_waits_for_the_first(database):
     assert booked() == 1
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_many_repetitions_at_once_take_effect_once(database):
     def send() -> int:
         return post("/order").status_code
@@ -268,7 +271,7 @@ def test_many_repetitions_at_once_take_effect_once(database):
     assert booked() == 1
 
 
-@every_database
+@on_every_database
 @pytest.mark.parametrize("url", ["/failing", "/async-failing"])
 def test_what_a_view_raises_is_rolled_back_and_may_be_tried_again(database, url):
     assert post(url).status_code == 404
@@ -276,7 +279,7 @@ def test_what_a_view_raises_is_rolled_back_and_may_be_tried_again(database, url)
     assert not StoredResponse.objects.exists()
 
 
-@every_database
+@on_every_database
 def test_a_transaction_that_the_view_rolls_back_stores_nothing(database):
     for _ in range(2):
         response = post("/rolled-back")
@@ -285,7 +288,7 @@ def test_a_transaction_that_the_view_rolls_back_stores_nothing(database):
     assert not StoredResponse.objects.exists()
 
 
-@every_database
+@on_every_database
 def test_no_success_is_reported_for_what_an_error_that_was_caught_has_undone(database):
     Balance.objects.create(account="taken")
     with pytest.raises(EffectUndone):
@@ -318,7 +321,7 @@ def test_a_server_error_is_rolled_back_and_not_stored(database, status):
     assert not StoredResponse.objects.exists()
 
 
-@every_database
+@on_every_database
 def test_an_expired_response_is_forgotten_and_the_key_is_new(database):
     post("/short-lived")
     StoredResponse.objects.update(expires_at="2020-01-01T00:00:00Z")
@@ -328,7 +331,7 @@ def test_an_expired_response_is_forgotten_and_the_key_is_new(database):
     assert StoredResponse.objects.count() == 1
 
 
-@every_database
+@on_every_database
 def test_a_request_that_never_ended_had_no_effect_and_may_be_made_again(database):
     def die(request: Any) -> HttpResponse:
         LedgerEntry.objects.create(account="orders")
@@ -341,7 +344,7 @@ def test_a_request_that_never_ended_had_no_effect_and_may_be_made_again(database
     assert (booked(), StoredResponse.objects.count()) == (0, 0)
 
 
-@every_database
+@on_every_database
 def test_an_abandoned_reservation_is_taken_over_when_its_lease_ends(database):
     abandon()
     view = idempotent_request(lambda request: HttpResponse("done"))
@@ -352,7 +355,7 @@ def test_an_abandoned_reservation_is_taken_over_when_its_lease_ends(database):
     assert view(request())[REPLAYED] == "true"
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_view_that_outlives_its_lease_is_rolled_back_when_another_took_over(database):
     slow = Slow()
     first = Worker(idempotent_request(slow), request())
@@ -420,13 +423,13 @@ def test_a_redirect_is_replayed_as_one(database):
     assert (second.status_code, second["Location"]) == (302, first["Location"])
 
 
-@every_database
+@on_every_database
 def test_a_binary_body_comes_back_byte_for_byte(database):
     first, second = post("/binary"), post("/binary")
     assert second.content == first.content == bytes(range(256))
 
 
-@every_database
+@on_every_database
 def test_the_table_holds_neither_key_nor_body_of_the_request(database):
     post("/order", '{"card": "4111111111111111"}')
     row = StoredResponse.objects.values().get()
@@ -535,7 +538,7 @@ def test_the_scope_can_be_anything_of_the_request(database):
     assert post("/scoped", headers={"X-Tenant": "1"})[REPLAYED] == "true"
 
 
-@every_database
+@on_every_database
 @pytest.mark.parametrize("url", ["/order", "/class", "/in-a-transaction", "/async"])
 def test_it_works_under_atomic_requests(database, atomic_requests, url):
     first, second = post(url), post(url)
@@ -566,7 +569,7 @@ def test_on_a_method_without_atomic_requests_it_works(database):
     assert post("/method")[REPLAYED] == "true"
 
 
-@every_database
+@on_every_database
 @pytest.mark.parametrize("url", ["/async", "/async-class", "/order", "/class"])
 def test_it_works_on_an_asynchronous_server(database, url):
     async def send_twice() -> list[Any]:
@@ -585,7 +588,7 @@ def test_it_works_on_an_asynchronous_server(database, url):
     assert booked() == 1
 
 
-@every_database
+@on_every_database
 def test_an_async_views_database_calls_are_in_the_transaction(database):
     async def send(url: str) -> Any:
         return await AsyncClient().post(
@@ -620,7 +623,7 @@ def test_the_view_keeps_its_name():
     assert (decorated.__name__, decorated.__doc__) == ("named", "Says so.")
 
 
-@every_database
+@on_every_database
 def test_it_works_inside_the_transaction_of_a_test_case(database):
     class Inside(TestCase):
         databases = {"default"}

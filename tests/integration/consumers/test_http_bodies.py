@@ -18,8 +18,9 @@ from django.test.client import encode_multipart
 from django_outbox.consumers import idempotent_request
 from django_outbox.idempotency.http import REPLAYED
 from django_outbox.idempotency.identity import identify
+from tests.support.databases import on_sqlite
 
-pytestmark = pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+pytestmark = on_sqlite
 
 LIMIT = 1000
 LARGE = 70 * LIMIT

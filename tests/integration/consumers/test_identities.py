@@ -46,10 +46,10 @@ from django_outbox.models import (
     ProcessedMessage,
 )
 from django_outbox.publishers.local import LocalPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 #: Equal to many a collation: by case, by accent, by trailing space, by normal form, by emoji.
 ALIKE = [

@@ -17,11 +17,11 @@ from django_outbox.exceptions import (
     UnknownConsumer,
 )
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.testapp.models import Balance, LedgerEntry
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 
 class Broken(Exception):

@@ -17,15 +17,11 @@ from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.models import AggregateCursor, ProcessedMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.threads import PATIENCE, Worker, wait_for
 from tests.support.waiting import wait_for_a_waiting_connection
 from tests.testapp.models import Balance, LedgerEntry
-
-every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
-#: SQLite has one writer at a time, and so no deadlocks.
-with_several_writers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 
 
 class Broken(Exception):
@@ -67,7 +63,7 @@ def start_second(consumer: Consumer, message: Message) -> Worker[Processed]:
     return worker
 
 
-@every_database
+@on_every_database
 def test_a_concurrent_duplicate_waits_and_then_skips(database):
     message = received()
     gate = Gate()
@@ -79,7 +75,7 @@ def test_a_concurrent_duplicate_waits_and_then_skips(database):
     assert LedgerEntry.objects.count() == 1
 
 
-@every_database
+@on_every_database
 def test_when_the_first_rolls_back_the_second_runs(database):
     message = received()
     gate = Gate(fails=True)
@@ -112,7 +108,7 @@ def waits_as_before() -> object:
         return cursor.fetchone()[0]
 
 
-@with_several_writers
+@on_postgresql_and_mysql
 def test_who_stands_still_in_a_handler_does_not_hold_up_the_others(database, impatient):
     """A frozen process holds its message; the others postpone it, uncharged, and go on."""
     if database.vendor == "mysql" and not connections["default"].mysql_is_mariadb:
@@ -169,7 +165,7 @@ def test_who_stands_still_at_an_aggregate_does_not_hold_up_its_next_message(data
     assert frozen.result() is Processed.HANDLED
 
 
-@with_several_writers
+@on_postgresql_and_mysql
 def test_another_message_does_not_wait(database):
     gate = Gate()
     first = Worker(process_once, Consumer(name="ledger", handler=gate), received())
@@ -180,7 +176,7 @@ def test_another_message_does_not_wait(database):
     first.result()
 
 
-@every_database
+@on_every_database
 def test_every_message_counts_once_whoever_handles_it(database):
     Balance.objects.create(account="sales", amount=0)
     connections["default"].close()
@@ -209,7 +205,7 @@ def two_balances() -> threading.Barrier:
 
 
 @pytest.mark.slow
-@with_several_writers
+@on_postgresql_and_mysql
 def test_a_handler_that_the_database_took_back_is_run_again(database):
     crossing = two_balances()
     runs: list[str] = []
@@ -235,7 +231,7 @@ def test_a_handler_that_the_database_took_back_is_run_again(database):
 
 
 @pytest.mark.slow
-@with_several_writers
+@on_postgresql_and_mysql
 def test_a_deadlock_that_a_handler_caught_leaves_no_half_of_its_effect(database):
     crossing = two_balances()
 
@@ -259,7 +255,7 @@ def test_a_deadlock_that_a_handler_caught_leaves_no_half_of_its_effect(database)
     assert (LedgerEntry.objects.count(), ProcessedMessage.objects.count()) == (1, 1)
 
 
-@every_database
+@on_every_database
 def test_messages_of_one_aggregate_take_their_turns_at_the_cursor(database):
     def of(sequence: int) -> Message:
         return received(aggregate_type="shop.invoice", aggregate_id="7", sequence=sequence)
@@ -274,7 +270,7 @@ def test_messages_of_one_aggregate_take_their_turns_at_the_cursor(database):
     assert LedgerEntry.objects.count() == 1
 
 
-@every_database
+@on_every_database
 def test_when_the_newer_message_rolls_back_the_older_one_is_not_stale(database):
     def of(sequence: int) -> Message:
         return received(aggregate_type="shop.invoice", aggregate_id="7", sequence=sequence)
@@ -292,7 +288,7 @@ def test_when_the_newer_message_rolls_back_the_older_one_is_not_stale(database):
     assert AggregateCursor.objects.get().sequence == 4
 
 
-@every_database
+@on_every_database
 def test_an_aggregate_never_moves_backwards_under_concurrency(database):
     applied: list[int] = []
 

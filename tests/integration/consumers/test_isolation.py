@@ -23,7 +23,7 @@ from django_outbox.encryption.exceptions import KeyringError, provider_outage
 from django_outbox.exceptions import RejectMessage
 from django_outbox.messages import read_json
 from django_outbox.signals import consumer_failed
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.key_service import key_provider_down
 from tests.support.messages import received
 from tests.support.ports import free_port
@@ -90,7 +90,7 @@ def test_a_failed_on_commit_callback_does_not_fail_the_committed_message(databas
     assert events(caplog).count("on_commit_failed") == 2
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_every_database_tells_a_failed_callback_from_a_failed_handler(database):
     consumer = ledger(lambda message: transaction.on_commit(lambda: 1 / 0), max_attempts=1)
     message = received()

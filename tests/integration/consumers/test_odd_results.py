@@ -25,6 +25,7 @@ from django_outbox.models import Delivery, OutboxMessage, StoredFailure
 from django_outbox.relay.loop import Relay
 from django_outbox.transports import SourceUnavailable
 from tests.integration.django_tasks.conftest import BACKEND, LOCAL
+from tests.support.databases import on_mysql, on_postgresql, on_postgresql_and_mysql, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 from tests.support.tasks import task
 from tests.testapp.models import LedgerEntry
@@ -240,7 +241,7 @@ def test_a_return_value_that_cannot_be_stored_fails_the_task_once(value, is_loca
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_return_value_that_is_too_large_for_the_server_fails_the_task_once():
     with connection.cursor() as cursor:
         cursor.execute("SELECT @@max_allowed_packet")
@@ -257,7 +258,7 @@ def fill_disk(text="No space left on device"):
         cursor.execute(f"SIGNAL SQLSTATE 'HY000' SET MYSQL_ERRNO = 1114, MESSAGE_TEXT = '{text}'")
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 @pytest.mark.parametrize(("text", "attempts"), [("is full", 0), ("pgsql_tmp or #sql is full", 1)])
 def test_a_full_disk_counts_no_attempt_unless_a_query_lacks_temporary_space(text, attempts):
     consumer("odd", name="odd")(lambda message: fill_disk(text))
@@ -266,7 +267,7 @@ def test_a_full_disk_counts_no_attempt_unless_a_query_lacks_temporary_space(text
     assert states("odd") == [("pending", attempts)]
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_a_message_is_handled_once_sqlite_has_space_again():
     pages = [1]  # SQLite raises the limit to the file's current size.
 
@@ -289,7 +290,7 @@ def test_a_message_is_handled_once_sqlite_has_space_again():
     assert states("odd")[0][0] == "done"
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_full_disk_does_not_repeat_a_handler_without_a_transaction_forever(monkeypatch):
     consumer("odd", name="odd", mode="seen", max_attempts=1)(lambda message: None)
     monkeypatch.setattr("django_outbox.consumers.inbox.InboxTable.add", lambda *_: fill_disk())

@@ -17,14 +17,13 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.idempotency.calls import resolve
 from django_outbox.idempotency.http import REPLAYED
 from django_outbox.models import ExternalCall, StoredResponse
-from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry, rings
+from tests.support.databases import on_every_database
 from tests.support.key_service import key_provider_down
 from tests.support.messages import received
 
 __all__ = ["rings"]
 
-every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 BODY = b"Ada Lovelace \xff\0"
 OUTCOME = {"name": "Ada Lovelace \0\ud800", "large": 2**70}
 SOURCES = ["django_outbox.storedresponse", "django_outbox.externalcall"]
@@ -83,7 +82,7 @@ def reencrypt(*options):
 
 
 @pytest.mark.slow
-@every_database
+@on_every_database
 def test_old_and_new_rows_are_replayed_and_old_ones_can_be_encrypted(database, seal):
     new = answer("new")
     assert "Lovelace" not in tables()
@@ -101,7 +100,7 @@ def test_old_and_new_rows_are_replayed_and_old_ones_can_be_encrypted(database, s
 
 
 @pytest.mark.slow
-@every_database
+@on_every_database
 def test_a_rotation_covers_them_even_after_the_settings_are_turned_off(database, seal, rings):
     replays = [answer("first"), answer("second")]
     seal(False)

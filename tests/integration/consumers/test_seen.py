@@ -7,7 +7,7 @@ from django.db import connections, transaction
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Mode, Processed, process_once
 from django_outbox.models import ProcessedMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 
 LOCMEM = {"BACKEND": "django.core.cache.backends.locmem.LocMemCache", "LOCATION": "seen"}
@@ -70,7 +70,7 @@ def test_a_cache_gets_keys_that_every_backend_takes(settings, database):
     assert all(33 <= ord(character) < 127 for character in key)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_handler_runs_outside_of_any_transaction(database):
     open_while_handling: list[bool] = []
 
@@ -81,7 +81,7 @@ def test_the_handler_runs_outside_of_any_transaction(database):
     assert open_while_handling == [False]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_inside_a_transaction_of_the_caller_the_record_belongs_to_it(database):
     message = received()
     with transaction.atomic():
@@ -90,7 +90,7 @@ def test_inside_a_transaction_of_the_caller_the_record_belongs_to_it(database):
     assert process_once(seen([]), message) is Processed.HANDLED
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_two_deliveries_at_once_may_both_run_and_leave_one_record(database):
     message = received()
     inner: list[Processed] = []

@@ -12,9 +12,9 @@ from django_outbox.consumers.batches import deliver_batch
 from django_outbox.consumers.registry import consumer_named, isolated_registry
 from django_outbox.messages import Message
 from django_outbox.models import AuditEntry
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 
-pytestmark = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+pytestmark = on_every_database_and_mongodb
 
 
 @pytest.fixture(autouse=True)

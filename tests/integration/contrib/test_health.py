@@ -19,7 +19,7 @@ from health_check.views import HealthCheckView
 from django_outbox.contrib.health.checks import Outbox
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.models import OutboxMessage, RelayProcess
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.journeys import produce
 from tests.support.outages import database_away
 from tests.support.threads import elsewhere
@@ -48,7 +48,7 @@ def relay(database):
     return RelayProcess.objects.create(name="host-1:7")
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_an_outbox_with_a_relay_and_nothing_late_is_well(database, relay):
     produce()
     assert view() == (200, {"status": "ok", "troubles": []})
@@ -107,7 +107,7 @@ def test_dead_messages_are_trouble_only_where_a_limit_is_set(database, relay):
     assert not check(max_dead=1)
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_database_that_is_away_is_an_answer(database):
     with database_away():
         status, answer = view(show_stats=True)

@@ -27,7 +27,7 @@ from django_outbox.event_types import event_type
 from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.prune import prune
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
 from tests.support.outages import database_away
@@ -159,7 +159,7 @@ def test_leases_breakers_and_pruning_are_counted(database, registry):
     assert value(registry, "pruned_total", kind="published") == 1
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_scrape_shows_the_table_and_the_relays(database, registry):
     produce()
     produce(delay=timedelta(hours=1))
@@ -192,7 +192,7 @@ def test_registering_the_collector_looks_at_nothing(database):
     assert len(queries) == 0
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_without_a_database_the_other_metrics_are_served_and_it_comes_back(database, caplog):
     registry = CollectorRegistry()
     registry.register(OutboxCollector(max_age=0))

@@ -18,6 +18,7 @@ from django_outbox.databases import Database, base, mysql, postgresql
 from django_outbox.messages.batches import Batch, Limits, Published
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.changes import DISCARD, REQUEUE
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.isolation import isolation
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
@@ -25,7 +26,7 @@ from tests.support.waiting import wait_for_a_waiting_connection
 
 __all__ = ["isolation"]
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+pytestmark = on_postgresql_and_mysql
 
 T = TypeVar("T")
 

@@ -13,9 +13,10 @@ from django.utils import timezone
 from django_outbox.databases import Database
 from django_outbox.messages.batches import Published, Retry
 from django_outbox.models import OutboxMessage, ProcessedMessage
+from tests.support.databases import on_every_database
 from tests.support.rows import LIMITS, new_message, write
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+pytestmark = on_every_database
 
 LONG = 60.0
 

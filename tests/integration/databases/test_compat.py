@@ -14,11 +14,13 @@ from django.db.models.functions import Upper
 from django_outbox import enqueue
 from django_outbox.databases import compat
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from tests.conftest import EVERY_DATABASE
-
-
-def on(*vendors):
-    return pytest.mark.parametrize("database", vendors, indirect=True)
+from tests.support.databases import (
+    on_every_database,
+    on_mongodb,
+    on_mysql,
+    on_postgresql,
+    on_sqlite,
+)
 
 
 def changed(what, part="databases"):
@@ -59,7 +61,7 @@ def connect(database):
 # Django's connections.
 
 
-@on("sqlite")
+@on_sqlite
 def test_a_connection_knows_its_atomic_blocks(database):
     def state():
         checks = compat.in_atomic_block, compat.in_nested_block, compat.will_roll_back
@@ -74,7 +76,7 @@ def test_a_connection_knows_its_atomic_blocks(database):
         assert state() == (True, False, True), changed("needs_rollback")
 
 
-@on("postgresql")
+@on_postgresql
 def test_a_connection_knows_that_it_was_closed_in_a_transaction(database):
     with transaction.atomic():
         assert not compat.was_closed_in_transaction(connection)
@@ -82,7 +84,7 @@ def test_a_connection_knows_that_it_was_closed_in_a_transaction(database):
         assert compat.was_closed_in_transaction(connection), changed("closed_in_transaction")
 
 
-@on("postgresql")
+@on_postgresql
 def test_a_connection_knows_its_autocommit_mode_errors_and_age(connect):
     other = connect()
     assert compat.autocommits(other)
@@ -106,7 +108,7 @@ def test_a_connection_knows_its_autocommit_mode_errors_and_age(connect):
 # Django's compiler, instances and schema editor.
 
 
-@on(*EVERY_DATABASE)
+@on_every_database
 def test_querysets_and_expressions_compile_to_sql(messages):
     two = messages.filter(topic="two")
     assert fetch(*compat.sql_of(two.values("topic"))) == [("two",)], changed("SQLCompiler.as_sql()")
@@ -118,7 +120,7 @@ def test_querysets_and_expressions_compile_to_sql(messages):
     assert fetch(f"SELECT {sql}", params) == [("A",)], changed("SQLCompiler.compile()")
 
 
-@on("sqlite")
+@on_sqlite
 def test_a_loaded_instance_has_the_state_that_enqueue_gives_its_own(messages):
     ours, loaded = compat.loaded_state("default"), messages.first()._state
     assert type(ours) is type(loaded)
@@ -127,7 +129,7 @@ def test_a_loaded_instance_has_the_state_that_enqueue_gives_its_own(messages):
     }, changed("ModelState")
 
 
-@on("postgresql")
+@on_postgresql
 def test_a_schema_editor_collects_statements_and_comments(database):
     assert not compat.collects_sql(connection.schema_editor())
     with connection.schema_editor(collect_sql=True) as editor:
@@ -140,7 +142,7 @@ def test_a_schema_editor_collects_statements_and_comments(database):
 # Each vendor's backend.
 
 
-@on("postgresql")
+@on_postgresql
 def test_postgresql_tells_its_driver_and_isolation_level(connect):
     from psycopg import IsolationLevel
 
@@ -151,7 +153,7 @@ def test_postgresql_tells_its_driver_and_isolation_level(connect):
     assert [compat.sees_later_commits(each) for each in connected] == [True, False]
 
 
-@on("postgresql")
+@on_postgresql
 def test_the_cursor_behind_djangos_wrapper_can_be_replaced(connect):
     with connect(server_side_binding=True).cursor() as cursor:
         compat.bind_on_client(cursor)
@@ -160,7 +162,7 @@ def test_the_cursor_behind_djangos_wrapper_can_be_replaced(connect):
         assert cursor.fetchall() == [(2,)]
 
 
-@on("postgresql")
+@on_postgresql
 def test_psycopg_tells_whether_it_prepares_statements(connect):
     other = connect()
     other.ensure_connection()
@@ -169,7 +171,7 @@ def test_psycopg_tells_whether_it_prepares_statements(connect):
     assert compat.prepares_statements(other.connection), changed("prepare_threshold")
 
 
-@on("mysql")
+@on_mysql
 def test_mysql_tells_its_server_and_isolation_level(connect):
     [(version,)] = fetch("SELECT VERSION()")
     assert compat.is_mariadb(connection) == ("MariaDB" in version), changed("mysql_is_mariadb")
@@ -180,7 +182,7 @@ def test_mysql_tells_its_server_and_isolation_level(connect):
         assert compat.is_read_committed(other) == expected, changed("isolation_level")
 
 
-@on("mysql")
+@on_mysql
 def test_the_orms_updates_and_deletes_on_mysql_are_recognised(database, messages):
     rows = OutboxMessage.objects.filter(pk__in=[each.pk for each in messages])
     sent = []
@@ -198,7 +200,7 @@ def test_the_orms_updates_and_deletes_on_mysql_are_recognised(database, messages
         assert "FORCE INDEX (PRIMARY)" in sent[-1], changed("The text of Django's DELETE")
 
 
-@on("sqlite")
+@on_sqlite
 def test_sqlite_tells_whether_it_has_a_file(connect):
     for name in (":memory:", "outbox.sqlite3"):
         other = connect()
@@ -216,7 +218,7 @@ def mongo(database):
     return compat
 
 
-@on("mongodb")
+@on_mongodb
 def test_the_wrapped_methods_have_the_expected_parameters(mongo):
     for method in mongo.Method:
         owner, name, expected = method.value
@@ -224,7 +226,7 @@ def test_the_wrapped_methods_have_the_expected_parameters(mongo):
         assert found == expected, changed(f"{owner.__name__}.{name}()", "mongodb")
 
 
-@on("mongodb")
+@on_mongodb
 def test_the_backend_calls_the_wrapped_methods(database, mongo, monkeypatch):
     called = {}
 
@@ -256,7 +258,7 @@ def test_the_backend_calls_the_wrapped_methods(database, mongo, monkeypatch):
     assert mongo.updated_fields(updating) == [topic], changed("UpdateQuery.values", "mongodb")
 
 
-@on("mongodb")
+@on_mongodb
 def test_the_backend_runs_queries_in_the_session_of_the_connection(database, mongo):
     assert mongo.session_of(connection) is None
     with database.atomic():
@@ -269,7 +271,7 @@ def test_the_backend_runs_queries_in_the_session_of_the_connection(database, mon
     assert not OutboxMessage.objects.exists(), changed("session", "mongodb")
 
 
-@on("mongodb")
+@on_mongodb
 def test_querysets_and_expressions_compile_to_pipelines(messages, mongo):
     def topics(pipeline):
         collection = connection.get_collection(OutboxMessage._meta.db_table)

@@ -15,10 +15,10 @@ from django_outbox.databases.errors import is_disconnect
 from django_outbox.databases.listening import PostgreSQLListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.batches import Published
-from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up
 from tests.support.children import Child
 from tests.support.consumer_children import handle_with_an_endless_query
+from tests.support.databases import on_every_database, on_postgresql, on_sqlite
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere, wait_until
 
@@ -50,7 +50,7 @@ def test_every_statement_of_a_relay_can_be_prepared(
         assert database.seconds_until_due(LIMITS) is None
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_without_autocommit_nothing_is_claimed_rather_than_published_for_ever(
     database: Database,
 ) -> None:
@@ -138,7 +138,7 @@ def test_a_relay_listens_to_the_outbox_of_its_tenant(database: Database, tenant:
     listener.close()
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_a_file_may_be_named_by_a_uri(database: Database) -> None:
     with database.one_at_a_time("prune") as mine:
         assert mine
@@ -150,7 +150,7 @@ def test_a_file_may_be_named_by_a_uri(database: Database) -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_query_of_a_killed_worker_does_not_keep_its_message_locked(database):
     def is_sleeping():
         with connection.cursor() as cursor:

@@ -11,14 +11,18 @@ from django.db import Error, IntegrityError, ProgrammingError, connection, conne
 from django_outbox.databases import Database
 from django_outbox.databases.errors import is_disconnect, is_retryable, is_transient, is_unmigrated
 from django_outbox.models import OutboxMessage
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+    on_sqlite,
+)
 from tests.support.isolation import isolation
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
 
 __all__ = ["isolation"]
 
-EVERYWHERE = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
-SERVERS = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 LONG = 60.0
 
 
@@ -40,7 +44,7 @@ def run(sql: str) -> None:
         cursor.execute(sql)
 
 
-@EVERYWHERE
+@on_every_database
 def test_mistakes_are_neither(database: Database) -> None:
     message = new_message()
     write(database, message)
@@ -56,7 +60,7 @@ def test_mistakes_are_neither(database: Database) -> None:
 
 
 @pytest.mark.slow
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_deadlock_may_be_retried(database: Database) -> None:
     rows = [new_message() for _ in range(2)]
     write(database, *rows)
@@ -78,7 +82,7 @@ def test_a_deadlock_may_be_retried(database: Database) -> None:
     assert kind(error) == "retry"
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_lock_that_is_not_had_in_time_may_be_retried(database: Database) -> None:
     write(database, new_message())
     limit = {
@@ -95,7 +99,7 @@ def test_a_lock_that_is_not_had_in_time_may_be_retried(database: Database) -> No
         assert kind(elsewhere(wait).result(LONG)) == "retry"
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize("isolation", ["repeatable read", "serializable"], indirect=True)
 def test_a_serialization_failure_may_be_retried(database: Database, isolation: str) -> None:
     write(database, new_message())
@@ -109,7 +113,7 @@ def test_a_serialization_failure_may_be_retried(database: Database, isolation: s
     assert kind(error_of(conflict)) == "retry"
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_a_locked_database_may_be_retried(database: Database) -> None:
     def write_impatiently() -> Error:
         run("PRAGMA busy_timeout = 10")
@@ -132,7 +136,7 @@ def session_id(vendor: str) -> int:
         return int(cursor.fetchone()[0])
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_connection_that_the_server_ended_is_gone(database: Database) -> None:
     session = session_id(database.vendor)
     elsewhere(lambda: kill(database.vendor, session)).result(LONG)
@@ -141,7 +145,7 @@ def test_a_connection_that_the_server_ended_is_gone(database: Database) -> None:
     assert database.claim(LIMITS, "host:1") is None
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_connection_that_ends_within_a_transaction_is_gone(database: Database) -> None:
     write(database, new_message())
 
@@ -157,7 +161,7 @@ def test_a_connection_that_ends_within_a_transaction_is_gone(database: Database)
     assert OutboxMessage.objects.get().leased_by == ""
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_session_that_ends_for_the_length_of_its_transaction_is_gone(database: Database) -> None:
     if connection.pg_version < 170_000:
         pytest.skip("PostgreSQL has transaction_timeout from version 17 on")
@@ -171,7 +175,7 @@ def test_a_session_that_ends_for_the_length_of_its_transaction_is_gone(database:
     connection.close()
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_server_that_does_not_answer_is_gone(database: Database) -> None:
     answering = connections.settings["default"]
     connections["default"].close()
@@ -184,7 +188,7 @@ def test_a_server_that_does_not_answer_is_gone(database: Database) -> None:
         connections.settings["default"] = answering
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_standby_is_as_good_as_gone(database: Database) -> None:
     def write_to_a_standby() -> None:
         with transaction.atomic():
@@ -194,7 +198,7 @@ def test_a_standby_is_as_good_as_gone(database: Database) -> None:
     assert kind(error_of(write_to_a_standby)) == "gone"
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_statement_that_the_server_gives_up_may_pass(database: Database) -> None:
     """As it does with a time-out for all statements of a role, while it is busy."""
     if database.vendor == "postgresql":
@@ -214,7 +218,7 @@ def test_a_statement_that_the_server_gives_up_may_pass(database: Database) -> No
     assert is_transient(error)
 
 
-@EVERYWHERE
+@on_every_database
 def test_what_migrations_would_have_made_is_told_from_other_mistakes(database: Database) -> None:
     assert is_unmigrated(error_of(lambda: run("SELECT 1 FROM no_such_table")))
     assert is_unmigrated(error_of(lambda: run("UPDATE testapp_balance SET no_such_column = 1")))
@@ -223,7 +227,7 @@ def test_what_migrations_would_have_made_is_told_from_other_mistakes(database: D
     assert not is_transient(mistake)
 
 
-@EVERYWHERE
+@on_every_database
 def test_a_wrong_statement_is_not_run_again(database: Database) -> None:
     runs = []
 
@@ -236,7 +240,7 @@ def test_a_wrong_statement_is_not_run_again(database: Database) -> None:
     assert len(runs) == 1
 
 
-@SERVERS
+@on_postgresql_and_mysql
 def test_what_the_database_took_back_is_run_again(database: Database) -> None:
     """A settle that waits too long for a row of somebody else's goes through in the end."""
     write(database, new_message())

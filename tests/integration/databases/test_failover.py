@@ -24,14 +24,12 @@ from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime import liveness
 from tests.support.aliases import set_up
+from tests.support.databases import on_postgresql, on_postgresql_and_mysql, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
 from tests.support.pgbouncer import pgbouncer
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 from tests.testapp.models import LedgerEntry
-
-servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
-postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 
 
 @pytest.fixture(autouse=True)
@@ -58,7 +56,7 @@ def sleep_in_server(seconds):
 
 
 @pytest.mark.slow
-@servers
+@on_postgresql_and_mysql
 def test_a_silent_commit_fails_and_its_locks_are_released(database, proxy, caplog):
     entry = LedgerEntry.objects.create(account="ledger", amount=1)
     database.notice_lost_server()
@@ -79,7 +77,7 @@ def test_a_silent_commit_fails_and_its_locks_are_released(database, proxy, caplo
 
 
 @pytest.mark.thorough
-@servers
+@on_postgresql_and_mysql
 def test_a_slow_statement_is_left_alone(database, monkeypatch):
     sessions, answers = SESSIONS[database.vendor], []
     ask = sessions.is_working
@@ -95,7 +93,7 @@ def test_a_slow_statement_is_left_alone(database, monkeypatch):
 
 @pytest.mark.thorough
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux tells when data last arrived.")
-@servers
+@on_postgresql_and_mysql
 def test_a_statement_fails_if_its_large_result_does_not_arrive(database, proxy):
     LedgerEntry.objects.bulk_create(LedgerEntry(account="ledger", amount=1) for _ in range(64))
     table = LedgerEntry._meta.db_table
@@ -115,7 +113,7 @@ def test_a_statement_fails_if_its_large_result_does_not_arrive(database, proxy):
 
 
 @pytest.mark.thorough
-@servers
+@on_postgresql_and_mysql
 def test_an_older_statement_is_not_taken_for_that_of_an_unknown_session(database):
     sessions, began = SESSIONS[database.vendor], time.monotonic()
     connection.ensure_connection()
@@ -140,7 +138,7 @@ def test_an_older_statement_is_not_taken_for_that_of_an_unknown_session(database
 
 
 @pytest.mark.deep
-@servers
+@on_postgresql_and_mysql
 def test_a_statement_fails_if_new_connections_are_silent_too(database, proxy):
     database.notice_lost_server()
     execute("SELECT 1")
@@ -154,7 +152,7 @@ def test_a_statement_fails_if_new_connections_are_silent_too(database, proxy):
 
 
 @pytest.mark.thorough
-@servers
+@on_postgresql_and_mysql
 def test_connecting_fails_if_the_server_never_greets(database):
     with (
         socket.create_server(("127.0.0.1", 0)) as mute,
@@ -168,7 +166,7 @@ def test_connecting_fails_if_the_server_never_greets(database):
 
 
 @pytest.mark.thorough
-@servers
+@on_postgresql_and_mysql
 def test_the_steps_after_a_timeout_do_not_each_wait_for_another(database, proxy, monkeypatch):
     timeouts, connect = [], compat.connect_in_time
 
@@ -196,7 +194,7 @@ def test_the_steps_after_a_timeout_do_not_each_wait_for_another(database, proxy,
     wait_until(lambda: database_answers("default"), "a probe has reached the server", every=0.1)
 
 
-@postgresql
+@on_postgresql
 def test_outbox_consume_watches_its_connection_from_the_first_statement(database, monkeypatch):
     watched, store = [], Claimer.store_consumers
 
@@ -213,7 +211,7 @@ def test_outbox_consume_watches_its_connection_from_the_first_statement(database
 
 
 @pytest.mark.thorough
-@postgresql
+@on_postgresql
 def test_behind_a_pooler_only_a_silent_statement_fails(database):
     with (
         pgbouncer(sessions=3) as port,
@@ -229,7 +227,7 @@ def test_behind_a_pooler_only_a_silent_statement_fails(database):
 
 
 @pytest.mark.thorough
-@postgresql
+@on_postgresql
 @pytest.mark.parametrize("batch", [None, 2])
 def test_behind_a_pooler_a_silent_handler_releases_its_message(database, batch):
     calls = []
@@ -254,7 +252,7 @@ def test_behind_a_pooler_a_silent_handler_releases_its_message(database, batch):
 
 
 @pytest.mark.thorough
-@postgresql
+@on_postgresql
 def test_behind_a_pooler_slow_statements_in_and_after_a_handler_are_left_alone(database):
     def handle_slowly(message):
         sleep_in_server(4)
@@ -268,7 +266,7 @@ def test_behind_a_pooler_slow_statements_in_and_after_a_handler_are_left_alone(d
     assert booked() == [1]
 
 
-@postgresql
+@on_postgresql
 def test_a_session_is_found_and_ended_if_connections_start_with_another_role(database):
     """``ALTER ROLE app SET role = owner`` does the same, and that role cannot see the sessions of app."""
     sessions = SESSIONS["postgresql"]
@@ -290,7 +288,7 @@ def test_a_session_is_found_and_ended_if_connections_start_with_another_role(dat
         wait_until(lambda: not connection.is_usable(), "the session has ended")
 
 
-@servers
+@on_postgresql_and_mysql
 def test_a_session_is_not_taken_for_one_of_another_server(database):
     sessions = SESSIONS[database.vendor]
     connection.ensure_connection()
@@ -304,7 +302,7 @@ def test_a_session_is_not_taken_for_one_of_another_server(database):
 
 
 @pytest.mark.thorough
-@servers
+@on_postgresql_and_mysql
 def test_a_worker_and_its_relay_recover_from_a_silent_proxy(database, proxy):
     consumer("order.placed", name="ledger")(book)
     with running("--relay", "--concurrency=2"):
@@ -347,7 +345,7 @@ def test_a_relay_that_hangs_while_it_creates_deliveries_loses_its_lease(
     assert OutboxMessage.objects.get().status == "published"
 
 
-@postgresql
+@on_postgresql
 def test_an_idle_loop_is_told_of_a_read_only_server(database):
     database.notice_lost_server()
     execute("SET default_transaction_read_only = on")
@@ -360,7 +358,7 @@ def test_an_idle_loop_is_told_of_a_read_only_server(database):
     database.require_primary()
 
 
-@postgresql
+@on_postgresql
 def test_a_listener_leaves_a_read_only_server(database):
     with closing(database.listener()) as listener:
         assert listener.prepare()
@@ -372,7 +370,7 @@ def test_a_listener_leaves_a_read_only_server(database):
 
 
 @pytest.mark.slow
-@postgresql
+@on_postgresql
 def test_a_worker_needs_no_connection_of_djangos_pool(database):
     pytest.importorskip("psycopg_pool")
     consumer("order.placed", name="ledger")(book)
@@ -387,7 +385,7 @@ def test_a_worker_needs_no_connection_of_djangos_pool(database):
 
 
 @pytest.mark.slow
-@postgresql
+@on_postgresql
 def test_a_long_handler_succeeds_at_the_servers_repeatable_read(database, outbox_settings):
 
     outbox_settings(LEASE=1, CONFIRM_TIMEOUT=0.2)
@@ -412,7 +410,7 @@ def test_a_long_handler_succeeds_at_the_servers_repeatable_read(database, outbox
     assert (Delivery.objects.get().status, levels) == ("done", ["repeatable read"])
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_on_sqlite_a_backlog_leaves_others_time_to_write(database, outbox_settings):
     outbox_settings(LEASE=60)
     started, has_written = threading.Event(), threading.Event()
@@ -458,7 +456,7 @@ def test_a_process_is_not_alive_while_one_of_its_loops_hangs(
         wait_until(alive.exists, "the process is alive again")
 
 
-@postgresql
+@on_postgresql
 @pytest.mark.parametrize("options", [{}, {"batch": 5}, {"mode": "seen"}], ids=str)
 def test_new_deliveries_and_their_marks_are_durable(database, options):
     consumer("order.placed", name="ledger", **options)(lambda message: None)
@@ -482,7 +480,7 @@ def test_new_deliveries_and_their_marks_are_durable(database, options):
     assert [status for status, _ in states()] == ["done", "done"]
 
 
-@servers
+@on_postgresql_and_mysql
 @pytest.mark.parametrize("are_lost", [True, False])
 def test_a_failover_between_creating_deliveries_and_settling_loses_nothing(database, are_lost):
     consumer("order.placed", name="ledger")(book)
@@ -502,7 +500,7 @@ def test_a_failover_between_creating_deliveries_and_settling_loses_nothing(datab
     assert (booked(), Delivery.objects.count()) == ([1, 2], 2)
 
 
-@servers
+@on_postgresql_and_mysql
 def test_the_watchdog_sees_every_call_that_waits_for_the_server(database, monkeypatch):
     """A canary for the private methods that ``compat.wrap_round_trips`` wraps."""
     seen, waiting = [], watchdog._Watch._waiting

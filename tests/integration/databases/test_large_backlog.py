@@ -14,12 +14,9 @@ from django_outbox.databases import Database
 from django_outbox.databases.clock import read_clock
 from django_outbox.messages.batches import Batch, Limits
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.plans import explain
 from tests.support.rows import LIMITS
-
-on_every_database = pytest.mark.parametrize(
-    "database", ["postgresql", "mysql", "sqlite"], indirect=True
-)
 
 WAITING, IN_FLIGHT, OTHERS = 200_000, 2_000, 50
 
@@ -80,7 +77,7 @@ def test_the_most_urgent_task_is_found_without_sorting_those_that_wait(database:
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_statistics_of_an_outbox_without_pending_rows_lead_no_claim_to_sort_a_backlog(
     database: Database,
 ) -> None:

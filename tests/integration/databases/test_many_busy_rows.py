@@ -16,9 +16,10 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.messages.routing import NO_TOPIC, TopicSelection
 from django_outbox.models import OutboxMessage
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_databases
 from tests.support.rows import LIMITS
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql", "sqlite"], indirect=True)
+pytestmark = on_databases("postgresql", "sqlite")
 
 LATER = "'2999-01-01 00:00:00'"
 

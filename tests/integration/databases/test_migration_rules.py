@@ -28,10 +28,14 @@ from django_outbox.models import (
     RetiredTenant,
     StoredDeadLetter,
 )
+from tests.support.databases import (
+    on_every_database,
+    on_mongodb,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.rows import new_message, write
 
-SERVERS = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
-EVERYWHERE = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
 OUTBOX = OutboxMessage._meta.db_table
 
 
@@ -98,7 +102,7 @@ def named(text):
     return set(text.rpartition(f"{ALLOW}=")[2].split(","))
 
 
-@EVERYWHERE
+@on_every_database
 def test_a_rollback_is_refused_before_its_first_step_and_names_every_loss(database):
     write(database, new_message())
     for status in ("pending", "blocked", "dead", "done"):
@@ -122,7 +126,7 @@ def test_a_rollback_is_refused_before_its_first_step_and_names_every_loss(databa
     assert "deliveries (3)" in text
 
 
-@EVERYWHERE
+@on_every_database
 def test_keys_and_earlier_addresses_are_not_dropped(database):
     SubjectKey.objects.create(id="k", subject="crm.customer", digest="d", wrapped="w")
     for label in "ab":
@@ -133,7 +137,7 @@ def test_keys_and_earlier_addresses_are_not_dropped(database):
     }
 
 
-@EVERYWHERE
+@on_every_database
 def test_a_column_is_kept_while_unfinished_work_has_a_value_in_it(database):
     write(database, new_message())
     OutboxMessage.objects.update(kind="task", replayed_at=timezone.now(), last_cause="timeout")
@@ -149,7 +153,7 @@ def test_a_table_that_nobody_has_classified_is_protected(database, monkeypatch):
     assert named(refusal("django_outbox", "0011")) == {"django_outbox.delivery"}
 
 
-@EVERYWHERE
+@on_every_database
 @pytest.mark.thorough
 def test_every_filter_works_on_the_schema_that_its_own_migration_left(database, monkeypatch):
     """Each step checks again, after the later columns are gone. Only what is named is destroyed."""
@@ -232,7 +236,7 @@ def schema():
 
 
 @pytest.mark.slow
-@SERVERS
+@on_postgresql_and_mysql
 def test_a_migration_behind_a_backup_holds_no_lock_and_is_not_half_applied(database, monkeypatch):
     """0014 creates a table and alters the deliveries before it needs the outbox."""
     before, output = schema(), StringIO()
@@ -252,7 +256,7 @@ def test_a_migration_behind_a_backup_holds_no_lock_and_is_not_half_applied(datab
     assert schema() == before
 
 
-@SERVERS
+@on_postgresql_and_mysql
 @pytest.mark.thorough
 def test_work_that_arrives_while_a_rollback_waits_stops_it(database, monkeypatch):
     replayed = insert(replayed_at="2026-01-01 00:00:00")
@@ -268,7 +272,7 @@ def test_work_that_arrives_while_a_rollback_waits_stops_it(database, monkeypatch
     assert OutboxMessage.objects.get().replayed_at
 
 
-@SERVERS
+@on_postgresql_and_mysql
 @pytest.mark.thorough
 def test_a_single_statement_is_repeated_if_the_migration_has_no_transaction(database, monkeypatch):
     index = models.Index(fields=["topic"], name="django_outbox_trial")
@@ -292,7 +296,7 @@ def test_a_single_statement_is_repeated_if_the_migration_has_no_transaction(data
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_projects_migration_that_partitions_the_outbox_waits_in_the_same_way(
     database, monkeypatch
 ):
@@ -323,7 +327,7 @@ def zero_downtime_backend(database, monkeypatch, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
     zero_downtime_backend, monkeypatch
 ):
@@ -343,7 +347,7 @@ def test_the_zero_downtime_backend_gets_the_same_schema_even_behind_a_backup(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_migration_that_is_stopped_on_the_zero_downtime_backend_can_be_finished(
     zero_downtime_backend,
 ):
@@ -362,7 +366,7 @@ def test_a_migration_that_is_stopped_on_the_zero_downtime_backend_can_be_finishe
     assert schema() == before
 
 
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_a_rollback_on_mongodb_is_not_refused_because_it_keeps_the_documents(database):
     write(database, new_message())
     migrate("django_outbox", fake=True)  # The fixture has created the collections.

@@ -9,9 +9,10 @@ from django.db.models import F
 
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
+from tests.support.databases import on_every_database
 from tests.support.rows import LIMITS, new_message, write
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql", "mysql", "sqlite"], indirect=True)
+pytestmark = on_every_database
 
 
 def migrate(target: str | None = None) -> None:

@@ -29,11 +29,12 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
+from tests.support.databases import on_mongodb
 from tests.support.mongodb import another_server
 from tests.support.rows import LIMITS
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+pytestmark = on_mongodb
 
 LONG = 60.0
 

@@ -21,11 +21,12 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
+from tests.support.databases import on_mongodb
 from tests.support.mongodb import failing, with_options
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, wait_until
 
-pytestmark = pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+pytestmark = on_mongodb
 
 #: What a primary answers when too few members confirm a write in time, and when it steps down meanwhile.
 TIMED_OUT = {"code": 64, "errmsg": "timed out", "errInfo": {"wtimeout": True}}

@@ -5,15 +5,15 @@ from __future__ import annotations
 import threading
 from uuid import uuid4
 
-import pytest
 from django.db import OperationalError, connection, transaction
 
 from django_outbox.databases import Database
 from django_outbox.databases.errors import is_retryable
 from django_outbox.models import ProcessedMessage
+from tests.support.databases import on_mysql
 from tests.support.threads import elsewhere, wait_until
 
-pytestmark = pytest.mark.parametrize("database", ["mysql"], indirect=True)
+pytestmark = on_mysql
 
 LONG = 60.0
 

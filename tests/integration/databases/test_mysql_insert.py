@@ -10,9 +10,10 @@ from django.test.utils import CaptureQueriesContext
 
 from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage
+from tests.support.databases import on_mysql
 from tests.support.rows import new_message, write
 
-pytestmark = pytest.mark.parametrize("database", ["mysql"], indirect=True)
+pytestmark = on_mysql
 
 
 @pytest.fixture(autouse=True)

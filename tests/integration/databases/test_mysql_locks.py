@@ -7,13 +7,14 @@ from django.db import OperationalError, connection, transaction
 
 from django_outbox.databases import Database, mysql
 from django_outbox.models import OutboxMessage
+from tests.support.databases import on_mysql
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere, wait_until
 
 LONG = 60.0
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_what_comes_after_a_locked_row_in_its_aggregate_waits_for_it(database: Database) -> None:
     names = ["a1", "a2", "a3", "b1", "-1"]
     for name in names:
@@ -26,7 +27,7 @@ def test_what_comes_after_a_locked_row_in_its_aggregate_waits_for_it(database: D
     assert [claimed.message.payload for claimed in batch.claimed] == ["a1", "b1", "-1"]
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_who_loses_the_connection_under_a_named_lock_is_told_so(database: Database) -> None:
     def end_of_session() -> None:
         with database.one_at_a_time("prune"), connection.cursor() as cursor:
@@ -39,7 +40,7 @@ def test_who_loses_the_connection_under_a_named_lock_is_told_so(database: Databa
         elsewhere(end_of_session).result(LONG)
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_relay_that_falls_silent_while_it_claims_lets_others_claim(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -54,7 +55,7 @@ def test_a_relay_that_falls_silent_while_it_claims_lets_others_claim(
         wait_until(another_relay_claims, "the server has ended the silent session")
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_claim_leaves_the_sessions_idle_timeout_as_it_was(database: Database) -> None:
     with connection.cursor() as cursor:
         cursor.execute("SET SESSION wait_timeout = 12345")

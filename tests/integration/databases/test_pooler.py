@@ -13,11 +13,12 @@ from django_outbox.consumers import Consumer, Processed, process_once
 from django_outbox.databases import Database
 from django_outbox.messages.batches import Published
 from tests.support.aliases import set_up
+from tests.support.databases import on_postgresql
 from tests.support.messages import received
 from tests.support.pgbouncer import pgbouncer
 from tests.support.rows import LIMITS, new_message, write
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 
 _LEFT = """
 SELECT current_setting('lock_timeout'), current_setting('statement_timeout'),

@@ -15,10 +15,11 @@ from django_outbox.databases import Database, base, postgresql
 from django_outbox.messages.batches import Batch, Limits, Published
 from django_outbox.messages.routing import EVERY_TOPIC
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_postgresql
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 
 LONG = 60.0
 

@@ -2,16 +2,16 @@
 
 from __future__ import annotations
 
-import pytest
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox.databases import Database
 from django_outbox.messages.batches import Dead, Published, Settlement
 from django_outbox.models import OutboxMessage, Status
+from tests.support.databases import on_postgresql
 from tests.support.rows import LIMITS, new_message, write
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 
 
 def settled(database: Database, *settlements: Settlement) -> list[str]:

@@ -9,8 +9,9 @@ from django.db import connection
 
 from django_outbox.databases import Database
 from django_outbox.encryption.scanning.locations import is_replica
+from tests.support.databases import on_mysql
 
-pytestmark = pytest.mark.parametrize("database", ["mysql"], indirect=True)
+pytestmark = on_mysql
 
 
 @pytest.mark.parametrize(

@@ -20,10 +20,11 @@ from django_outbox.databases import Database, listening
 from django_outbox.databases.base import WorkListener
 from django_outbox.models import OutboxMessage
 from tests.support.aliases import set_up
+from tests.support.databases import on_postgresql
 from tests.support.rows import LIMITS, new_message, write
 from tests.support.threads import elsewhere
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 
 #: A bound for what should take milliseconds.
 LONG = 30.0

@@ -18,6 +18,7 @@ from django_outbox.databases import watchdog
 from django_outbox.databases.interrupting import sever
 from django_outbox.databases.sessions import SESSIONS
 from tests.support.aliases import set_up
+from tests.support.databases import on_mysql, on_postgresql_and_mysql
 from tests.support.messages import received
 from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_until
@@ -25,7 +26,6 @@ from tests.testapp.models import LedgerEntry
 
 SECOND = timedelta(seconds=1)
 pytestmark = pytest.mark.thorough
-servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 
 
 @pytest.fixture
@@ -78,7 +78,7 @@ def is_sleeping(marker):
 
 
 @pytest.mark.parametrize("size", [1, 1_000_000], ids=["small", "larger than the buffers"])
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_the_driver_may_take_long_to_convert_a_result(database, examined, size):
     """psycopg converts rows when they are fetched, which the watchdog does not see."""
     LedgerEntry.objects.bulk_create(LedgerEntry(account="a", amount=1) for _ in range(32))
@@ -93,7 +93,7 @@ def test_the_driver_may_take_long_to_convert_a_result(database, examined, size):
         assert (len(found), waits, rows("SELECT 1")) == (32, [], [(1,)])
 
 
-@servers
+@on_postgresql_and_mysql
 def test_the_parameters_may_take_long_to_compute(database, examined):
     def parameters():
         yield (1,)
@@ -111,7 +111,7 @@ def test_the_parameters_may_take_long_to_compute(database, examined):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="Only Linux tells when data last moved.")
-@servers
+@on_postgresql_and_mysql
 def test_a_result_may_arrive_slowly(database, examined, proxy):
     database.notice_lost_server()
     rows("SELECT 1")
@@ -123,7 +123,7 @@ def test_a_result_may_arrive_slowly(database, examined, proxy):
     watching.result()
 
 
-@servers
+@on_postgresql_and_mysql
 def test_a_slow_statement_survives_while_new_connections_are_refused(database, examined, proxy):
     database.notice_lost_server()
     rows("SELECT 1")
@@ -136,7 +136,7 @@ def test_a_slow_statement_survives_while_new_connections_are_refused(database, e
     assert rows("SELECT 1") == [(1,)]
 
 
-@servers
+@on_postgresql_and_mysql
 def test_a_default_timeout_for_sockets_changes_nothing(database, examined):
     socket.setdefaulttimeout(PATIENCE)
     try:
@@ -151,7 +151,7 @@ def test_a_default_timeout_for_sockets_changes_nothing(database, examined):
 
 @pytest.mark.parametrize("is_hidden", [False, True], ids=["known session", "hidden session"])
 @pytest.mark.parametrize(("mode", "in_thread"), [(Mode.TRANSACTIONAL, False), (Mode.SEEN, True)])
-@servers
+@on_postgresql_and_mysql
 def test_a_time_limit_cancels_only_its_query_if_a_proxy_passes_no_request_to_cancel(
     database, proxy, monkeypatch, is_hidden, mode, in_thread
 ):
@@ -183,7 +183,7 @@ def test_a_time_limit_cancels_only_its_query_if_a_proxy_passes_no_request_to_can
         thread.result()
 
 
-@servers
+@on_postgresql_and_mysql
 def test_the_connection_of_an_abandoned_handler_is_cut_during_its_query(database):
     found = []
 

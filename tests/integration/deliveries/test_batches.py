@@ -18,11 +18,12 @@ from django_outbox.models import Delivery
 from django_outbox.operations.pauses import pause
 from django_outbox.relay.loop import Relay
 from django_outbox.transports.turns import Turns
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import book, booked, consume, send, states
 
 pytestmark = [
     pytest.mark.usefixtures("transport"),
-    pytest.mark.parametrize("database", ["postgresql"], indirect=True),
+    on_postgresql,
 ]
 
 

@@ -15,12 +15,13 @@ from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.relay.loop import Relay
 from django_outbox.transports import SourceUnavailable
+from tests.support.databases import on_mysql
 from tests.support.deliveries import book, send
 from tests.support.threads import elsewhere
 
 pytestmark = [
     pytest.mark.usefixtures("transport"),
-    pytest.mark.parametrize("database", ["mysql"], indirect=True),
+    on_mysql,
 ]
 
 

@@ -9,11 +9,12 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.consumers import consumer
 from django_outbox.models import Delivery, ProcessedMessage
 from tests.support.aliases import set_up
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import book, booked, consume, send, states
 from tests.testapp.models import LedgerEntry
 
 pytestmark = [
-    pytest.mark.parametrize("database", ["postgresql"], indirect=True),
+    on_postgresql,
     pytest.mark.usefixtures("transport"),
 ]
 

@@ -18,11 +18,12 @@ from django_outbox.deliveries.dispatch import Claimer, Pace
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import send
 from tests.support.threads import elsewhere, wait_until
 
 pytestmark = [
-    pytest.mark.parametrize("database", ["postgresql"], indirect=True),
+    on_postgresql,
     pytest.mark.usefixtures("transport"),
 ]
 

@@ -6,13 +6,13 @@ from django_outbox import Replace, Unique, cancel, enqueue
 from django_outbox.consumers import consumer
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.deliveries import book, booked, consume, send
 from tests.support.transactions import managed_by_hand
 
 pytestmark = [
     pytest.mark.usefixtures("transport"),
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    on_every_database,
 ]
 
 

@@ -5,12 +5,13 @@ from django.db import connection
 
 from django_outbox.consumers import consumer
 from django_outbox.deliveries.destinations import store_consumers
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import book, booked, running, send, states
 from tests.support.threads import wait_until
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_search_path_that_hides_the_tables_does_not_stop_the_worker(transport):
     @consumer("order.placed", name="ledger", mode="seen", max_attempts=1)
     def handle(message):

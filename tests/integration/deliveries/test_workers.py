@@ -23,8 +23,13 @@ from django_outbox.deliveries.vendors import PostgreSQLStore
 from django_outbox.models import Delivery, ProcessedMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime import recycling
-from tests.conftest import EVERY_DATABASE, point_default_at
+from tests.support.aliases import point_default_at
 from tests.support.children import Child
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.deliveries import (
     SETTINGS,
     book,
@@ -39,7 +44,6 @@ from tests.support.proxy import TcpProxy
 from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 
 pytestmark = pytest.mark.usefixtures("transport")
-on_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 
 
 @pytest.fixture
@@ -53,7 +57,7 @@ def fan_out():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_threads_run_one_consumer_at_the_same_time():
     barrier = threading.Barrier(3, timeout=PATIENCE)
 
@@ -68,7 +72,7 @@ def test_threads_run_one_consumer_at_the_same_time():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_threads_keep_the_order_of_each_aggregate():
     consumer("order.#", name="ledger")(lambda message: book(message, message.aggregate_id))
     with running("--relay", "--concurrency", "3"):
@@ -80,7 +84,7 @@ def test_threads_keep_the_order_of_each_aggregate():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch):
     monkeypatch.setattr(workers, "OCCUPIED_AFTER", 0.05)
     hanging, go_on = [], threading.Event()
@@ -108,7 +112,7 @@ def test_a_consumer_with_a_backlog_takes_turns_with_another():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
 def test_a_slow_handler_keeps_its_lease_and_releases_what_waits_behind_it(
     monkeypatch, outbox_settings
@@ -169,7 +173,7 @@ def test_the_process_ends_after_max_messages():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeypatch):
     monkeypatch.setattr(recycling, "PATIENCE", 0.05)
     started, go_on = threading.Event(), threading.Event()
@@ -186,7 +190,7 @@ def test_free_threads_keep_working_while_a_long_handler_delays_recycling(monkeyp
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monkeypatch):
     def counted(store, *arguments, survey=PostgreSQLStore.survey):
         surveys.append(1)
@@ -204,7 +208,7 @@ def test_a_commit_wakes_the_worker_which_otherwise_sleeps(outbox_settings, monke
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
 def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_others():
     def keep_waiting():
@@ -233,7 +237,7 @@ def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_oth
     assert states() == [("done", 1)] * 3
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_outage_of_a_consumers_own_database_counts_no_attempt_and_delays_nobody(monkeypatch):
     connections["sqlite"].close()
     monkeypatch.setitem(connections["sqlite"].settings_dict, "NAME", "/no/such/folder/db.sqlite3")
@@ -245,7 +249,7 @@ def test_an_outage_of_a_consumers_own_database_counts_no_attempt_and_delays_nobo
     assert {status for status, _ in states("elsewhere")} == {"pending"}
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_consumer_in_another_database_is_settled_after_its_commit():
     consumer("order.#", name="ledger", database="sqlite")(lambda message: None)
     send(1)
@@ -255,7 +259,7 @@ def test_a_consumer_in_another_database_is_settled_after_its_commit():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
 def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
     outbox_settings(BREAKER_CAP=0.05, CONSUMERS={"BACKOFF_BASE": 0.01, "BACKOFF_CAP": 0.05})
@@ -286,7 +290,7 @@ def test_the_worker_waits_out_an_outage_and_counts_no_attempt(outbox_settings):
     assert states() == [("done", 1)] * 4
 
 
-@on_servers
+@on_postgresql_and_mysql
 def test_threads_retry_interrupted_deliveries_one_at_a_time():
     @consumer("order.#", name="ledger")
     def handle(message):
@@ -335,7 +339,7 @@ def test_a_handler_that_kills_its_process_uses_up_only_its_own_attempts(batch, c
     assert states() == [("done", 1), ("dead", 2), ("done", 1), ("done", 1)]
 
 
-@on_servers
+@on_postgresql_and_mysql
 def test_a_crash_in_another_thread_does_not_use_up_a_last_attempt():
     """A crash would leave the rows as the handlers see them."""
     barrier, seen = threading.Barrier(2, timeout=PATIENCE), []
@@ -354,7 +358,7 @@ def test_a_crash_in_another_thread_does_not_use_up_a_last_attempt():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_the_last_attempt_of_an_interrupted_delivery_runs_alone_and_is_counted():
     @consumer("order.#", name="ledger", max_attempts=1)
     def handle(message):

@@ -20,7 +20,7 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.schedules import registry, schedule
 from django_outbox.schedules.occurrences import is_unfinished, prepare
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, booked, consume, states
 from tests.support.stories import page_of, story
 from tests.support.tasks import IMMEDIATE, task
@@ -33,7 +33,6 @@ from .test_options import errors, outcome, problems, run
 __all__ = ["run"]
 
 pytestmark = pytest.mark.usefixtures("project")
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 HOUR, EXPIRED = timedelta(hours=1), (FAILED, 0)
 
 

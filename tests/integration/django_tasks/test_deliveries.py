@@ -22,7 +22,7 @@ from django_outbox.django_tasks import enqueue_with_key
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, TaskRun
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import SETTINGS, booked, consume, make_due, running
 from tests.support.stories import page_of, story
 from tests.support.tasks import signals, task
@@ -31,8 +31,6 @@ from tests.support.threads import PATIENCE, elsewhere, wait_for, wait_until
 from . import tasks
 from .conftest import LOCAL
 from .tasks import FAILED, READY, RUNNING, SUCCESSFUL
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 @task
@@ -97,7 +95,7 @@ def test_a_result_is_stored_if_the_worker_uses_another_alias_of_the_database(dat
     assert (result.return_value, result.attempts) == (1, 1)
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_task_costs_one_transaction_and_two_statements():
     for amount in range(5):
         tasks.book.enqueue("ledger", amount)

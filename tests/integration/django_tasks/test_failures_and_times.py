@@ -19,9 +19,9 @@ from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.relay.loop import Relay
 from django_outbox.signals import consumer_failed
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, browse
 from tests.integration.contrib.test_sentry import initialised
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume, make_due, send
 from tests.support.stories import operator, page_of
 from tests.support.tasks import task
@@ -202,7 +202,7 @@ def test_sentry_gets_no_exception_that_the_project_has_dealt_with(by):
         assert len(sentry.sent("event")) == (0 if is_ignored else 2)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_running_times_of_tasks_are_kept_apart():
     for each in (export, ping, ping):
         each.enqueue()

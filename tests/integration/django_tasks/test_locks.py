@@ -20,8 +20,8 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
 from tests.support import tenants
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, booked, consume, running, states
 from tests.support.stories import page_of
 from tests.support.tasks import task
@@ -34,8 +34,6 @@ from .tasks import Refused
 from .test_deliveries import crash
 from .test_options import problems
 
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
-on_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 SECRET = "a secret for the locks of these tests"
 begun, released, failing = threading.Event(), threading.Event(), set()
 
@@ -85,7 +83,7 @@ def fail_for_good(amount):
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_a_running_task_blocks_its_lock_in_every_queue_and_no_other():
     hold.enqueue(1)
     with running("--relay", "--concurrency", "3"):
@@ -101,7 +99,7 @@ def test_a_running_task_blocks_its_lock_in_every_queue_and_no_other():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_a_requeued_task_waits_for_the_running_one(monkeypatch):
     monkeypatch.setattr(Pace, "rows", 10)
     fail_for_good(1)

@@ -21,8 +21,8 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox, TimeLimitExceed
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.runtime.limits import Call
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
 from tests.support import journeys
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume
 from tests.support.plants import plant
 from tests.support.tasks import IMMEDIATE, task
@@ -119,7 +119,7 @@ def errors(result):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_each_task_has_its_own_number_of_attempts(run):
     results = [once.enqueue(), tasks.book_and_fail.enqueue("ledger"), patient.enqueue()]
     run()

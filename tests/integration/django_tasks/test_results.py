@@ -16,6 +16,7 @@ from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.prune import prune
 from tests.integration.django_tasks import tasks
 from tests.integration.django_tasks.tasks import FAILED, READY, SUCCESSFUL
+from tests.support.databases import on_postgresql
 from tests.support.journeys import relay_all
 from tests.support.tasks import (
     TaskResultDoesNotExist,
@@ -102,7 +103,7 @@ def test_with_details_a_failure_shows_its_message(outbox_settings, caplog):
         assert SECRET in text
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_outage_of_the_database_is_no_failure_of_the_task(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1)
     result = tasks.lose_the_connection_once.enqueue()

@@ -15,6 +15,7 @@ from django_outbox.django_tasks import task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RetryMessage, TimeLimitExceeded
 from django_outbox.testing import Outbox
 from tests.support import journeys
+from tests.support.databases import on_postgresql
 from tests.support.plants import plant
 from tests.support.tasks import task
 
@@ -105,7 +106,7 @@ def test_retry_message_waits_for_its_delay_and_counts_the_attempt(run):
     assert errors(result) == ["RetryMessage"] * 3
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_outage_that_is_wrapped_in_retry_message_uses_no_attempt(run):
     result = wraps_an_outage.enqueue()
     assert len(run()) == 1

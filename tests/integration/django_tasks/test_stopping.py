@@ -24,8 +24,12 @@ from django_outbox.models import AuditEntry, Delivery, OutboxMessage
 from django_outbox.operations.messages import changes
 from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
 from tests.integration.admin.conftest import LIST, browse
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
 from tests.support.stories import page_of, story
 from tests.support.tasks import task
@@ -36,8 +40,6 @@ from .tasks import FAILED, SUCCESSFUL
 
 __all__ = ["browse"]
 
-on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
-on_servers = pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
 begun, released = threading.Semaphore(0), threading.Event()
 
 
@@ -99,7 +101,7 @@ def as_killed():
 
 
 @pytest.mark.slow
-@on_servers
+@on_postgresql_and_mysql
 def test_a_stopped_task_is_rolled_back_and_its_neighbour_loses_nothing(caplog):
     mistake, other = export.enqueue(1), export.enqueue(2)
     with working("--concurrency", "2", handlers=2):
@@ -120,7 +122,7 @@ def test_a_stopped_task_is_rolled_back_and_its_neighbour_loses_nothing(caplog):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_task_without_a_transaction_may_be_partly_done():
     result = export_in_parts.enqueue(1)
     with working():
@@ -171,7 +173,7 @@ def test_only_the_chosen_message_of_a_batch_is_stopped(monkeypatch, aggregate):
     assert states() == [("done", 1), ("discarded", 1), ("done", 1)]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_stopped_task_does_not_run_again_after_its_worker_was_killed():
     released.set()
     result = export.enqueue(1)

@@ -24,9 +24,9 @@ from django_outbox.exceptions import (
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.locmem import LocMemPublisher
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
 from tests.integration.django_tasks import tasks
 from tests.integration.django_tasks.tasks import FAILED, READY, SUCCESSFUL
+from tests.support.databases import on_every_database
 from tests.support.journeys import consume, relay_all
 from tests.support.plants import Plant, plant
 from tests.support.tasks import (
@@ -52,7 +52,7 @@ def booked() -> list[str]:
 # What becomes a row.
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_task_commits_with_its_caller_and_runs_after_that(database):
     with transaction.atomic():
         result = tasks.book.enqueue("ledger", amount=3)
@@ -184,7 +184,7 @@ def test_a_process_runs_tasks_where_the_settings_name_the_backend(settings):
         assert not is_registered("django-tasks")
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_task_that_fails_writes_nothing_and_is_tried_again(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=2, BACKOFF_BASE=60)
     result = tasks.book_and_fail.enqueue("ledger")

@@ -16,7 +16,7 @@ from django_outbox.exceptions import MessageInProgress, RejectMessage
 from django_outbox.models import Delivery, TaskRun
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume, make_due
 from tests.support.tasks import task
 
@@ -66,7 +66,7 @@ def transport(project, outbox_settings, monkeypatch):
     down.clear()
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_only_the_task_whose_service_is_down_waits_and_its_attempts_stay_unused():
     down.add("payments")
     with transaction.atomic():

@@ -14,12 +14,12 @@ from django.db.migrations.state import ProjectState
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, rotation
 from django_outbox.encryption.exceptions import PlaintextFound
 from django_outbox.encryption.rotation import FieldSource
-from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
+from tests.support.databases import on_every_database
 from tests.support.threads import Worker
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    on_every_database,
     pytest.mark.usefixtures("closed_cursors"),
 ]
 

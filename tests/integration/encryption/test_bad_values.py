@@ -31,12 +31,12 @@ from django_outbox.encryption.exceptions import (
 )
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.rotation import FieldSource, Task, reencrypt
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Legacy
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
+from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("closed_cursors"),
 ]
 

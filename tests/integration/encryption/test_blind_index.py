@@ -19,12 +19,12 @@ from django_outbox.databases import database_for
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, rotation
 from django_outbox.encryption.blind_index import tag_of, tags_of
 from django_outbox.encryption.rotation import FieldSource
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Branch, Customer, Everything, Order, Twin
 from tests.integration.encryption.conftest import entry, put_stored, stored
+from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("database"),
 ]
 

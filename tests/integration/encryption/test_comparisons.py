@@ -26,11 +26,11 @@ from django.db.models import (
 from django.db.models.functions import Coalesce, ExtractYear, Length, Lower, RowNumber
 from django.db.models.lookups import Exact, GreaterThan
 
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Legacy, Order, Twin
+from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("closed_cursors"),
 ]
 

@@ -24,8 +24,8 @@ from django_outbox.encryption import debug, keyring, parse_keyring
 from django_outbox.encryption.debug import MaskingReporterFilter
 from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.masking import MASK
-from tests.conftest import EVERY_DATABASE
 from tests.encryptionapp.models import Customer, Everything
+from tests.support.databases import on_every_database, on_postgresql
 
 #: A value. It stands up here since pages show the lines around those that raise.
 SECRET = "Zyxwvu-Qrstuv"
@@ -122,7 +122,7 @@ def failure(work: Any, *given: Any) -> tuple[DatabaseError, str]:
     return caught.value, logging.Formatter().formatException(trio)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 @pytest.mark.parametrize("query", [raw, extra, by_cursor])
 def test_a_query_that_fails_names_its_columns_and_none_of_its_values(
     database: Any, query: Any, caplog: Any
@@ -144,7 +144,7 @@ def test_a_query_that_fails_names_its_columns_and_none_of_its_values(
     assert MASK in caplog.text
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_table_is_known_however_a_query_spells_it(database: Any, monkeypatch: Any):
     assert SECRET not in failure(in_capitals, "%s ORDR")[1]
     monkeypatch.setattr(Customer._meta, "db_table", '"public"."encryptionapp_customer"')
@@ -152,7 +152,7 @@ def test_a_table_is_known_however_a_query_spells_it(database: Any, monkeypatch: 
     assert SECRET not in failure(raw, "%s ORDR")[1]
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_what_a_database_says_of_a_row_or_a_value_is_masked(database: Any):
     def without_name() -> None:
         Customer.objects.create(name=None, notes="x", surname="y")
@@ -175,7 +175,7 @@ def execute(sql: str, *params: Any) -> None:
         cursor.execute(sql, params)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 @pytest.mark.parametrize(
     "sql",
     [
@@ -192,7 +192,7 @@ def test_an_error_that_quotes_no_value_is_not_changed(database: Any, sql: str, m
     assert str(masked).partition("\n")[0] == str(original).partition("\n")[0]
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize("value", [f"don't {SECRET}", f"{SECRET} can't", f"n' t {SECRET}"])
 def test_an_apostrophe_in_a_value_does_not_end_its_mask(database: Any, value: str):
     error, _ = failure(execute, "SELECT 1 FROM encryptionapp_customer WHERE id = %s", value)
@@ -215,7 +215,7 @@ def test_a_longer_name_is_personal_unless_it_is_another_table_or_column(monkeypa
     assert debug._is_personal("SELECT 1 FROM user_p2026")
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_errors_of_other_tables_stay_as_they_are(database: Any):
     with pytest.raises(DatabaseError, match=r"LINE 1: .*'clear'"), connection.cursor() as cursor:
         cursor.execute("SELECT %s FROM no_such_table", ["clear"])
@@ -235,7 +235,7 @@ class MaskingTestsToo(MaskingReporterFilter):
     masked_packages = (*MaskingReporterFilter.masked_packages, "tests")
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_masking_filter_masks_frames_of_drivers_and_of_pythons_library(
     database: Any, monkeypatch: Any
 ):

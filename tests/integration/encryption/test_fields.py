@@ -20,12 +20,12 @@ from django.db.models.functions import Coalesce, Concat, Lower
 from django_outbox.encryption import EncryptedBinaryField, EncryptedCharField, stored_values
 from django_outbox.encryption.exceptions import DecryptionFailed
 from django_outbox.encryption.masking import StoredValue
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Employee, Everything, Order, Twin, Visitor
 from tests.integration.encryption.conftest import put_stored, stored
+from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("closed_cursors"),
 ]
 

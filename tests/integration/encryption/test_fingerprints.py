@@ -14,13 +14,13 @@ from django_outbox.encryption import keyring
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.models import KeyFingerprint
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, stored, wrong_entry
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.transactions import managed_by_hand
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("database"),
 ]
 

@@ -11,12 +11,12 @@ from django.core.management import CommandError, call_command
 
 from django_outbox.encryption import Undecryptable, stored_values
 from django_outbox.encryption.exceptions import PlaintextFound
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import put_stored, stored
+from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("closed_cursors"),
 ]
 

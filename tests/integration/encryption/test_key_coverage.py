@@ -17,10 +17,10 @@ from django_outbox.event_types.registry import event_type
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 from tests.support import services
+from tests.support.databases import on_postgresql
 from tests.support.registries import forget_event_type
 
 pytestmark = pytest.mark.usefixtures("destroys_keys")
-on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 TABLE = Customer._meta.db_table
 COMMANDS = (["outbox_keys", "status"], ["outbox_reencrypt"])
 

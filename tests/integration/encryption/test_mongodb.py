@@ -16,9 +16,10 @@ from django.test.utils import isolate_apps
 from django_outbox.encryption import BlindIndexField, EncryptedCharField, checks
 from tests.encryptionapp.models import Customer, Order
 from tests.integration.encryption.conftest import stored
+from tests.support.databases import on_mongodb
 
 pytestmark = [
-    pytest.mark.parametrize("database", ["mongodb"], indirect=True),
+    on_mongodb,
     pytest.mark.usefixtures("database"),
 ]
 

@@ -23,15 +23,16 @@ from django_outbox.encryption import (
     untagged,
 )
 from django_outbox.encryption.exceptions import DecryptionFailed
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.encryptionapp.models import Customer, Order
 from tests.integration.encryption.conftest import entry, put_stored, stored
 from tests.integration.encryption.members import Member, members, without_named_indexes
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+    on_mongodb,
+)
 
 __all__ = ["members"]
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
-also_on_mongodb = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 
 
 def cities(*conditions, **lookups):
@@ -46,7 +47,7 @@ def reindex(name):
     return rotation.reencrypt(source_of(name), rotation.Task(index=True))
 
 
-@also_on_mongodb
+@on_every_database_and_mongodb
 def test_each_kind_of_part_finds_its_rows(members):
     first = {"email": "Ada@Example.COM", "born": date(1990, 5, 17), "phone": "(030) 1"}
     Member.objects.create(city="a", tax_id="123-45-6789", **first)
@@ -93,7 +94,7 @@ def test_lookups_use_the_index_of_the_database(members):
             assert "encryptionapp_member_tax_id_last4_" in str(cursor.fetchall())
 
 
-@also_on_mongodb
+@on_every_database_and_mongodb
 def test_every_way_of_writing_renews_all_tags(members):
     [row] = Member.objects.bulk_create([Member(city="a", tax_id="10000001")])
     row = Member.objects.get(tax_id__last4="0001")
@@ -134,7 +135,7 @@ def test_values_without_a_tag_are_found_and_then_indexed(members):
     assert cities(tax_id__last4="6789") == {"old", "new"}
 
 
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_an_index_that_is_added_on_mongodb_finds_the_existing_values(members):
     with without_named_indexes("tax_id"):
         Member.objects.create(city="old", tax_id="111-6789")
@@ -156,7 +157,7 @@ def test_a_lookup_is_refused_while_many_values_have_no_tag(members, monkeypatch)
     assert cities(tax_id="16789") == {"a"}
 
 
-@also_on_mongodb
+@on_every_database_and_mongodb
 def test_plaintext_that_awaits_encryption_is_found(members, rings):
     rings(ALLOW_PLAINTEXT=["encryptionapp.member.tax_id"])
     for city, tax_id in (("a", "12-6789"), ("b", "12-0000")):
@@ -167,7 +168,7 @@ def test_plaintext_that_awaits_encryption_is_found(members, rings):
     assert cities(~Q(tax_id__last4="6789")) == {"b", "blank"}
 
 
-@also_on_mongodb
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("name", ["tax_id", "email"])
 def test_a_rotation_covers_every_index(members, rings, name):
     Member.objects.create(city="a", tax_id="123456789", email="a@b.org")
@@ -281,7 +282,7 @@ def test_checks_report_repeated_names_unsuitable_parts_and_conditions():
     assert 'index_name="filled", unique=True' in blank.hint
 
 
-@also_on_mongodb
+@on_every_database_and_mongodb
 def test_none_finds_null_without_a_blind_index(members):
     Member.objects.create(city="a", born=date(1990, 1, 1))
     Member.objects.create(city="b")

@@ -14,13 +14,12 @@ from django.core.management import CommandError, call_command
 from django_outbox.encryption import EncryptedTextField, Undecryptable, rotation, stored_values
 from django_outbox.encryption.decryptors import EncryptedModelFields, FernetEncryptedFields
 from django_outbox.encryption.exceptions import DecryptionFailed, PlaintextFound, ValueWouldChange
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import put_stored, stored
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.other_libraries import LIBRARIES
 
 pytestmark = pytest.mark.usefixtures("closed_cursors")
-every_database = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 
 DECRYPTORS = {
     "django-encrypted-model-fields": EncryptedModelFields(),
@@ -69,7 +68,7 @@ def check_ids(**options):
 
 
 @pytest.mark.slow
-@every_database
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("library", DECRYPTORS)
 def test_every_value_of_the_library_is_read_and_converted(database, previously, library, settings):
     settings.TIME_ZONE = "Asia/Tokyo"
@@ -93,7 +92,7 @@ def test_every_value_of_the_library_is_read_and_converted(database, previously, 
     assert read() == expected
 
 
-@every_database
+@on_every_database_and_mongodb
 def test_lookups_are_refused_until_they_are_right(row, previously):
     name = VECTOR["clear"]
     for rows in (

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from pytest_django.plugin import DjangoDbBlocker
 
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE
 from tests.support.small_project import SmallProject, small_project
 
 #: Each test builds a project from nothing.
@@ -53,7 +53,7 @@ def project(
         yield made
 
 
-on_every_database = pytest.mark.parametrize("project", EVERY_DATABASE, indirect=True)
+with_every_project_database = pytest.mark.parametrize("project", EVERY_DATABASE, indirect=True)
 
 
 def line_to_write(output: str) -> str:
@@ -70,7 +70,7 @@ class Customer(models.Model):
 """
 
 
-@on_every_database
+@with_every_project_database
 def test_a_renamed_field_keeps_its_values_and_its_index(project: SmallProject):
     project.write("crm/models.py", HEAD + CUSTOMER)
     store = STORE.format(model="Customer", field="tax_id")
@@ -94,7 +94,7 @@ def test_a_renamed_field_keeps_its_values_and_its_index(project: SmallProject):
     project.run("$ makemigrations crm", "$ migrate", CHANGED, read, answers="y")
 
 
-@on_every_database
+@with_every_project_database
 def test_a_model_and_its_field_can_be_renamed_at_once_under_an_index_that_keeps_its_name(
     project: SmallProject,
 ):
@@ -180,7 +180,7 @@ assert Visitor.objects.get().document == "v"
     project.run("$ migrate -v0", CHANGED, "$ check --database default", read)
 
 
-@on_every_database
+@with_every_project_database
 def test_a_field_goes_together_with_its_index_whatever_their_names(project: SmallProject):
     rest = """
 class Customer(models.Model):
@@ -295,7 +295,7 @@ class Migration(migrations.Migration):
     project.run("$ migrate", STORE.format(model="Customer", field="vat_number"), read)
 
 
-@on_every_database
+@with_every_project_database
 def test_other_normalisers_are_noticed_before_they_serve_and_a_command_makes_them_right(
     project: SmallProject,
 ):

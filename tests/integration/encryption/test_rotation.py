@@ -20,16 +20,16 @@ from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.rotation import FieldSource, Task
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Legacy
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 from tests.support import encryption_children as children
 from tests.support.aliases import set_up
 from tests.support.children import Child
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.threads import Worker
 
 pytestmark = [
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
     pytest.mark.usefixtures("closed_cursors"),
 ]
 

@@ -30,10 +30,10 @@ from django_outbox.encryption import (
     untagged,
 )
 from django_outbox.encryption.admin import BlindSearchMixin
-from tests.conftest import WITH_MONGODB
 from tests.encryptionapp.models import Customer, Everything, Order
 from tests.integration.encryption.conftest import put_stored
 from tests.integration.encryption.members import Member, members, without_named_indexes
+from tests.support.databases import on_every_database_and_mongodb
 
 __all__ = ["members"]
 
@@ -50,7 +50,7 @@ def customers(database):
     Customer.objects.create(name="null")
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_words_and_their_parts_are_found_whatever_their_case_and_accents(customers, monkeypatch):
     monkeypatch.setattr(search, "_BATCH", 2)
     expected = {
@@ -243,7 +243,7 @@ def test_the_admin_searches_all_three_kinds_of_fields(client):
     assert {text: listed(client, text)[0] for text in EXPECTED} == EXPECTED
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("plain", [["city"], []])
 def test_each_word_must_match_a_blind_index_or_another_field(members, plain):
     Member.objects.create(city="Bonn", tax_id="1-6789", born="1977-01-01")

@@ -10,13 +10,13 @@ from django.forms import modelform_factory
 
 from django_outbox.encryption import conf, reload_keyrings
 from django_outbox.encryption.exceptions import KeyringError
-from tests.conftest import EVERY_DATABASE
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry
+from tests.support.databases import on_every_database
 from tests.support.threads import Worker
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    on_every_database,
     pytest.mark.usefixtures("database"),
 ]
 

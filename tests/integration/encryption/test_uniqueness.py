@@ -14,11 +14,11 @@ from django.test.utils import isolate_apps
 from rest_framework import serializers
 
 from django_outbox.encryption import BlindIndexField, EncryptedCharField
-from tests.conftest import EVERY_DATABASE
 from tests.encryptionapp.models import Branch, Customer
+from tests.support.databases import on_every_database
 
 pytestmark = [
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    on_every_database,
     pytest.mark.usefixtures("database"),
 ]
 

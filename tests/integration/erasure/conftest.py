@@ -19,13 +19,10 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.event_types import event_type
 from django_outbox.models import OutboxMessage
-from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure import clinic_installed
 from tests.integration.erasure.models import Nurse, Patient
 from tests.support.registries import forget_event_type, forget_upcaster
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 NURSE_VALUES = {
     "text": "night shift",

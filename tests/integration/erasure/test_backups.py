@@ -29,7 +29,6 @@ from tests.integration.erasure.conftest import (
     NURSE_VALUES,
     admit,
     nurse,
-    on_every_database,
     patient,
     received,
     run,
@@ -38,6 +37,7 @@ from tests.integration.erasure.conftest import (
 from tests.integration.erasure.models import Nurse, Patient
 from tests.integration.erasure.test_erasing import under_the_ring
 from tests.support import services
+from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 
 __all__ = ["destroys_keys"]

@@ -14,6 +14,7 @@ from django_outbox.encryption.exceptions import InvalidSubject
 from django_outbox.encryption.subjects import checks as subject_checks
 from django_outbox.encryption.subjects.fields import BULK_CREATE_OPTIONS
 from tests.integration.encryption.conftest import entry
+from tests.support.databases import on_mongodb
 
 
 class KeysElsewhere:
@@ -71,7 +72,7 @@ def test_keys_must_be_in_the_database_of_the_values(clinic_app, topics, settings
     assert ids(event_types.check_subjects()) == ["django_outbox.E150"]
 
 
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_mongodb_is_refused(database, clinic_app, topics):
     assert ids(subject_checks.check_subjects()) == ["E083"]
     assert ids(event_types.check_subjects()) == ["django_outbox.E150"]

@@ -12,8 +12,9 @@ from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, 
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subjects.checks import check_subjects
 from django_outbox.encryption.subjects.columns import OTHER_KEYS
-from tests.integration.erasure.conftest import nurse, on_every_database, patient, run, subject
+from tests.integration.erasure.conftest import nurse, patient, run, subject
 from tests.integration.erasure.models import Nurse, Patient, Visit
+from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
 
 pytestmark = pytest.mark.usefixtures("clinic")
 
@@ -101,7 +102,7 @@ def test_foreign_keys_to_two_sequences_or_two_columns_conflict(define):
 
 
 @pytest.mark.parametrize("with_save", [True, False])
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_an_erasure_waits_for_a_merge(with_save):
     twin, kept = patient("Ada"), patient("Bob")
     visit = Visit.objects.create(patient=twin, notes="a broken arm")
@@ -181,7 +182,7 @@ def test_the_report_names_other_living_keys_in_the_persons_rows():
     assert Patient.objects.get(pk=ada.pk).name == "Ada"
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_spellings_that_a_foreign_key_accepts_are_one_person(define):
     code = models.CharField(max_length=9, primary_key=True)
     member = define("Member", code=code, text=text_of("code"))
@@ -206,7 +207,7 @@ def test_spellings_that_a_foreign_key_accepts_are_one_person(define):
         order.objects.create(member_id="m-7a", text="Ada")
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_another_spelling_in_a_plain_column_is_reported():
     nurse("A")
     refused("nurse:a", "spelt")

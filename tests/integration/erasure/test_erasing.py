@@ -48,7 +48,6 @@ from tests.integration.erasure.conftest import (
     admit,
     destroy_key,
     nurse,
-    on_every_database,
     patient,
     payload_of,
     received,
@@ -56,6 +55,7 @@ from tests.integration.erasure.conftest import (
     subject,
 )
 from tests.integration.erasure.models import Nurse, Patient, Visit
+from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, OWN_TABLES, tenant
 

@@ -42,7 +42,6 @@ from tests.integration.erasure.conftest import (
     Admitted,
     admit,
     destroy_key,
-    on_every_database,
     patient,
     payload_of,
     received,
@@ -50,6 +49,7 @@ from tests.integration.erasure.conftest import (
 from tests.integration.erasure.models import Patient, Visit
 from tests.integration.erasure.test_fields import queries
 from tests.support import deliveries
+from tests.support.databases import on_every_database
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
 

@@ -29,14 +29,9 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.models import SubjectKey
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, put_stored, stored
-from tests.integration.erasure.conftest import (
-    NURSE_VALUES,
-    destroy_key,
-    nurse,
-    on_every_database,
-    patient,
-)
+from tests.integration.erasure.conftest import NURSE_VALUES, destroy_key, nurse, patient
 from tests.integration.erasure.models import Nurse, Patient, Visit
+from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
 
 pytestmark = pytest.mark.usefixtures("clinic")
 
@@ -120,7 +115,7 @@ def test_a_key_is_rolled_back_with_its_savepoint():
 
 
 @pytest.mark.parametrize("commits", [True, False])
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_two_first_writers_end_with_one_key(commits):
     inserting = Event()
 
@@ -256,7 +251,7 @@ def test_an_invalid_subject_is_refused(given):
         Subject.of(given)
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_column_may_have_another_collation_than_the_keys():
     nurse()
     change = "ALTER TABLE clinic_nurse MODIFY text longtext {}"

@@ -17,9 +17,10 @@ from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.subjects.rotation import pending_erasures
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry
-from tests.integration.erasure.conftest import on_every_database, patient, run, subject
+from tests.integration.erasure.conftest import patient, run, subject
 from tests.integration.erasure.models import Patient
 from tests.integration.erasure.test_backups import KEYS, backup, problems, rewrap
+from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, retire, tenant
 

@@ -11,9 +11,10 @@ from django_outbox.encryption import EncryptedTextField, Erased, erase, export_s
 from django_outbox.encryption.checks import _check_contexts
 from django_outbox.encryption.exceptions import InvalidSubject
 from django_outbox.encryption.subjects import columns
-from tests.integration.erasure.conftest import on_every_database, patient, run, subject
+from tests.integration.erasure.conftest import patient, run, subject
 from tests.integration.erasure.models import Patient
 from tests.integration.erasure.test_doubts import refused, text_of, texts
+from tests.support.databases import on_every_database, on_postgresql
 
 pytestmark = pytest.mark.usefixtures("clinic")
 
@@ -68,7 +69,7 @@ def test_a_view_that_cannot_be_updated_is_erased_through_its_table(define, unman
     assert "clinic.Shown.text" not in report.not_reached
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_report_names_a_materialised_view(define, unmanaged):
     _, ada, _ = members(define)
     shown = unmanaged("clinic_shown", **shown_fields())

@@ -25,13 +25,13 @@ from tests.integration.erasure.conftest import (
     OWN,
     SHARED,
     admit,
-    on_every_database,
     patient,
     payload_of,
     received,
     run,
     subject,
 )
+from tests.support.databases import on_every_database
 
 __all__ = ["plant"]
 

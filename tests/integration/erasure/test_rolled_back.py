@@ -16,9 +16,10 @@ from django_outbox.django_tasks.running import register_consumer
 from django_outbox.encryption import erase, is_erased
 from django_outbox.exceptions import TransactionMisused
 from django_outbox.models import ProcessedMessage
-from tests.integration.erasure.conftest import on_every_database, patient, subject
+from tests.integration.erasure.conftest import patient, subject
 from tests.integration.erasure.models import Patient
 from tests.support import deliveries
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.support.tasks import task
 

@@ -47,9 +47,10 @@ from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.subjects.checks import check_journal
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import TransactionMisused
-from tests.conftest import empty_tables, point_default_at
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import OWN, SHARED, received, run
+from tests.support.aliases import point_default_at
+from tests.support.tables import empty_tables
 
 SEQUENCES = os.environ.get("TEST_ERASURE_SEQUENCES")
 KEYS = "django_outbox_encryption"

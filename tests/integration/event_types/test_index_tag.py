@@ -26,8 +26,12 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.personal_data import reencryption
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.operations.personal_data.reencryption import PayloadSource
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.event_types.test_sealing import handled, travelled
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+    on_mysql,
+)
 from tests.support.isolation import isolation
 from tests.support.registries import forget_event_type
 from tests.support.rows import LIMITS
@@ -102,7 +106,7 @@ def rotate(settings):
     }
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_persons_messages_are_found_without_reading_any(database):
     mine = {enqueued().pk, enqueued("123456").pk}
     enqueued("999999")
@@ -141,7 +145,7 @@ def test_after_a_new_index_key_old_and_new_messages_are_found(database, settings
     assert found("123456") == {old, new}
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_payloads_get_another_key_and_still_open(database, settings):
     row = enqueued()
     dead = enqueued("777")
@@ -163,7 +167,7 @@ def test_payloads_get_another_key_and_still_open(database, settings):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_message_whose_event_type_is_gone_holds_its_key_and_gets_another(database, settings):
     row = enqueued()
     forget_event_type(TOPIC, 1)
@@ -179,7 +183,7 @@ def test_a_message_whose_event_type_is_gone_holds_its_key_and_gets_another(datab
     assert handled(travelled(row)).payload["person"] == {"tax_id": "123 456"}
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_what_was_sealed_for_other_events_holds_up_no_rotation(database, settings):
     """An archive keeps events as they came: its own service's, and one that another service sealed."""
     own = {"topic": TOPIC, "message_id": str(uuid4()), "pointer": "/person"}
@@ -227,7 +231,7 @@ def test_the_census_reads_few_messages_at_a_time_and_payloads_only_where_somethi
     assert [row.payload is None for row in rows] == [False, True] * 3
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_the_census_counts_sealed_results_of_tasks_and_no_others(database):
     token = seal_member("1", keyring=keyring(), topic=TOPIC, message_id=uuid4(), pointer="/a")
     now = timezone.now()
@@ -255,7 +259,7 @@ def test_a_row_that_a_relay_holds_is_left_to_the_next_pass(database, settings):
     assert reencrypt(PayloadSource(), Task()).left == 0
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 @pytest.mark.parametrize("isolation", ["repeatable read"], indirect=True)
 def test_producers_write_while_payloads_get_another_key(database, isolation, settings):
     for _ in range(20):
@@ -332,7 +336,7 @@ def letter():
     forget_event_type("letter.sent", 1)
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_search_lists_nobody_whose_value_is_only_a_part_of_the_text(database, letter):
     customer, ada, room = enqueued("19 84").pk, letter("ada1984@example.com"), letter("1984")
     assert found("ada1984@example.com") == {ada}
@@ -348,7 +352,7 @@ def test_a_number_that_is_stored_with_letters_is_found_with_and_without_them(dat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_messages_are_indexed_again_after_the_normalisers_have_changed(database):
     pending, published = enqueued("AB-12").pk, enqueued("AB-12").pk
     OutboxMessage.objects.filter(pk=published).update(status=Status.PUBLISHED, published_at=Now())

@@ -25,7 +25,7 @@ from django_outbox.exceptions import (
     UnknownTopic,
 )
 from django_outbox.models import OutboxMessage, ProcessedMessage
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.registries import forget_event_type, forget_upcaster
 
 TOPIC = "customer.registered"
@@ -103,7 +103,7 @@ def handled(message, **options):
     return seen[0]
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_personal_members_are_unreadable_in_the_table_and_readable_in_the_handler(database):
     row = enqueued()
     text = stored_text()

@@ -23,14 +23,17 @@ from django_outbox.operations.monitoring import measuring
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.pauses import pause
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+    on_postgresql,
+)
 from tests.support.deliveries import SETTINGS, consume, running, send
 from tests.support.history import recorded
 from tests.support.ports import free_port
 from tests.support.threads import Worker, wait_until
 
 pytestmark = pytest.mark.usefixtures("database")
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 LEDGER, QUIET = Series("consumer", "ledger"), Series("consumer", "quiet")
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 
@@ -77,7 +80,7 @@ def write(writer, **options):
     Worker(lambda: writer.write(**options)).result()
 
 
-@everywhere
+@on_every_database
 def test_attempts_survive_restarts_and_the_deletion_of_their_messages():
     for _ in range(2):
         send(1, 2, -1, -2)
@@ -88,7 +91,7 @@ def test_attempts_survive_restarts_and_the_deletion_of_their_messages():
     assert recorded(RELAYS)[:2] == (8, 0)
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_consumers_inside_the_relay_are_recorded(outbox_settings, database):
     outbox_settings(PUBLISHERS=LOCAL)
     with database.atomic():
@@ -122,7 +125,7 @@ def test_a_running_process_measures_the_backlog(command, monkeypatch):
     assert recorded(QUIET) == IDLE
 
 
-@everywhere
+@on_every_database
 def test_an_idle_minute_costs_five_statements_and_one_for_each_further_process(statements, clock):
     send(-1, -2)
     consume()  # A retry and a postponed message are due later.
@@ -137,7 +140,7 @@ def test_an_idle_minute_costs_five_statements_and_one_for_each_further_process(s
     assert recorded(TOTAL).backlog == recorded(LEDGER).backlog == 0
 
 
-@everywhere
+@on_every_database
 def test_a_due_delivery_behind_many_later_ones_is_not_taken_for_idleness(monkeypatch):
     monkeypatch.setattr(measuring, "_PROBED", 2)
     send(-2, -2)
@@ -149,7 +152,7 @@ def test_a_due_delivery_behind_many_later_ones_is_not_taken_for_idleness(monkeyp
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("paused", [{}, {"consumer": "ledger"}, {"topic": "order.#"}], ids=str)
 def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
     send(-1, -2, 1)
@@ -174,7 +177,7 @@ def test_a_few_rows_give_the_figures_of_the_whole_status(monkeypatch, paused):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize("waiting", [0, 1])
 def test_a_measurement_does_not_read_a_page_for_each_row_that_a_snapshot_keeps(waiting):
     passed = 5000
@@ -254,7 +257,7 @@ def test_the_backlog_of_an_unreachable_broker_is_unknown(outbox_settings):
     assert (found[TOTAL].backlog, found[TOTAL].is_lower_bound) == (1, True)
 
 
-@everywhere
+@on_every_database
 def test_a_missing_table_disturbs_nothing_and_the_counts_are_stored_later(caplog):
     writer, table = Recorder("default"), HistoryInterval._meta.db_table
     writer.add(RELAYS, failed=2)

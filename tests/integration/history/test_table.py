@@ -11,13 +11,13 @@ from django_outbox.history.recorder import Recorder
 from django_outbox.history.table import DAY, HOUR, Batch, MinuteRows, read
 from django_outbox.models import HistoryInterval
 from django_outbox.operations.monitoring.running_times import running_times
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.history import store
 from tests.support.threads import elsewhere
 
 pytestmark = [
     pytest.mark.usefixtures("database"),
-    pytest.mark.parametrize("database", WITH_MONGODB, indirect=True),
+    on_every_database_and_mongodb,
 ]
 
 NOON = 30_000_000 - 30_000_000 % 1440 + 720

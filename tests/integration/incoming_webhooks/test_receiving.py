@@ -29,8 +29,8 @@ from django_outbox.testing import Outbox
 from django_outbox.webhooks.incoming import IncomingWebhook, webhook_view
 from django_outbox.webhooks.incoming.testing import post_webhook
 from django_outbox.webhooks.models import ReceivedWebhook
-from tests.conftest import EVERY_DATABASE
 from tests.integration.incoming_webhooks.conftest import SENDERS
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.ports import free_port
 from tests.support.tenants import HOOK, active, tenant
 from tests.support.threads import Worker
@@ -47,7 +47,7 @@ def work():
     run("outbox_consume", "--once")
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_each_senders_event_is_handled_once(client, handled, caplog):
     caplog.set_level(logging.DEBUG, "django_outbox")
     for sender in [*SENDERS, *SENDERS]:
@@ -67,7 +67,7 @@ def test_each_senders_event_is_handled_once(client, handled, caplog):
     assert locmem.outbox == []
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_simultaneous_duplicates_store_one_message(client):
     workers = [
         Worker(lambda: post_webhook(Client(), "/stripe/", "a", event_id="1")) for _ in range(5)
@@ -147,7 +147,7 @@ def test_neither_an_older_relay_nor_debezium_nor_enqueue_touches_the_topics(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_any_valid_json_is_accepted(client, handled, outbox_settings):
     outbox_settings(REQUIRE_EVENT_TYPES=True)
     bodies = [
@@ -198,7 +198,7 @@ def test_a_failure_between_the_two_writes_remembers_no_id(client):
     assert post_webhook(client, "/stripe/", "a", event_id="1").content == b"stored"
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_outage_gets_503_even_with_atomic_requests(client, monkeypatch):
     outcomes = []
 

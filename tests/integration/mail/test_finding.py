@@ -17,9 +17,12 @@ from django_outbox.mail import find_mail, forget_recipient
 from django_outbox.operations.archive import ArchiveInUse
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.prune import prune
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.event_types.test_index_tag import NEW_INDEX_KEY, NEW_KEY, OLD_KEY
 from tests.integration.mail.test_sending import ADA, BOB, EVE, relay, rows, send
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+)
 from tests.support.tenants import HOOK, tenant
 
 pytestmark = pytest.mark.filterwarnings(
@@ -49,7 +52,7 @@ def listed(page):
     return sorted(row.pk for row in page.context["cl"].result_list)
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_mail_is_found_by_each_recipient_until_she_is_forgotten(smtp, database):
     send("Ada <Ada@Example.com>")
     EmailMessage("Hi", "Text", to=[BOB], cc=[ADA], bcc=[EVE], reply_to=["x@example.com"]).send()
@@ -78,7 +81,7 @@ def test_a_mail_may_have_more_tags_than_fit_into_the_headers_of_an_event(smtp):
     assert relay().retried == 1
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_admin_finds_mail_and_tells_nobody_the_address(smtp, database, search, caplog):
     for recipients in ([ADA], [BOB, ADA], [BOB], [BOB, EVE]):
         send(*recipients)
@@ -159,7 +162,7 @@ def test_tags_are_pruned_with_their_mail_and_are_not_archived(smtp):
     assert not find_mail(ADA).exists()
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_tenant_finds_and_forgets_only_its_own_mail(smtp, database, settings):
     settings.OUTBOX_TENANTS = HOOK
     for name in ("acme", "beta", None):

@@ -16,8 +16,8 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.registry import close_publishers
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.testing import Outbox
-from tests.conftest import WITH_MONGODB
 from tests.integration.mail.test_services import SHOP, relay, rows, send, service, states
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.mail_services import ADA, ANSWERS, BOB, ID
 
 __all__ = ["service"]
@@ -142,7 +142,7 @@ def refuse_readers(body):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("cause", ["", "mail_deferred"], ids=["new", "deferred once"])
 def test_new_mail_does_not_wait_for_a_refused_newsletter(service, cause):
     service.use("resend")
@@ -176,7 +176,7 @@ def test_a_backlog_survives_a_refusal_in_unknown_words(smtp, outbox_settings, st
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_the_third_equal_refusal_waits_until_other_mail_is_accepted(service):
     service.use("resend")
     service.answer = lambda body: (400, {}) if BOB.encode() in body else (200, ANSWERS["resend"])
@@ -234,7 +234,7 @@ def test_one_refused_mail_in_a_backlog_is_dead_at_its_second_refusal(smtp, monke
     assert states() == [("dead", 1), ("published", 1)]
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_lasting_refusal_is_an_error_unless_other_mail_is_sent(service):
     def errors():
         return [each.subject for each in diagnose(collect_status()) if each.code == "mail_refused"]

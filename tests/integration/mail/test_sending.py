@@ -37,7 +37,11 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+    on_mysql,
+)
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.stories import page_of, story
 from tests.support.tenants import HOOK, active, tenant
@@ -76,7 +80,7 @@ def keyring(entries):
     return override_settings(OUTBOX_ENCRYPTION={"KEYRINGS": {"default": entries}})
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_only_committed_mail_is_sent(smtp, database):
     with database.rolled_back():
         send(BOB)
@@ -90,7 +94,7 @@ def test_only_committed_mail_is_sent(smtp, database):
     assert locmem.outbox == []
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_mail_follows_a_transaction_that_is_managed_by_hand(smtp, database):
     with managed_by_hand(commits=False):
         send(BOB)
@@ -419,7 +423,7 @@ def test_mail_has_its_own_size_limit(smtp, outbox_settings):
     assert relay().published == 1
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_a_mail_above_max_allowed_packet_is_refused_before_it_is_sent_to_the_database(smtp):
     def small_packets(execute, sql, *args):
         return execute(sql.replace("@@max_allowed_packet", "1048576"), *args)
@@ -432,7 +436,7 @@ def test_a_mail_above_max_allowed_packet_is_refused_before_it_is_sent_to_the_dat
 
 
 @pytest.mark.deep
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_largest_mail_is_stored_or_cleanly_refused(smtp, database):
     data = bytes(range(250)) * 100_000
     with transaction.atomic():

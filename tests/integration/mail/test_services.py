@@ -38,7 +38,7 @@ from django_outbox.publishers.registry import close_publishers
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.signals import mail_sent
 from django_outbox.testing import Outbox
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.mail_services import ADA, ANSWERS, BOB, ID, MailService, anymail_settings
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.tenants import HOOK, tenant
@@ -384,7 +384,7 @@ def refuse_bob(body):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_refusal_counts_once_other_mail_passes(service):
     service.use("postmark")
     service.answer = refuse_bob

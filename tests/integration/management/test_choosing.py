@@ -14,6 +14,7 @@ from django_outbox.management import arguments
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages import changes
 from tests.support.bulk_rows import fill
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.stored import AN_HOUR, backing_off, in_flight, scheduled, stored
 
 COMMANDS = ["outbox_requeue", "outbox_discard", "outbox_replay"]
@@ -190,7 +191,7 @@ def test_progress_is_told_now_and_then_and_not_at_all_where_quiet(database, monk
 
 @pytest.mark.deep
 @pytest.mark.timeout(3600)
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_day_is_replayed_out_of_three_million_messages(database):
     """Of 30 days, and the dry run has said how many."""
     ago = {

@@ -7,8 +7,8 @@ from typing import Any
 import pytest
 from django.core.management import CommandError, call_command
 
-from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.outages import database_away, tables_missing
 
 COMMANDS = [
@@ -24,14 +24,14 @@ every_command = pytest.mark.parametrize("command", COMMANDS, ids=lambda command:
 
 
 @every_command
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_database_without_the_tables_is_to_be_migrated(command: list[str], database: Any):
     with tables_missing(), pytest.raises(CommandError, match="migrate"):
         call_command(*command)
 
 
 @every_command
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_database_that_is_away_is_named(command: list[str], database: Any):
     with (
         database_away(),

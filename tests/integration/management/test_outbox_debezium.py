@@ -9,6 +9,7 @@ import pytest
 from django.core.management import CommandError, call_command
 from django.db import connection
 
+from tests.support.databases import on_postgresql_and_mysql, on_sqlite
 from tests.support.postgresql_server import logical_database, postgresql_port
 
 __all__ = ["logical_database", "postgresql_port"]
@@ -59,7 +60,7 @@ def remedy(beginning: str) -> str:
     return lines[at + 1].strip()
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 @pytest.mark.parametrize("to", [RABBITMQ, KAFKA], ids=["rabbitmq", "kafka"])
 def test_no_password_is_printed(database, outbox_settings, to):
     outbox_settings(PUBLISHERS={"default": to}, ROUTES=BY_DEBEZIUM)
@@ -137,7 +138,7 @@ def test_a_server_without_a_usable_log_is_found(database, lacks):
     assert any(lacks in each for each in checked())
 
 
-@pytest.mark.parametrize("database", ["sqlite"], indirect=True)
+@on_sqlite
 def test_sqlite_has_no_log_for_debezium(database):
     with pytest.raises(CommandError, match="only from PostgreSQL, MySQL and MariaDB"):
         call_command("outbox_debezium", "--check")

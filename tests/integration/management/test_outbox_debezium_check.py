@@ -25,6 +25,7 @@ from tests.integration.management.test_outbox_debezium import (
     remedy,
     run,
 )
+from tests.support.databases import on_mysql
 from tests.support.kafka import kafka
 from tests.support.postgresql_server import logical_database, postgresql_port
 from tests.support.threads import wait_until
@@ -154,7 +155,7 @@ def test_the_status_reports_a_connector_that_is_not_running(
     assert connector_problems() == []
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_the_status_reports_that_nothing_reads_the_binary_log(database, outbox_settings):
     outbox_settings(ROUTES=BY_DEBEZIUM)
     with connection.cursor() as cursor:

@@ -9,7 +9,7 @@ from django.core.management import CommandError, call_command
 from django.utils import timezone
 
 from django_outbox.models import RelayProcess, Status
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored import AN_HOUR, backing_off, in_flight, scheduled, stored
 
 
@@ -19,7 +19,7 @@ def run(*arguments):
     return out.getvalue()
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_text_is_readable_at_80_columns(database):
     stored(available_at=timezone.now() - AN_HOUR)
     stored(Status.DEAD, topic="invoice." + "x" * 100, last_error="nack " * 50)
@@ -41,7 +41,7 @@ def test_where_no_relay_is_at_work_what_to_do_is_said(database):
     assert "outbox_relay" in run()
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_json_has_the_documented_keys(database):
     stored()
     stored(Status.DEAD)

@@ -19,10 +19,9 @@ from django_outbox.operations.archive import ArchivedMessage
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.prune import prune
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored import stored
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 LONG_AGO = timezone.now() - timedelta(days=60)
 
 batches: list[list[ArchivedMessage]] = []
@@ -67,7 +66,7 @@ def old(status=Status.PUBLISHED, **columns):
     return stored(status, **{**times, **columns})
 
 
-@everywhere
+@on_every_database
 def test_what_is_pruned_was_archived_before_as_it_was(database, archived):
     payload = {"total": "12.50", "lines": [1, 2.5, None], "customer": {"$jwe": "ey…"}}
     published = old(payload=payload, headers={"x": 1}, aggregate=("t", "1"), sequence=3)
@@ -86,7 +85,7 @@ def test_what_is_pruned_was_archived_before_as_it_was(database, archived):
     assert found[str(dead.message_id)].published_at is None
 
 
-@everywhere
+@on_every_database
 def test_an_archive_that_fails_deletes_nothing(database, archived):
     for _ in range(3):
         old()
@@ -122,7 +121,7 @@ def test_the_command_fails_and_names_the_archive(database, archived):
     assert OutboxMessage.objects.count() == 1
 
 
-@everywhere
+@on_every_database
 def test_what_was_replayed_while_the_archive_worked_is_not_deleted(database, outbox_settings):
     outbox_settings(ARCHIVE=f"{HERE}.keep_and_replay")
     row = old()
@@ -154,7 +153,7 @@ def test_a_dry_run_archives_nothing(database, archived):
     assert batches == []
 
 
-@everywhere
+@on_every_database
 def test_json_lines_go_to_a_storage_one_file_a_batch(database, outbox_settings, settings, tmp_path):
     settings.STORAGES = {
         "cold": {

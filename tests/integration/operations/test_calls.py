@@ -13,11 +13,10 @@ from django.utils import timezone
 from django_outbox.consumers import once_outside
 from django_outbox.exceptions import OutcomeUnknown
 from django_outbox.models import CallState, ExternalCall
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.support.stored import AN_HOUR
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 PAID = {"payment": 7, "note": "\0 is no text for PostgreSQL"}
 
 
@@ -42,13 +41,13 @@ def message(database):
     return message
 
 
-@everywhere
+@on_every_database
 def test_a_call_that_took_effect_is_not_made_again_and_its_outcome_is_delivered(message):
     run("--id", str(message.id), "--took-effect", "--outcome", json.dumps(PAID))
     assert once_outside(message, time_out) == PAID
 
 
-@everywhere
+@on_every_database
 def test_a_call_that_had_no_effect_is_made_at_the_next_delivery(message):
     said = run("--id", str(message.id), "--no-effect", "--reason", "not in their list, OPS-7")
     assert said.startswith("Resolved: 1. Replay the messages")

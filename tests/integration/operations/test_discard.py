@@ -1,20 +1,16 @@
 from __future__ import annotations
 
-import pytest
-
 from django_outbox.messages.batches import Published
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import DISCARD
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored import backing_off, in_flight, lapsed, scheduled, stored
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
-
-@everywhere
+@on_every_database
 def test_dead_and_pending_messages_are_set_aside(database):
     rows = [stored(Status.DEAD), stored(), scheduled(), backing_off(), lapsed()]
     assert DISCARD.apply(every_message()).changed == len(rows)
@@ -22,7 +18,7 @@ def test_dead_and_pending_messages_are_set_aside(database):
     assert Relay().drain().claimed == 0
 
 
-@everywhere
+@on_every_database
 def test_what_is_in_flight_or_settled_is_left_alone_and_counted(database):
     in_flight()
     stored(Status.PUBLISHED)
@@ -33,7 +29,7 @@ def test_what_is_in_flight_or_settled_is_left_alone_and_counted(database):
     assert list(OutboxMessage.objects.order_by("id").values()) == before
 
 
-@everywhere
+@on_every_database
 def test_the_reason_is_kept_below_the_last_error(database):
     dead, fresh = stored(Status.DEAD, last_error="nack"), stored()
     DISCARD.apply(every_message(), reason="customer\n was  merged")
@@ -43,7 +39,7 @@ def test_the_reason_is_kept_below_the_last_error(database):
     assert fresh.last_error == "discarded: customer was merged"
 
 
-@everywhere
+@on_every_database
 def test_what_a_discarded_message_held_back_goes_on(database, outbox_settings):
     outbox_settings(ROUTES=[("#", {"on_dead": "block"})])
     head, second = stored(Status.DEAD, aggregate=("t", "1")), stored(aggregate=("t", "1"))
@@ -55,7 +51,7 @@ def test_what_a_discarded_message_held_back_goes_on(database, outbox_settings):
     assert [message.id for message in publisher.received] == [second.message_id]
 
 
-@everywhere
+@on_every_database
 def test_a_relay_that_comes_back_to_a_discarded_message_has_lost_its_lease(database):
     """It had stood still until its lease was over; what it publishes then changes nothing here."""
     row = lapsed()
@@ -66,7 +62,7 @@ def test_a_relay_that_comes_back_to_a_discarded_message_has_lost_its_lease(datab
     assert row.status == Status.DISCARDED
 
 
-@everywhere
+@on_every_database
 def test_retention_counts_from_the_discard(database):
     row = stored(Status.DEAD)
     before = row.available_at

@@ -11,11 +11,13 @@ from django_outbox.exceptions import ImportStopped
 from django_outbox.models import AuditEntry, OutboxMessage
 from django_outbox.operations.messages import import_rows as importing
 from django_outbox.operations.messages.import_rows import import_rows
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.threads import PATIENCE, elsewhere
 from tests.testapp.models import LedgerEntry
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def waiting():
@@ -35,7 +37,7 @@ def amounts():
     return [message.payload["amount"] for message in OutboxMessage.objects.order_by("id")]
 
 
-@everywhere
+@on_every_database
 def test_rows_become_events_in_their_order_and_are_gone(database, monkeypatch):
     monkeypatch.setattr(importing, "_BATCH", 2)
     add(1, 2, 3)
@@ -68,7 +70,7 @@ def test_a_row_that_makes_no_event_stays_and_is_named(database, monkeypatch, wro
     assert [entry.amount for entry in LedgerEntry.objects.order_by("id")] == [3, 4]
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_rows_that_another_relay_is_sending_are_left_to_it(database, capsys):
     add(1, 2, 3, 4, 5)
     command = ["outbox_import", f"{__name__}.waiting", f"{__name__}.event"]
@@ -88,7 +90,7 @@ class OutboxElsewhere:
         return "sqlite" if model is OutboxMessage else None
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_rows_of_another_database_are_refused(database, settings):
     add(1)
     settings.DATABASE_ROUTERS = [f"{__name__}.OutboxElsewhere"]
@@ -96,7 +98,7 @@ def test_rows_of_another_database_are_refused(database, settings):
         import_rows(waiting(), event, str)
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_queryset_that_names_another_database_is_refused(database):
     add(1)
     with pytest.raises(ImportStopped, match=r"'sqlite'.*'default'"):
@@ -109,7 +111,7 @@ class ReadsFromReplica:
         return "sqlite"
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_rows_that_a_replica_still_has_are_not_reported_as_left(database, settings, capsys):
     add(1)
     with transaction.atomic(using="sqlite"):

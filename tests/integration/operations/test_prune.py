@@ -18,12 +18,15 @@ from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.plans import explained
 from tests.support.stored import stored
 from tests.support.threads import PATIENCE, elsewhere
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 NOW = timezone.now()
 
 
@@ -39,7 +42,7 @@ def kept():
     return set(OutboxMessage.objects.all())
 
 
-@everywhere
+@on_every_database
 def test_each_status_has_its_own_retention(database, outbox_settings):
     outbox_settings(
         RETENTION={
@@ -61,14 +64,14 @@ def test_each_status_has_its_own_retention(database, outbox_settings):
     assert kept() == expected
 
 
-@everywhere
+@on_every_database
 def test_what_is_dead_is_kept_for_ever_unless_a_retention_says_otherwise(database):
     expected = {aged(Status.DEAD, 4000), aged(Status.PENDING, 4000)}
     assert prune().is_complete
     assert kept() == expected
 
 
-@everywhere
+@on_every_database
 def test_with_no_retention_nothing_is_pruned(database, outbox_settings):
     outbox_settings(RETENTION={"published": None, "discarded": None, "processed": None})
     expected = {aged(Status.PUBLISHED, 4000), aged(Status.DISCARDED, 4000)}
@@ -76,7 +79,7 @@ def test_with_no_retention_nothing_is_pruned(database, outbox_settings):
     assert kept() == expected
 
 
-@everywhere
+@on_every_database
 def test_what_is_discarded_is_kept_from_then_on(database, outbox_settings):
     outbox_settings(RETENTION={"discarded": timedelta(days=30)})
     row = aged(Status.DEAD, 400)
@@ -85,7 +88,7 @@ def test_what_is_discarded_is_kept_from_then_on(database, outbox_settings):
     assert kept() == {row}
 
 
-@everywhere
+@on_every_database
 def test_a_retention_of_nothing_deletes_at_settle(database, outbox_settings):
     outbox_settings(RETENTION={"published": 0})
     with transaction.atomic():
@@ -96,7 +99,7 @@ def test_a_retention_of_nothing_deletes_at_settle(database, outbox_settings):
     assert kept() == set()
 
 
-@everywhere
+@on_every_database
 def test_pruning_goes_on_in_chunks_until_nothing_is_due(database):
     for _ in range(7):
         aged(Status.PUBLISHED, 30)
@@ -112,7 +115,7 @@ def test_what_is_left_when_time_is_up_is_said(database):
     assert len(kept()) == 3
 
 
-@everywhere
+@on_every_database
 def test_a_dry_run_counts_and_deletes_nothing(database):
     aged(Status.PUBLISHED, 30)
     ProcessedMessage.objects.create(
@@ -123,7 +126,7 @@ def test_a_dry_run_counts_and_deletes_nothing(database):
     assert OutboxMessage.objects.count() == 2
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_row_that_somebody_holds_is_passed_over(database):
     held, _ = aged(Status.PUBLISHED, 30), aged(Status.PUBLISHED, 30)
     with transaction.atomic():
@@ -134,7 +137,7 @@ def test_a_row_that_somebody_holds_is_passed_over(database):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_pruning_waits_for_no_transaction_that_enqueues(database):
     for _ in range(5):
         aged(Status.PUBLISHED, 400)
@@ -144,7 +147,7 @@ def test_pruning_waits_for_no_transaction_that_enqueues(database):
         assert elsewhere(prune).result(PATIENCE / 2).published == 5
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_indexes_are_walked_whatever_the_statistics_say(database, outbox_settings):
     """They describe a queue as it was: read from end to end for each chunk, it would take for ever."""
     outbox_settings(RETENTION={"dead": timedelta(days=1)})

@@ -1,19 +1,15 @@
 from __future__ import annotations
 
-import pytest
-
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored import in_flight, stored
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
-
-@everywhere
+@on_every_database
 def test_a_published_message_goes_out_again_under_its_id(database):
     first, second = [stored(Status.PUBLISHED, aggregate=("t", "1")) for _ in range(2)]
     assert REPLAY.apply(every_message()).changed == 2
@@ -24,7 +20,7 @@ def test_a_published_message_goes_out_again_under_its_id(database):
     assert (first.status, first.attempts) == (Status.PUBLISHED, 1)
 
 
-@everywhere
+@on_every_database
 def test_only_the_published_are_replayed(database):
     for status in (Status.PENDING, Status.DEAD, Status.DISCARDED):
         stored(status)

@@ -22,7 +22,7 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.replay_to_consumer import replay_to_consumer
 from django_outbox.operations.messages.selection import every_message
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.plants import Plant, plant
 from tests.support.stored import in_flight, stored
 from tests.support.threads import wait_until
@@ -56,7 +56,7 @@ def received(plant: Plant, count: int, queue: str = ""):
     return taken
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_consumers_queue_gets_what_it_takes_as_it_was_sent_before(
     database, plant, outbox_settings
 ):

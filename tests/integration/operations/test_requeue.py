@@ -4,17 +4,15 @@ import datetime
 import uuid
 from dataclasses import replace
 
-import pytest
 from django.utils import timezone
 
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import id_chunks
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.operations.requeue import requeue
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.rows import LIMITS
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 AN_HOUR = datetime.timedelta(hours=1)
 
 
@@ -37,7 +35,7 @@ def leased(until):
     }
 
 
-@everywhere
+@on_every_database
 def test_a_dead_message_is_pending_again_and_due_now(database):
     dead = make(available_at=timezone.now() + AN_HOUR)
     assert requeue(every_message()).requeued == 1
@@ -47,7 +45,7 @@ def test_a_dead_message_is_pending_again_and_due_now(database):
     assert list(OutboxMessage.objects.due()) == [dead]
 
 
-@everywhere
+@on_every_database
 def test_what_is_in_flight_is_refused_and_counted(database):
     in_flight = make(**leased(timezone.now() + AN_HOUR))
     make()
@@ -58,7 +56,7 @@ def test_what_is_in_flight_is_refused_and_counted(database):
     assert (in_flight.lease_token, in_flight.attempts) == (before, 1)
 
 
-@everywhere
+@on_every_database
 def test_a_message_that_waits_for_its_next_try_has_it_now_and_keeps_its_turn(database):
     mine = {"aggregate_type": "invoice", "aggregate_id": "7"}
     waits = make(Status.PENDING, attempts=9, available_at=timezone.now() + AN_HOUR, **mine)
@@ -70,7 +68,7 @@ def test_a_message_that_waits_for_its_next_try_has_it_now_and_keeps_its_turn(dat
     assert [row.row_id for row in database.claim(LIMITS, "host:1").claimed] == [waits.pk]
 
 
-@everywhere
+@on_every_database
 def test_what_is_due_already_stays_due_since_then(database):
     due = make(Status.PENDING, attempts=1, available_at=timezone.now() - AN_HOUR)
     before = OutboxMessage.objects.get().available_at
@@ -79,7 +77,7 @@ def test_what_is_due_already_stays_due_since_then(database):
     assert due.available_at == before
 
 
-@everywhere
+@on_every_database
 def test_only_what_has_failed_is_requeued(database):
     kept = [make(status) for status in (Status.PUBLISHED, Status.DISCARDED)]
     kept.append(make(Status.PENDING, attempts=0, available_at=timezone.now() + AN_HOUR))
@@ -89,7 +87,7 @@ def test_only_what_has_failed_is_requeued(database):
     assert list(OutboxMessage.objects.order_by("id").values()) == before
 
 
-@everywhere
+@on_every_database
 def test_a_selection_is_requeued_in_chunks_and_nothing_else_is(database):
     chosen = [make() for _ in range(7)]
     other = make()
@@ -111,7 +109,7 @@ def test_chunks_come_in_id_order_and_bounded(database):
     assert list(id_chunks(every_message().filter(pk=0))) == []
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_time_is_that_of_the_database(database):
     make()
     requeue(every_message())
@@ -123,7 +121,7 @@ def test_the_time_is_that_of_the_database(database):
     assert datetime.timedelta(0) <= age < datetime.timedelta(minutes=1)
 
 
-@everywhere
+@on_every_database
 def test_a_requeued_message_goes_before_those_that_have_waited_behind_it(database):
     mine = {"aggregate_type": "invoice", "aggregate_id": "7", "attempts": 0}
     first, *behind = [make(Status.PENDING, **mine) for _ in range(5)]
@@ -136,7 +134,7 @@ def test_a_requeued_message_goes_before_those_that_have_waited_behind_it(databas
     ]
 
 
-@everywhere
+@on_every_database
 def test_a_requeued_message_may_wait_for_its_queue_as_long_as_a_new_one(database):
     row = make(unroutable_since=timezone.now() - 48 * AN_HOUR)
     requeue(OutboxMessage.objects.dead())

@@ -8,17 +8,15 @@ from django.utils import timezone
 from django_outbox.models import Status
 from django_outbox.operations.messages.search import rows_of_time
 from django_outbox.operations.messages.selection import Selection
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored import AN_HOUR, stored
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def chosen(**by):
     return set(Selection(**by).messages())
 
 
-@everywhere
+@on_every_database
 def test_each_filter_narrows_the_choice(database):
     now = timezone.now()
     old = stored(Status.DEAD, last_error="REJECTED: No Queue", created_at=now - 2 * AN_HOUR)
@@ -38,7 +36,7 @@ def test_each_filter_narrows_the_choice(database):
     assert chosen(index_tags=("i1:abc", "i2:def")) == {tagged}
 
 
-@everywhere
+@on_every_database
 def test_topics_are_told_apart_by_case(database):
     stored(topic="invoice.Issued")
     assert chosen(topics=("invoice.issued",)) == set()
@@ -69,7 +67,7 @@ def test_a_description_names_what_was_given_and_no_persons_value():
     assert Selection().describe() == "all messages"
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_ids_of_a_time_are_found_whatever_use_tz_says(database, settings, monkeypatch, use_tz):
     monkeypatch.setattr("django_outbox.operations.messages.search.NEAR", 1)
@@ -83,7 +81,7 @@ def test_ids_of_a_time_are_found_whatever_use_tz_says(database, settings, monkey
     assert after >= first
 
 
-@everywhere
+@on_every_database
 def test_messages_are_changed_range_by_range_and_none_that_came_since(database, monkeypatch):
     """Ten million of them fit into no memory, and a replay that takes minutes catches up with no relay."""
     monkeypatch.setattr("django_outbox.operations.messages.search.ROWS_PER_QUERY", 2)

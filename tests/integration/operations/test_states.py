@@ -2,16 +2,14 @@
 
 from __future__ import annotations
 
-import pytest
-
 from django_outbox.conf import outbox_settings as settings_in_force
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.relay.loop import limits_of
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.stored import backing_off, in_flight, lapsed, scheduled, stored
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 A, B = ("invoice", "a"), ("invoice", "b")
 

@@ -12,14 +12,12 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import CallState, ExternalCall, OutboxMessage, RelayProcess, Status
 from django_outbox.operations.monitoring import stats
 from django_outbox.operations.monitoring.stats import Count, OpenCalls, collect_stats
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.plans import explained
 from tests.support.stored import AN_HOUR, backing_off, lapsed, stored
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
-
-@everywhere
+@on_every_database
 def test_an_empty_outbox_has_nothing_to_say(database):
     stats = collect_stats()
     assert {count.number for count in stats.counts.values()} == {0}
@@ -30,7 +28,7 @@ def test_an_empty_outbox_has_nothing_to_say(database):
     assert abs(stats.taken_at - timezone.now()) < AN_HOUR
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("use_tz", [True, False])
 def test_times_are_the_databases_whatever_django_makes_of_them(database, settings, use_tz):
     settings.USE_TZ = use_tz
@@ -40,7 +38,7 @@ def test_times_are_the_databases_whatever_django_makes_of_them(database, setting
     assert stats.taken_at.utcoffset() == timedelta(0)
 
 
-@everywhere
+@on_every_database
 def test_without_use_tz_relays_and_the_rate_go_by_the_databases_clock(database, settings):
     stored(Status.PUBLISHED, published_at=timezone.now() - AN_HOUR)
     RelayProcess.objects.create(name="host:1")
@@ -50,7 +48,7 @@ def test_without_use_tz_relays_and_the_rate_go_by_the_databases_clock(database, 
     assert found.published_per_minute == 0
 
 
-@everywhere
+@on_every_database
 def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 5)
     monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 5)
@@ -67,7 +65,7 @@ def test_more_than_are_counted_are_estimated_and_flagged(database, monkeypatch):
     assert (found["dead"].number, found["dead"].is_estimate) == (5, False)
 
 
-@everywhere
+@on_every_database
 def test_at_most_ten_statements(database, monkeypatch):
     monkeypatch.setattr(stats, "COUNTED", 1)
     monkeypatch.setattr("django_outbox.operations.monitoring.figures.COUNTED", 1)
@@ -79,7 +77,7 @@ def test_at_most_ten_statements(database, monkeypatch):
     assert len(statements) <= 10
 
 
-@everywhere
+@on_every_database
 def test_failures_are_grouped_by_what_is_wrong(database):
     now = timezone.now()
     for hours in range(1, 4):
@@ -113,7 +111,7 @@ def test_the_largest_groups_of_failures_come_first_and_they_are_few(database, mo
     ]
 
 
-@everywhere
+@on_every_database
 def test_groups_are_estimates_where_more_fail_than_are_looked_at_listed_or_not(
     database, monkeypatch
 ):
@@ -125,7 +123,7 @@ def test_groups_are_estimates_where_more_fail_than_are_looked_at_listed_or_not(
     assert [each.is_estimate for each in collect_stats().failures] == [True, True]
 
 
-@everywhere
+@on_every_database
 def test_the_rate_is_that_of_the_last_minute(database):
     now = timezone.now()
     for seconds in (1, 2, 59, 61):
@@ -133,7 +131,7 @@ def test_the_rate_is_that_of_the_last_minute(database):
     assert stats.throughput(OutboxMessage.objects.all(), now)[0] == 3
 
 
-@everywhere
+@on_every_database
 def test_a_burst_that_is_over_counts_in_full(database, monkeypatch):
     monkeypatch.setattr(stats, "SAMPLE", 10)
     now = timezone.now()
@@ -160,7 +158,7 @@ def test_where_published_rows_are_deleted_no_rate_is_known(database, outbox_sett
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_latency_counts_from_when_a_message_was_due(database):
     now = timezone.now()
     second = timedelta(seconds=1)
@@ -184,7 +182,7 @@ def test_latency_counts_from_when_a_message_was_due(database):
     assert latency == stats.Latency(median=second, p99=2 * second)
 
 
-@everywhere
+@on_every_database
 def test_relays_and_what_they_find_down_are_listed(database):
     since = timezone.now().replace(microsecond=0)
     outage = {"reason": "refused", "since": since.isoformat()}
@@ -211,7 +209,7 @@ def open_call(**columns):
     ExternalCall.objects.filter(pk=call.pk).update(updated_at=updated)
 
 
-@everywhere
+@on_every_database
 def test_calls_without_a_known_outcome_are_counted_with_since_when(database):
     now = timezone.now()
     assert collect_stats().calls == OpenCalls(Count(0), None)

@@ -11,9 +11,8 @@ from django_outbox.databases import Database
 from django_outbox.databases.clock import sql_of_now
 from django_outbox.operations.monitoring.stats import GROUPED, collect_stats
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_postgresql, on_postgresql_and_mysql
 from tests.support.plans import explained
-
-on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 
 _TABLE = "django_outbox_outboxmessage"
 _LATER = "statement_timestamp() + interval '1 hour'"
@@ -64,7 +63,7 @@ def test_five_million_published_and_fifty_thousand_dead_are_not_read(database: D
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_backlog_beside_many_published_is_estimated_as_large_as_it_is(database: Database) -> None:
     fill(45_000, status="'published'", published_at=sql_of_now(connection)[0], attempts="1")
     fill(30_000)

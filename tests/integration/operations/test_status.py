@@ -50,8 +50,11 @@ from django_outbox.operations.monitoring.stats import Count
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import LIST, browse, hours, make
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+)
 from tests.support.messages import received
 from tests.support.plants import Plant, plant
 from tests.support.relay_children import rabbitmq_outbox
@@ -60,7 +63,6 @@ from tests.support.threads import wait_until
 __all__ = ["browse", "plant"]
 
 pytestmark = pytest.mark.usefixtures("database")
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 MINUTE = timedelta(minutes=1)
 
 
@@ -104,7 +106,7 @@ def health(**options: Any) -> dict[str, str]:
     return {each["code"]: each["text"] for each in json.loads(response.content)["troubles"]}
 
 
-@everywhere
+@on_every_database
 def test_each_consumer_has_its_own_figures():
     now = timezone.now()
     deliver(number=2, available_at=now - hours(1))
@@ -224,7 +226,7 @@ def test_a_report_of_a_newer_version_is_read_and_its_text_stays_text(browse):
     assert "\x1b" not in printed.getvalue()
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_requeueing_old_messages_does_not_fail_the_health_check():
     make(aggregate_type="invoice", aggregate_id="7", created_at=timezone.now() - hours(72))
     REQUEUE.apply(OutboxMessage.objects.all())
@@ -254,7 +256,7 @@ def test_a_message_that_waits_long_for_a_queue_is_an_error(database, rabbitmq, o
     assert problems()["too_old"] == advice_for(Cause.NACKED)
 
 
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_settings):
     def reject(message):
         raise RejectMessage("amount too large")
@@ -272,7 +274,7 @@ def test_advice_follows_the_stored_cause_and_not_the_words_of_the_error(outbox_s
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_the_workers_of_a_process_share_one_row_which_says_why_it_ended():
     first, second = Activity("memory", [("", "ledger")]), Activity("memory", [("", "mail")])
 

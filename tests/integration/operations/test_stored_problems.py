@@ -32,9 +32,12 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import pause
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
 from tests.integration.admin.conftest import make
 from tests.integration.operations.test_status import deliver, health, problems, process, scraped
+from tests.support.databases import (
+    on_every_database,
+    on_every_database_and_mongodb,
+)
 from tests.support.deliveries import SETTINGS, consume, make_due, send
 from tests.support.messages import received
 from tests.support.plants import plant
@@ -44,7 +47,6 @@ from tests.support.threads import wait_until
 __all__ = ["plant"]
 
 pytestmark = pytest.mark.usefixtures("database")
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 MINUTE = timedelta(minutes=1)
 
 
@@ -133,7 +135,7 @@ def test_a_success_in_another_process_is_progress():
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_handler_that_hangs_is_named_while_other_threads_make_progress():
     consumer("a.b", name="ledger")(book)
     process(recently_handled=50, last_result_ago=1)
@@ -184,7 +186,7 @@ def test_tasks_behind_a_long_retry_are_said_to_wait_for_a_lock():
     assert "a lock that 'shop.sync' holds" in problem("consumer_blocked").summary
 
 
-@everywhere
+@on_every_database
 def test_messages_behind_a_long_retry_name_the_message_that_blocks_them():
     process(recently_handled=50)
     deliver(ordering_key=2, **failed(90))
@@ -206,7 +208,7 @@ def test_messages_behind_a_long_retry_name_the_message_that_blocks_them():
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_a_consumer_is_failing_without_any_heartbeat_until_it_succeeds(outbox_settings):
     outbox_settings(**SETTINGS)
     consumer("order.*", name="ledger", retry=[3600])(lambda m: m.payload["n"] and book(m))
@@ -296,7 +298,7 @@ def test_a_message_is_named_once_it_has_lost_two_workers(attempts, is_leased, is
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_pruning_that_does_not_run_is_reported_until_it_has_run(outbox_settings):
     make("published", published_at=ago(60 * 24 * 13))
     assert problems() == []

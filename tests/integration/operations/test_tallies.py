@@ -15,11 +15,11 @@ from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.monitoring.tallies import STATES, count_deliveries, deliveries_of
 from django_outbox.operations.pauses import pause
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 
 pytestmark = [
     pytest.mark.usefixtures("database"),
-    pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True),
+    on_every_database,
 ]
 HOUR = timedelta(hours=1)
 

@@ -14,9 +14,10 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from tests.integration.operations.test_status import deliver
 from tests.integration.operations.test_stored_problems import running
+from tests.support.databases import on_postgresql
 
 pytestmark = [
-    pytest.mark.parametrize("database", ["postgresql"], indirect=True),
+    on_postgresql,
     pytest.mark.usefixtures("database"),
 ]
 

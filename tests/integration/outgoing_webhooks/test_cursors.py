@@ -9,10 +9,11 @@ from django.db.models import F
 from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.outgoing import cursors, sender
+from tests.support.databases import on_postgresql
 from tests.support.threads import wait_until
 from tests.support.webhooks import place, send, senders
 
-pytestmark = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+pytestmark = on_postgresql
 
 HOUR = timedelta(hours=1)
 

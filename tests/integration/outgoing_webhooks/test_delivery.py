@@ -5,7 +5,6 @@ import time
 from datetime import timedelta
 from uuid import uuid4
 
-import pytest
 import sentry_sdk
 from django.db import connection, transaction
 from django.test.utils import CaptureQueriesContext
@@ -20,8 +19,8 @@ from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, DeclaredEvent
 from django_outbox.webhooks.outgoing.publisher import store_declarations
-from tests.conftest import EVERY_DATABASE
 from tests.integration.erasure.conftest import rings
+from tests.support.databases import on_every_database
 from tests.support.webhooks import OUTBOX, place, send
 
 __all__ = ["rings"]
@@ -47,7 +46,7 @@ def verifies(secret, request):
     return True
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_request_follows_standard_webhooks_and_is_logged(endpoint, receiver):
     made = endpoint("/hook?token=a%2Fb%7E")
     message_id = place(n="ü", aggregate=("order", "7"), sequence=3)
@@ -77,7 +76,7 @@ def test_a_request_follows_standard_webhooks_and_is_logged(endpoint, receiver):
     assert send() == 0
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_an_event_reaches_only_the_subscribed_endpoints_of_its_owner(endpoint, receiver):
     uid = uuid4()
     endpoint("/all"), endpoint("/paid", topics=["order.paid"])

@@ -26,7 +26,7 @@ from django_outbox.webhooks.outgoing.checks import (
     check_endpoints,
     check_sending,
 )
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type, forget_webhook_event
 from tests.support.tenants import HOOK, tenant
 from tests.support.transactions import managed_by_hand
@@ -55,7 +55,7 @@ def test_an_invalid_value_is_refused_by_name(name, value):
     assert "private" not in str(raised.value)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 @pytest.mark.parametrize("commits", [True, False])
 def test_changes_follow_a_transaction_that_is_managed_by_hand(database, endpoint, commits):
     changed, deleted = endpoint("/changed"), endpoint("/deleted")

@@ -6,7 +6,7 @@ from django.db import transaction
 
 from django_outbox import webhooks
 from django_outbox.relay.loop import Relay
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.threads import wait_until
 from tests.support.webhooks import place, send, senders
 
@@ -23,7 +23,7 @@ def listed(made):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_each_event_has_a_status(endpoint, receiver):
     made, _ = endpoint(), endpoint("/other", owner="b")
     place(), place("b"), send()
@@ -44,7 +44,7 @@ def test_each_event_has_a_status(endpoint, receiver):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_retry_now_ends_the_waits_of_one_endpoint(endpoint, receiver):
     made, _ = endpoint(), endpoint()
     receiver.answers["/"] = (503, {"Retry-After": "3600"}, b"")

@@ -14,7 +14,7 @@ from django_outbox import webhooks
 from django_outbox.models import Delivery, Destination, OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, Endpoint
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.threads import wait_until
 from tests.support.webhook_receiver import Receiver
 from tests.support.webhooks import place, send, senders
@@ -40,7 +40,7 @@ def errors():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_retries_follow_the_schedule_under_one_id_and_then_end(endpoint, receiver, configure):
     configure(RETRY_DELAYS=[timedelta(hours=1), timedelta(days=2)])
     receiver.answers["/"] = 404
@@ -82,7 +82,7 @@ def test_a_refused_event_does_not_hold_back_the_others(endpoint, receiver):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_410_disables_and_what_was_missed_can_be_replayed_by_period(endpoint, receiver):
     made, receiver.answers["/"] = endpoint(ordered=True), 410
     ids = [place(n=n, aggregate=("order", "1")) for n in range(3)]

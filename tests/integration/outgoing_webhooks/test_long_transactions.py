@@ -1,11 +1,11 @@
 """An endpoint function in an open transaction holds up neither the fan-out nor the senders."""
 
-import pytest
 from django.db import transaction
 
 from django_outbox import webhooks
 from django_outbox.models import Delivery, Destination
 from django_outbox.webhooks.models import Attempt, Endpoint
+from tests.support.databases import on_postgresql_and_mysql
 from tests.support.threads import Worker
 from tests.support.webhooks import place, send
 
@@ -18,7 +18,7 @@ def change_in_every_way(endpoint, message_id):
     webhooks.pause_endpoint(endpoint)
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_events_are_sent_while_endpoints_are_being_changed(endpoint, receiver):
     changed, deleted, _ = endpoint("/changed"), endpoint("/deleted"), endpoint("/other")
     first = place()

@@ -23,7 +23,7 @@ from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.models import Attempt, Endpoint
 from django_outbox.webhooks.outgoing.sender import Sender
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.threads import Worker, wait_until
 from tests.support.webhooks import OUTBOX, place, send
 
@@ -36,7 +36,7 @@ def problems():
     return [each.code for each in diagnose(collect_status()) if each.code != "no_relay"]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_missing_or_slow_sender_is_diagnosed(endpoint):
     endpoint(), place(), Relay().drain()
     assert problems() == []
@@ -71,7 +71,7 @@ def test_a_sender_has_a_heartbeat_and_is_reported_if_it_is_killed(endpoint):
     assert problems() == ["no_webhook_sender"]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_all_endpoints_share_one_row_of_the_flow(endpoint, receiver, client):
     receiver.answers = {"/failing": 500}
     endpoint(), endpoint("/other"), endpoint("/failing")
@@ -151,7 +151,7 @@ def test_metrics_count_requests_and_endpoints(endpoint, receiver):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_missed_events_and_attempts_have_a_retention_of_their_own(endpoint, receiver, configure):
     configure(HEALTH_EVENTS=False)
     receiver.answers["/"] = 410
@@ -172,7 +172,7 @@ def test_missed_events_and_attempts_have_a_retention_of_their_own(endpoint, rece
     assert webhooks.replay_events(made) == 1
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 @pytest.mark.parametrize("has_consumers", [False, True])
 def test_drain_captures_webhooks_without_sending(
     endpoint, receiver, outbox_settings, has_consumers

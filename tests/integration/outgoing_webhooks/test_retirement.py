@@ -16,7 +16,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Endpoint, OwnerDeletion
 from django_outbox.webhooks.outgoing.checks import check_endpoints
 from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenant
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 from tests.support.webhooks import place, send
 
@@ -31,7 +31,7 @@ def user(pk=7):
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_successor_inherits_nothing(endpoint, receiver, model_owners, settings, use_tz):
     settings.USE_TZ = use_tz
     endpoint("/old", owner=user()), endpoint("/group", owner=Group.objects.create(pk=7))
@@ -95,7 +95,7 @@ def test_a_plain_id_is_retired_by_a_call(endpoint, receiver):
     assert received(receiver) == [("/new", "opened"), ("/old", "closed"), ("/other", "kept")]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_unpublished_events_do_not_reach_a_successor(endpoint, receiver, model_owners):
     for n in (1, 2):
         endpoint(f"/{n}a", owner=(owner := user())), place(7, n), endpoint(f"/{n}b", owner=owner)
@@ -105,7 +105,7 @@ def test_unpublished_events_do_not_reach_a_successor(endpoint, receiver, model_o
 
 
 @pytest.mark.parametrize("is_published", [False, True])
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_unique_keeps_a_successors_event(endpoint, receiver, model_owners, is_published):
     endpoint("/old", owner=(first := user()))
     place(7, 1, key=Unique("k"))
@@ -125,7 +125,7 @@ def test_unique_keeps_a_successors_event_if_there_was_no_endpoint(endpoint, rece
 
 
 @pytest.mark.parametrize("use_tz", [True, False])
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_an_owner_without_endpoints_leaves_nothing_to_a_successor(
     endpoint, receiver, model_owners, settings, use_tz
 ):
@@ -172,7 +172,7 @@ def test_a_shared_owner_leaves_nothing_in_any_tenant(endpoint, receiver, model_o
     assert received(receiver) == [("/", "later")]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_deletion_is_remembered_while_an_older_event_waits(database, settings):
     place(), webhooks.retire_endpoints("a")
     Relay().drain(), prune()
@@ -215,7 +215,7 @@ def test_a_successor_is_not_told_about_a_retired_endpoint(endpoint, receiver):
     assert OutboxMessage.objects.get().topic == "order.placed"
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_deleted_tenant_gets_its_last_events_only(endpoint, receiver, settings, monkeypatch):
     settings.OUTBOX_TENANTS = HOOK
     with tenant("acme"):

@@ -14,8 +14,8 @@ from django_outbox.models import Delivery, Destination
 from django_outbox.relay.loop import Relay
 from django_outbox.webhooks.models import Attempt, Endpoint
 from django_outbox.webhooks.outgoing import sender
-from tests.conftest import EVERY_DATABASE
 from tests.support.children import Child
+from tests.support.databases import on_every_database
 from tests.support.threads import wait_until
 from tests.support.webhooks import LOOPBACK, place, send, senders
 
@@ -25,7 +25,7 @@ def wait_until_done():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_concurrency_limit_holds_across_senders(endpoint, receiver):
     is_full = threading.Event()
 
@@ -63,7 +63,7 @@ def test_a_slow_rate_limit_frees_the_sender(endpoint):
     assert Destination.objects.get().lease_token is None
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_an_ordered_endpoint_gets_each_aggregate_in_order_despite_failures(
     endpoint, receiver, configure
 ):

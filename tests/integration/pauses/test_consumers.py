@@ -25,8 +25,8 @@ from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
 from django_outbox.signals import message_enqueued
 from django_outbox.transports import InMemorySource, Worker
-from tests.conftest import EVERY_DATABASE
 from tests.support import threads
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, book, booked, consume, running, send, states
 from tests.support.plants import Plant
 from tests.support.publishing import make_messages
@@ -36,7 +36,6 @@ from tests.support.threads import wait_until
 WHO = {"by": "ada", "reason": "wrong prices"}
 LOCMEM = {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}
 LOCAL = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 @pytest.fixture(autouse=True)

@@ -13,7 +13,7 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import DuplicateMessageId, EffectUndone
 from django_outbox.models import OutboxMessage
 from django_outbox.signals import message_enqueued
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.isolation import isolation
 from tests.support.threads import PATIENCE, Worker
 from tests.support.waiting import wait_for_a_waiting_connection
@@ -21,7 +21,6 @@ from tests.testapp.models import Balance, Invoice
 
 __all__ = ["isolation"]
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 OWN = uuid.uuid5(uuid.NAMESPACE_URL, "https://example.com/payments/1")
 
 
@@ -46,14 +45,14 @@ def while_the_first_is_open(on_conflict, *, commits):
     return second.result()
 
 
-@everywhere
+@on_every_database
 def test_the_second_waits_and_is_passed_over_when_the_first_commits(database):
     assert while_the_first_is_open("ignore", commits=True) is None
     assert OutboxMessage.objects.get().payload == {"n": 1}
     assert Invoice.objects.count() == 2
 
 
-@everywhere
+@on_every_database
 def test_the_second_waits_and_is_refused_when_the_first_commits(database):
     with pytest.raises(DuplicateMessageId):
         while_the_first_is_open("raise", commits=True)
@@ -61,14 +60,14 @@ def test_the_second_waits_and_is_refused_when_the_first_commits(database):
     assert Invoice.objects.count() == 0
 
 
-@everywhere
+@on_every_database
 def test_the_second_is_written_when_the_first_is_rolled_back(database):
     written = while_the_first_is_open("raise", commits=False)
     assert OutboxMessage.objects.get() == written
     assert written.payload == {"n": 2}
 
 
-@everywhere
+@on_every_database
 def test_many_writers_of_one_event_write_it_once(database):
     def write(number):
         with transaction.atomic():
@@ -79,7 +78,7 @@ def test_many_writers_of_one_event_write_it_once(database):
     assert OutboxMessage.objects.count() == 1
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 @pytest.mark.parametrize("isolation", ["repeatable read"], indirect=True)
 def test_an_event_that_the_transaction_cannot_see_yet_is_known_all_the_same(database, isolation):
     def enqueue_elsewhere():
@@ -99,7 +98,7 @@ def test_an_event_that_the_transaction_cannot_see_yet_is_known_all_the_same(data
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_deadlock_of_a_listener_does_not_undo_the_business_in_silence(database):
     Balance.objects.bulk_create([Balance(account="one"), Balance(account="two")])
     crossing = threading.Barrier(2, timeout=PATIENCE)

@@ -32,16 +32,15 @@ from django_outbox.exceptions import (
 )
 from django_outbox.models import OutboxMessage
 from django_outbox.signals import message_enqueued
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.rows import statements
 from tests.testapp.models import Balance, Invoice
 
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 NOW = datetime.datetime.now(datetime.UTC)
 TRACE = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "vendor=1"}
 
 
-@everywhere
+@on_every_database
 def test_an_event_is_a_row_with_everything_the_caller_said(database):
     with transaction.atomic():
         invoice = Invoice.objects.create(number="2026-1", version=3)
@@ -69,7 +68,7 @@ def test_an_event_is_a_row_with_everything_the_caller_said(database):
     assert written == row
 
 
-@everywhere
+@on_every_database
 def test_the_returned_row_is_what_a_fresh_one_would_be(database):
     with transaction.atomic():
         written = enqueue("invoice.issued", {"a": [1, "é"]}, headers={"n": 1}, sequence=5)
@@ -79,7 +78,7 @@ def test_the_returned_row_is_what_a_fresh_one_would_be(database):
     assert not written.get_deferred_fields()
 
 
-@everywhere
+@on_every_database
 def test_the_returned_row_behaves_like_any_other(database, django_assert_num_queries):
     with transaction.atomic():
         written = enqueue("invoice.issued", {"a": 1})
@@ -92,14 +91,14 @@ def test_the_returned_row_behaves_like_any_other(database, django_assert_num_que
         assert (written.last_error, written.get_status_display()) == ("changed", "pending")
 
 
-@everywhere
+@on_every_database
 def test_an_event_costs_one_statement(database, django_assert_num_queries):
     with transaction.atomic(), django_assert_num_queries(statements()):
         message = enqueue("invoice.issued", {"a": 1}, aggregate=("invoice", 1), delay=5)
         assert message.created_at < message.available_at
 
 
-@everywhere
+@on_every_database
 def test_the_size_is_that_of_payload_and_headers_as_they_are_stored(database):
     payload = {"city": "Zürich", "lines": [{"n": 1, "x": None}, {}], "empty": []}
     with transaction.atomic():
@@ -113,7 +112,7 @@ def test_the_size_is_that_of_payload_and_headers_as_they_are_stored(database):
     assert message.size == sum(len(text.strip().encode()) for text in stored.values())
 
 
-@everywhere
+@on_every_database
 def test_the_database_decides_when_a_message_is_due(database):
     with transaction.atomic():
         now = enqueue("a.b", {})
@@ -125,7 +124,7 @@ def test_the_database_decides_when_a_message_is_due(database):
     assert list(OutboxMessage.objects.due()) == [now]
 
 
-@everywhere
+@on_every_database
 def test_a_due_time_may_be_in_any_zone(database):
     zone = datetime.timezone(datetime.timedelta(hours=-11))
     at = datetime.datetime(2031, 5, 4, 3, 2, 1, 123456, tzinfo=zone)
@@ -135,7 +134,7 @@ def test_a_due_time_may_be_in_any_zone(database):
     assert OutboxMessage.objects.get().available_at == at
 
 
-@everywhere
+@on_every_database
 def test_a_time_in_the_past_is_now_and_overtakes_nothing(database):
     past = NOW - datetime.timedelta(days=1)
     with transaction.atomic():
@@ -148,7 +147,7 @@ def test_a_time_in_the_past_is_now_and_overtakes_nothing(database):
     assert list(due) == [first, one, two, three]
 
 
-@everywhere
+@on_every_database
 def test_a_project_without_time_zones_enqueues_as_well(database, settings):
     settings.USE_TZ = False
     settings.TIME_ZONE = "Asia/Kathmandu"
@@ -219,7 +218,7 @@ def test_a_listener_that_raises_disturbs_nobody(database):
     assert OutboxMessage.objects.count() == 1
 
 
-@everywhere
+@on_every_database
 def test_a_listener_whose_statement_fails_does_not_undo_the_business_in_silence(database):
     Balance.objects.create(account="known")
 
@@ -315,7 +314,7 @@ def test_an_unregistered_topic_is_refused_where_event_types_are_required(
         enqueue("nobody.knows", {}, schema_version=4)
 
 
-@everywhere
+@on_every_database
 def test_the_largest_message_is_taken_and_one_byte_more_is_not(database, outbox_settings):
     outbox_settings(MAX_MESSAGE_BYTES=100)
     with transaction.atomic():
@@ -325,7 +324,7 @@ def test_the_largest_message_is_taken_and_one_byte_more_is_not(database, outbox_
     assert (refused.value.size, refused.value.limit) == (101, 100)
 
 
-@everywhere
+@on_every_database
 def test_what_is_not_refused_is_stored_by_every_database(database):
     deepest = {"a": 1}
     for _ in range(29):
@@ -352,7 +351,7 @@ def test_what_is_not_refused_is_stored_by_every_database(database):
         assert (float(stored) if isinstance(payload, float) else stored) == payload
 
 
-@everywhere
+@on_every_database
 def test_a_repeated_message_id_is_refused_and_the_transaction_goes_on(database):
     own = uuid.uuid4()
     with transaction.atomic():
@@ -365,7 +364,7 @@ def test_a_repeated_message_id_is_refused_and_the_transaction_goes_on(database):
     assert OutboxMessage.objects.get().payload == {"n": 1}
 
 
-@everywhere
+@on_every_database
 def test_a_repeated_message_id_may_be_passed_over(database, django_assert_max_num_queries):
     own = uuid.uuid4()
     with transaction.atomic():

@@ -12,11 +12,9 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import DuplicateMessageId, InvalidPayload
 from django_outbox.models import OutboxMessage
 from django_outbox.signals import message_enqueued
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.rows import statements
 from tests.testapp.models import Invoice
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def numbers():
@@ -27,7 +25,7 @@ def numbers():
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_ten_thousand_events_take_ten_statements_and_a_savepoint(
     database, django_assert_num_queries
 ):
@@ -38,7 +36,7 @@ def test_ten_thousand_events_take_ten_statements_and_a_savepoint(
     assert numbers() == list(range(10_000))
 
 
-@everywhere
+@on_every_database
 def test_ids_of_their_own_cost_a_savepoint_more(database, django_assert_num_queries):
     events = [Event("a.b", {"n": n}, message_id=uuid.uuid4()) for n in range(2_500)]
     with transaction.atomic(), django_assert_num_queries(statements(3) + 2):
@@ -47,7 +45,7 @@ def test_ids_of_their_own_cost_a_savepoint_more(database, django_assert_num_quer
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_the_order_of_the_events_is_the_order_of_their_ids(database):
     with transaction.atomic():
         written = enqueue_many(Event("a.b", {"n": n}) for n in range(1_500))
@@ -65,7 +63,7 @@ def test_no_events_are_no_statement(database, django_assert_num_queries):
         assert enqueue_many([], returning="count") == 0
 
 
-@everywhere
+@on_every_database
 def test_one_that_is_refused_refuses_all(database, django_assert_num_queries):
     events = [Event("a.b", {"n": 1}), Event("a.b", {"n": object()}), Event("a.b", {"n": 3})]
     with transaction.atomic():
@@ -79,7 +77,7 @@ def test_one_that_is_refused_refuses_all(database, django_assert_num_queries):
     assert Invoice.objects.count() == 1
 
 
-@everywhere
+@on_every_database
 def test_a_message_id_that_is_known_refuses_all(database):
     own = uuid.uuid4()
     with transaction.atomic():
@@ -95,7 +93,7 @@ def test_a_message_id_that_is_known_refuses_all(database):
     assert Invoice.objects.count() == 1
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("between", [0, 3_000])
 def test_a_message_id_that_stands_twice_refuses_all(database, between):
     own = uuid.uuid4()
@@ -109,7 +107,7 @@ def test_a_message_id_that_stands_twice_refuses_all(database, between):
     assert Invoice.objects.count() == 1
 
 
-@everywhere
+@on_every_database
 @pytest.mark.parametrize("returning", ["rows", "count"])
 def test_one_that_is_refused_after_others_were_written_refuses_all(database, returning):
     def events():
@@ -159,7 +157,7 @@ def test_memory_does_not_grow_with_events_that_are_only_counted(database):
         assert peak(15_000) < 1.3 * few
 
 
-@everywhere
+@on_every_database
 def test_what_is_counted_is_what_was_written_and_what_listeners_hear_of(database):
     heard = []
 
@@ -182,7 +180,7 @@ def test_nothing_but_rows_or_their_count_can_be_asked_for():
         enqueue_many([Event("a.b", {})], returning="ids")
 
 
-@everywhere
+@on_every_database
 def test_known_message_ids_may_be_passed_over(database):
     own, twice = uuid.uuid4(), uuid.uuid4()
     with transaction.atomic():
@@ -201,7 +199,7 @@ def test_known_message_ids_may_be_passed_over(database):
     assert numbers() == [0, 1, 3, 5]
 
 
-@everywhere
+@on_every_database
 def test_due_times_may_differ_within_one_statement(database, django_assert_num_queries):
     with transaction.atomic(), django_assert_num_queries(statements()):
         now, later = enqueue_many([Event("a.b", {}), Event("a.b", {}, delay=60)])
@@ -225,7 +223,7 @@ def test_listeners_hear_of_all_at_once(database):
 
 
 @pytest.mark.slow
-@everywhere
+@on_every_database
 def test_many_large_events_are_no_statement_that_a_server_refuses(database):
     """MariaDB would end the connection over 16 MiB, and with it the business transaction."""
     with transaction.atomic():

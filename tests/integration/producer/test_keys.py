@@ -13,6 +13,7 @@ from django_outbox.exceptions import InvalidKey
 from django_outbox.models import OutboxMessage
 from django_outbox.signals import message_enqueued
 from django_outbox.testing import Outbox
+from tests.support.databases import on_mongodb
 
 pytestmark = pytest.mark.usefixtures("database")
 
@@ -81,7 +82,7 @@ def test_a_debezium_route_refuses_keys_and_is_too_late_to_cancel(outbox_settings
     assert cancel(put(None)) is Cancellation.TOO_LATE
 
 
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_mongodb_is_refused(database):
     with database.atomic():
         with pytest.raises(InvalidKey, match="MongoDB"):

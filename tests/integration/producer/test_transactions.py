@@ -17,11 +17,9 @@ from django.urls import path
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.exceptions import NotInTransaction
 from django_outbox.models import OutboxMessage
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.transactions import managed_by_hand
 from tests.testapp.models import Invoice
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 class Refused(Exception):
@@ -47,7 +45,7 @@ def issuing_view(request):
 urlpatterns = [path("issue/", issuing_view)]
 
 
-@everywhere
+@on_every_database
 def test_a_committed_transaction_leaves_both(database):
     with transaction.atomic():
         issue()
@@ -56,7 +54,7 @@ def test_a_committed_transaction_leaves_both(database):
     assert Invoice.objects.count() == 1
 
 
-@everywhere
+@on_every_database
 def test_a_rolled_back_transaction_leaves_neither(database):
     with pytest.raises(Refused), transaction.atomic():
         issue(fails=True)
@@ -64,7 +62,7 @@ def test_a_rolled_back_transaction_leaves_neither(database):
     assert not Invoice.objects.exists()
 
 
-@everywhere
+@on_every_database
 def test_a_rolled_back_savepoint_takes_its_events_along_and_no_others(database):
     with transaction.atomic():
         enqueue("before.savepoint", {})
@@ -75,7 +73,7 @@ def test_a_rolled_back_savepoint_takes_its_events_along_and_no_others(database):
     assert not Invoice.objects.exists()
 
 
-@everywhere
+@on_every_database
 def test_a_lost_connection_leaves_neither(database):
     def die():
         with transaction.atomic():
@@ -89,7 +87,7 @@ def test_a_lost_connection_leaves_neither(database):
     assert topics() == []
 
 
-@everywhere
+@on_every_database
 def test_nobody_sees_an_event_before_its_transaction_commits(database):
     seen = []
 
@@ -106,7 +104,7 @@ def test_nobody_sees_an_event_before_its_transaction_commits(database):
     assert topics() == ["invoice.issued"]
 
 
-@everywhere
+@on_every_database
 def test_autocommit_is_refused(database, django_assert_num_queries):
     with (
         django_assert_num_queries(0),
@@ -119,7 +117,7 @@ def test_autocommit_is_refused(database, django_assert_num_queries):
     assert topics() == []
 
 
-@everywhere
+@on_every_database
 def test_an_on_commit_callback_is_refused_and_told_apart(database):
     errors = []
 
@@ -154,14 +152,14 @@ def test_a_callback_may_open_a_transaction_of_its_own(database):
     assert topics() == ["invoice.announced"]
 
 
-@everywhere
+@on_every_database
 def test_a_durable_transaction_is_one(database):
     with transaction.atomic(durable=True):
         issue()
     assert topics() == ["invoice.issued"]
 
 
-@everywhere
+@on_every_database
 def test_a_transaction_managed_by_hand_is_one(database):
     transaction.set_autocommit(False)
     try:
@@ -175,7 +173,7 @@ def test_a_transaction_managed_by_hand_is_one(database):
     assert topics() == ["after.rollback"]
 
 
-@everywhere
+@on_every_database
 def test_a_batch_with_ids_is_rolled_back_with_a_transaction_managed_by_hand(database):
     with managed_by_hand(commits=False):
         enqueue_many([Event("a.b", {}, message_id=uuid4()) for _ in range(2)])
@@ -190,7 +188,7 @@ def atomic_requests(database):
     settings["ATOMIC_REQUESTS"] = False
 
 
-@everywhere
+@on_every_database
 @override_settings(ROOT_URLCONF=__name__)
 def test_atomic_requests_are_the_transaction_of_a_view(database, atomic_requests):
     client = Client(raise_request_exception=False)
@@ -257,7 +255,7 @@ def routed(database, django_db_blocker):
         connections["sqlite"].close()
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_transaction_must_be_that_of_the_routed_database(routed):
     with transaction.atomic(), pytest.raises(NotInTransaction, match="'sqlite'"):
         enqueue("invoice.issued", {})
@@ -270,7 +268,7 @@ def test_the_transaction_must_be_that_of_the_routed_database(routed):
     assert OutboxMessage.objects.get()._state.db == "sqlite"
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_setting_names_the_database_where_no_router_does(database, outbox_settings):
     outbox_settings(DATABASE="sqlite")
     with transaction.atomic(), pytest.raises(NotInTransaction, match="'sqlite'"):

@@ -47,6 +47,7 @@ from django_outbox.observers import Observer, add_observer, remove_observer
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
 from tests.support.celery_apps import no_app_stays
+from tests.support.databases import on_mongodb
 from tests.support.key_service import key_provider_down
 from tests.support.plants import Plant
 from tests.support.rabbitmq import Broker, Node
@@ -450,7 +451,7 @@ def test_a_broadcast_to_nobody_is_over(rabbitmq: Broker, app_on: Callable[..., A
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("database", ["mongodb"], indirect=True)
+@on_mongodb
 def test_calls_are_stored_inside_djangos_atomic_on_mongodb(app_on, database, outbox_settings):
     add = app_on().tasks["calls.add"]
     with transaction.atomic():

@@ -11,7 +11,11 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RejectMessage
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.local import LocalPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import (
+    on_every_database,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.testapp.models import LedgerEntry
@@ -47,7 +51,7 @@ def booked() -> list[str]:
     return sorted(LedgerEntry.objects.values_list("account", flat=True))
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_every_consumer_of_the_topic_is_called_and_the_message_confirmed(database):
     book("ledger")
     book("mailer")
@@ -56,7 +60,7 @@ def test_every_consumer_of_the_topic_is_called_and_the_message_confirmed(databas
     assert booked() == ["ledger", "ledger", "mailer", "mailer"]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_published_again_it_is_confirmed_and_handled_by_nobody(database):
     book("ledger")
     message = received()
@@ -65,7 +69,7 @@ def test_published_again_it_is_confirmed_and_handled_by_nobody(database):
     assert booked() == ["ledger"]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_a_consumer_that_raises_fails_the_message_and_spares_the_others(database):
     book("ledger", fails=[Broken(SECRET)])
     book("mailer")
@@ -115,7 +119,7 @@ def test_two_consumers_that_share_a_name_get_nothing(database):
     assert booked() == []
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_a_database_that_is_away_counts_as_the_broker(database):
     book("ledger")
     with database_away():
@@ -123,7 +127,7 @@ def test_a_database_that_is_away_counts_as_the_broker(database):
     assert receipt.outcome is Outcome.BROKER_DOWN
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_connection_of_a_handler_that_broke_is_replaced_whatever_its_alias(database):
     sessions = []
 

@@ -16,10 +16,10 @@ from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
 from tests.integration.relay.test_relay import enqueued, relay_to, rows
 from tests.support.bulk_rows import fill, text
+from tests.support.databases import on_postgresql
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, wait_until
 
-on_postgresql = pytest.mark.parametrize("database", ["postgresql"], indirect=True)
 AN_HOUR_AGO = "now() - interval '1 hour'"
 
 

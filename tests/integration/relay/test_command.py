@@ -7,11 +7,13 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.models import RelayProcess
 from django_outbox.publishers import locmem
-from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up
+from tests.support.databases import (
+    on_databases,
+    on_every_database,
+    on_postgresql_and_mysql,
+)
 from tests.support.outages import database_away, tables_missing
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 @on_every_database
@@ -21,7 +23,7 @@ def test_a_database_without_the_tables_is_to_be_migrated(database, arguments):
         call_command("outbox_relay", *arguments)
 
 
-@pytest.mark.parametrize("database", ["postgresql", "mysql"], indirect=True)
+@on_postgresql_and_mysql
 def test_once_does_not_wait_for_a_database_that_is_away(database):
     with database_away(), pytest.raises(CommandError, match="database is unavailable"):
         call_command("outbox_relay", "--once")
@@ -41,7 +43,7 @@ def test_relays_share_out_events_and_the_queues_of_tasks(database):
     assert locmem.outbox[-1].topic == mails
 
 
-@pytest.mark.parametrize("database", ["mysql", "sqlite"], indirect=True)
+@on_databases("mysql", "sqlite")
 def test_a_relay_does_not_start_to_wait_for_what_cannot_wake_it(database, outbox_settings):
     outbox_settings(WAKEUP="notify")
     with pytest.raises(CommandError, match="'WAKEUP'"):

@@ -18,11 +18,9 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.publish import InFlightBatches
 from django_outbox.relay.settle import begin_alone, prolong_lease
 from django_outbox.testing import Outbox, ScriptedPublisher
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb, on_postgresql
 from tests.support.rows import LIMITS, enqueue_numbered
 from tests.support.threads import PATIENCE
-
-on_every_database = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 
 
 def crash():
@@ -55,7 +53,7 @@ def numbers(publisher):
     return [message.payload["n"] for message in publisher.received]
 
 
-@on_every_database
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("max_attempts", [1, 3])
 def test_only_the_messages_that_kill_the_relay_use_up_attempts(
     database, outbox_settings, max_attempts
@@ -97,7 +95,7 @@ def test_suspects_are_published_alone_after_the_others(database, is_concurrent):
     assert states() == [(Status.PUBLISHED, 1)] * 5
 
 
-@on_every_database
+@on_every_database_and_mongodb
 def test_a_bystander_keeps_all_its_attempts(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=2)
     enqueue_numbered(database, 1)
@@ -111,7 +109,7 @@ def test_a_bystander_keeps_all_its_attempts(database, outbox_settings):
     assert states() == [(Status.DEAD, 2)]
 
 
-@on_every_database
+@on_every_database_and_mongodb
 def test_an_outage_after_a_crash_keeps_the_order_and_counts_no_attempt(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1)
     enqueue_numbered(database, 3, aggregate=("account", "7"))
@@ -139,7 +137,7 @@ def test_a_suspect_keeps_its_place_if_the_lease_is_extended_before_it_is_publish
     assert [each.row_id for each in database.claim(LIMITS, "another relay").claimed] == [first.pk]
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_batch_in_flight_is_settled_before_an_outage_ends_the_drain(database, monkeypatch):
     class InAThread(ScriptedPublisher):
         supports_concurrent_publish = True

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from datetime import timedelta
 
-import pytest
 from django.db import connection, transaction
 
 from django_outbox import enqueue
@@ -17,10 +16,8 @@ from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.threads import Worker, wait_until
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def relay_to(publisher, **options):
@@ -37,7 +34,7 @@ def the_row():
     return RelayProcess.objects.get()
 
 
-@everywhere
+@on_every_database
 def test_a_relay_is_alive_from_its_first_turn_until_it_stops(database):
     stop = Stop()
     publisher = ScriptedPublisher()
@@ -55,7 +52,7 @@ def test_a_relay_is_alive_from_its_first_turn_until_it_stops(database):
     assert row.version
 
 
-@everywhere
+@on_every_database
 def test_its_sums_are_those_of_the_settles(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1)
     send(3)
@@ -82,7 +79,7 @@ def test_a_breaker_that_opens_and_closes_is_told_at_once(database):
     working.result()
 
 
-@everywhere
+@on_every_database
 def test_a_process_of_the_same_name_starts_anew(database):
     relay_to(ScriptedPublisher()).drain()
     RelayProcess.objects.update(
@@ -126,7 +123,7 @@ def test_a_relay_that_sleeps_for_long_still_says_that_it_lives(
     working.result()
 
 
-@everywhere
+@on_every_database
 def test_a_relay_works_where_it_cannot_say_that_it_is_there(database):
     """Before the migration that brings the table has run, for one."""
     table, aside = "django_outbox_relayprocess", "relayprocess_aside"
@@ -148,7 +145,7 @@ def test_inside_a_transaction_of_a_test_nothing_is_said(database):
     assert not RelayProcess.objects.exists()
 
 
-@everywhere
+@on_every_database
 def test_relays_that_were_not_seen_for_a_day_are_pruned(database):
     for name, hours in (("old:1", 25), ("new:1", 23)):
         made = RelayProcess.objects.create(name=name)

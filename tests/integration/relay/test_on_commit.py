@@ -12,7 +12,7 @@ from django_outbox.models import OutboxMessage
 from django_outbox.relay import on_commit
 from django_outbox.relay.on_commit import publish_on_commit
 from django_outbox.signals import message_enqueued
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.transactions import managed_by_hand
 
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
@@ -33,7 +33,7 @@ def statuses():
     return [*OutboxMessage.objects.order_by("id").values_list("status", flat=True)]
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_an_event_arrives_right_after_the_commit_and_so_does_what_it_causes(developing):
     arrived = []
 

@@ -17,11 +17,10 @@ from django_outbox.exceptions import PostponeMessage
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
-from tests.conftest import WITH_MONGODB
+from tests.support.databases import on_every_database_and_mongodb, on_postgresql
 from tests.support.outages import database_away
 from tests.support.rows import enqueue_numbered
 
-on_every_database = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 LOCAL = {"default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}}
 
 
@@ -58,7 +57,7 @@ def lose_connection(message):
     raise InterfaceError
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize("options", [{}, {"database": "postgresql"}], ids=["reads", "inbox"])
 def test_other_topics_and_consumers_continue(database, options):
     def read(message):
@@ -76,7 +75,7 @@ def test_other_topics_and_consumers_continue(database, options):
     assert reports == ledger == list(range(12))
 
 
-@on_every_database
+@on_every_database_and_mongodb
 def test_a_postponed_message_blocks_its_aggregate_and_keeps_all_its_attempts(database):
     errors = [InterfaceError()] * 3 + [ValueError()] * 2
     attempts = []

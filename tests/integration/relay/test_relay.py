@@ -29,11 +29,9 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
 from tests.support.aliases import set_up
+from tests.support.databases import on_databases, on_every_database, on_postgresql
 from tests.support.threads import Worker, wait_until
-
-on_every_database = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def enqueued(count=1, aggregate=None, topic="invoice.issued", **options):
@@ -807,7 +805,7 @@ def test_a_sleeping_relay_finds_scheduled_and_new_rows(database, outbox_settings
     worker.result()
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize(
     ("options", "milliseconds"), [({}, 10_000), ({"tcp_user_timeout": 3_000}, 3_000)]
 )
@@ -834,7 +832,7 @@ def test_a_relay_hears_within_seconds_that_the_machine_of_the_database_is_gone(
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_listening_relay_is_woken_long_before_it_would_poll(
     database, outbox_settings, monkeypatch
 ):
@@ -854,7 +852,7 @@ def test_a_listening_relay_is_woken_long_before_it_would_poll(
     worker.result()
 
 
-@pytest.mark.parametrize("database", ["mysql", "sqlite"], indirect=True)
+@on_databases("mysql", "sqlite")
 def test_a_relay_polls_where_nothing_can_wake_it_and_says_so_once(database, caplog):
     caplog.set_level(logging.INFO, "django_outbox")
     publisher = ScriptedPublisher()

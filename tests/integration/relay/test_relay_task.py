@@ -18,11 +18,9 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.history import recorded
 from tests.support.threads import wait_until
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 def send(count=1):
@@ -40,7 +38,7 @@ def health(rf):
     return response.status_code, [each["code"] for each in json.loads(response.content)["troubles"]]
 
 
-@everywhere
+@on_every_database
 def test_all_runs_are_one_running_relay(database, rf, monkeypatch):
     for host in ("one", "two"):
         monkeypatch.setattr("socket.gethostname", lambda host=host: host)
@@ -84,7 +82,7 @@ def test_the_pause_between_two_runs_is_no_problem(
     assert health(rf) == (200, [])
 
 
-@everywhere
+@on_every_database
 def test_an_outage_lasts_across_runs(database):
     def run(publisher):
         Relay(publisher_for=lambda alias: publisher, is_task=True).drain()

@@ -12,6 +12,7 @@ from django_outbox.databases import database_for
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
 from tests.support.aliases import set_up
+from tests.support.databases import on_mysql
 from tests.support.proxy import TcpProxy
 from tests.testapp.models import Invoice
 
@@ -49,7 +50,7 @@ def test_the_inbox_stays_in_the_handlers_transaction(database, alias, settings, 
     assert Invoice.objects.count() == 1
 
 
-@pytest.mark.parametrize("database", ["mysql"], indirect=True)
+@on_mysql
 def test_mysql_is_recognised_under_another_address(database):
     host = database.connection.settings_dict["HOST"]
     port = int(database.connection.settings_dict["PORT"] or 3306)

@@ -18,13 +18,12 @@ from django_outbox.schedules import schedule
 from django_outbox.schedules.registry import schedule_named
 from django_outbox.schedules.store import Store
 from django_outbox.tenants import current_tenant
-from tests.conftest import WITH_MONGODB
 from tests.integration.schedules.conftest import Process, at, enqueued, tick, times
 from tests.support import tenants
+from tests.support.databases import on_every_database_and_mongodb
 from tests.support.threads import Worker
 
 pytestmark = pytest.mark.usefixtures("database")
-everywhere = pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
 OPERATOR = {"by": Actor("operator"), "reason": ""}
 
 
@@ -34,7 +33,7 @@ def relay_ran(first, last, schedules=None):
     )
 
 
-@everywhere
+@on_every_database_and_mongodb
 def test_a_new_schedule_starts_with_its_next_occurrence_which_one_relay_enqueues():
     tick()
     relays = [Process().check("09:30"), Process().check("09:31")]
@@ -45,7 +44,7 @@ def test_a_new_schedule_starts_with_its_next_occurrence_which_one_relay_enqueues
     assert OutboxMessage.objects.first().headers["outbox-schedule"] == "tick"
 
 
-@everywhere
+@on_every_database_and_mongodb
 def test_of_relays_that_have_all_found_an_occurrence_due_one_enqueues_it():
     barrier = Barrier(3, timeout=60)
     waiting = [True] * 3
@@ -64,7 +63,7 @@ def test_of_relays_that_have_all_found_an_occurrence_due_one_enqueues_it():
     assert enqueued() == times("10:00")
 
 
-@everywhere
+@on_every_database_and_mongodb
 def test_after_downtime_only_the_latest_missed_occurrence_runs():
     tick()
     Process().check("09:30")
@@ -169,7 +168,7 @@ def test_an_occurrence_of_both_timings_survives_a_deployment_at_that_time():
     assert enqueued() == times("10:00")
 
 
-@everywhere
+@on_every_database_and_mongodb
 def test_a_relay_that_does_not_know_a_schedule_takes_no_occurrence_from_it():
     relay_ran("01:00", "10:20")
     tick()
@@ -178,7 +177,7 @@ def test_a_relay_that_does_not_know_a_schedule_takes_no_occurrence_from_it():
     assert enqueued() == times("10:00")
 
 
-@everywhere
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("meanwhile", [None, ["tick every 86400 s"]])
 def test_a_schedule_that_returns_after_its_removal_or_a_rollback_starts_anew(meanwhile):
     tick()
@@ -206,7 +205,7 @@ def test_a_relay_reports_its_schedules():
 # Pauses.
 
 
-@everywhere
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("is_relay_running", [True, False])
 def test_a_resumed_schedule_continues_with_its_next_occurrence(is_relay_running):
     tick()
@@ -233,7 +232,7 @@ def test_a_pause_that_begins_while_the_event_is_built_is_obeyed():
 # Failures.
 
 
-@everywhere
+@on_every_database_and_mongodb
 @pytest.mark.parametrize("fault", ["raises", "exits", "nothing", "refused"])
 def test_a_failing_schedule_is_retried_and_does_not_stop_the_others(fault, caplog):
     is_broken = True

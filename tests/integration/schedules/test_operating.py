@@ -11,10 +11,10 @@ from django_outbox.operations.diagnoses import Level, diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses.status import other_pauses
 from django_outbox.schedules.scheduler import Scheduler
-from tests.conftest import WITH_MONGODB
 from tests.integration.admin.conftest import browse
 from tests.integration.schedules.conftest import Process, enqueued, tick
 from tests.support import tenants
+from tests.support.databases import on_every_database_and_mongodb
 
 __all__ = ["browse"]
 
@@ -34,7 +34,7 @@ def post(client, action, **data):
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("database", WITH_MONGODB, indirect=True)
+@on_every_database_and_mongodb
 def test_a_schedule_is_reported_until_a_relay_runs_it():
     tick(every=RARELY)
     assert [code for code, _ in problems()] == ["schedule_not_started"]

@@ -30,7 +30,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop, stop_on_signals
 from django_outbox.runtime.threads import in_parallel, start_thread
 from django_outbox.tenants import TENANT_HEADER, current_tenant
-from tests.conftest import EVERY_DATABASE, WITH_MONGODB
+from tests.support.databases import WITH_MONGODB, on_every_database
 from tests.support.messages import received
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, active, retire, tenant
 from tests.support.threads import wait_for
@@ -121,7 +121,7 @@ def test_a_copy_in_a_clone_does_not_drop_the_clones_own_message(settings):
     assert (second.key_outcome, second.pk) == (KeyOutcome.DROPPED, first.pk)
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 @pytest.mark.parametrize("options", [{}, {"batch": 5}])
 def test_a_handler_can_delete_its_own_tenant(settings, options):
     backend = {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}

@@ -12,10 +12,10 @@ from django_outbox import enqueue
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.testing import Outbox, ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.testapp.models import LedgerEntry
 
-pytestmark = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+pytestmark = on_every_database
 
 
 @pytest.fixture

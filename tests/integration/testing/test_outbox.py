@@ -20,11 +20,9 @@ from django_outbox.publishers import locmem
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.locmem import LocMemPublisher
 from django_outbox.testing import Outbox, ScriptedPublisher
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type
 from tests.testapp.models import LedgerEntry
-
-everywhere = pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
 
 
 @pytest.fixture
@@ -43,13 +41,13 @@ def commit(topic, payload=None, **options):
         return enqueue(topic, payload or {}, **options)
 
 
-@everywhere
+@on_every_database
 def test_messages_are_listed_in_the_order_of_enqueueing(seen):
     written = [commit("a.b"), commit("a.c")]
     assert seen.messages == written
 
 
-@everywhere
+@on_every_database
 def test_what_was_rolled_back_is_not_seen(seen):
     with transaction.atomic():
         enqueue("a.b", {})
@@ -57,7 +55,7 @@ def test_what_was_rolled_back_is_not_seen(seen):
     seen.assert_nothing_enqueued()
 
 
-@everywhere
+@on_every_database
 def test_an_assertion_names_only_the_members_that_matter(seen):
     own = uuid.uuid4()
     written = commit("invoice.issued", {"id": own, "total": Decimal("9.90"), "lines": [{"n": 1}]})
@@ -87,7 +85,7 @@ def visit_finished():
     forget_event_type("visit.finished", 1)
 
 
-@everywhere
+@on_every_database
 def test_a_personal_member_is_compared_by_what_it_holds_and_shown_by_no_failure(
     seen, visit_finished
 ):
@@ -165,7 +163,7 @@ def test_nothing_enqueued_may_be_said_of_one_topic(seen):
         seen.assert_nothing_enqueued()
 
 
-@everywhere
+@on_every_database
 def test_draining_calls_the_consumers_of_this_process_and_what_they_cause(seen):
     @consumer("invoice.issued", name="ledger")
     def book(message):
@@ -210,7 +208,7 @@ def test_draining_reaches_no_broker_whatever_the_settings_say(seen, outbox_setti
     assert [message.topic for message in seen.drain()] == ["nobody.listens"]
 
 
-@everywhere
+@on_every_database
 def test_a_handler_that_raises_fails_the_drain_and_is_shown(seen):
     @consumer("a.b", name="broken")
     def fail(message):
@@ -223,7 +221,7 @@ def test_a_handler_that_raises_fails_the_drain_and_is_shown(seen):
     assert "Jeannette" not in str(failed.value)
 
 
-@everywhere
+@on_every_database
 def test_a_failure_may_be_part_of_the_test(seen):
     fails = [True]
 
@@ -241,7 +239,7 @@ def test_a_failure_may_be_part_of_the_test(seen):
     assert len(seen.drain()) == 1
 
 
-@everywhere
+@on_every_database
 def test_what_is_not_due_is_not_drained_until_it_is_made_due(seen):
     commit("a.b", delay=timedelta(days=1))
     assert seen.drain() == []

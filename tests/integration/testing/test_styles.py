@@ -17,7 +17,7 @@ from django_outbox.exceptions import NotInTransaction
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.testing import OutboxTestMixin
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.testapp.models import Invoice, LedgerEntry
 
 
@@ -85,7 +85,7 @@ WithTestCase.__test__ = WithTransactionTestCase.__test__ = False
 
 @pytest.mark.slow
 @pytest.mark.parametrize("case", [WithTestCase, WithTransactionTestCase])
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 def test_the_mixin_works_in_both_classes_of_django(case, database):
     result = unittest.TestResult()
     unittest.defaultTestLoader.loadTestsFromTestCase(case).run(result)

@@ -17,13 +17,13 @@ from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import TransportConformance
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS
 from tests.support.ports import free_port
 from tests.support.threads import PATIENCE
 
 
-@pytest.mark.parametrize("database", EVERY_DATABASE, indirect=True)
+@on_every_database
 class TestDatabase(TransportConformance):
     keeps_order = True
     timeout = PATIENCE

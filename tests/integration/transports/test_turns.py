@@ -3,12 +3,11 @@
 import threading
 from dataclasses import replace
 
-import pytest
-
 from django_outbox.consumers import Consumer
 from django_outbox.transports import InMemorySource, Worker, turns
 from django_outbox.transports.turns import Turns
 from django_outbox.transports.worker import share_process
+from tests.support.databases import on_postgresql
 from tests.support.messages import received
 from tests.support.threads import Worker as Thread
 from tests.support.threads import wait_for, wait_until
@@ -60,7 +59,7 @@ class Redelivering(InMemorySource):
         return items
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_last_attempt_of_a_redelivered_message_runs_alone(database):
     def first(message):
         is_running.set()

@@ -12,6 +12,7 @@ from django.utils import translation
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import Delivery
+from tests.support.databases import on_postgresql
 from tests.support.deliveries import book, booked, make_due, send, states
 
 NAME = "Jeannette Doe"
@@ -266,7 +267,7 @@ def swallow_a_failing_query():
         cursor.execute("SELECT 1 / 0")
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize(
     ("around", "ending", "commits"),
     [
