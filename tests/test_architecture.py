@@ -14,6 +14,7 @@ import sys
 import tomllib
 from functools import cache
 from graphlib import TopologicalSorter
+from importlib.util import resolve_name
 from pathlib import Path
 
 import pytest
@@ -321,3 +322,43 @@ def test_sql_is_composed_from_parts_and_never_edited() -> None:
         if any(map(replaces_words, calls_of(definition, "replace", "sub", "subn")))
     }
     assert found == REPLACES_TEXT.keys()
+
+
+#: The dotted path of a test module or of the top ``conftest.py``, in an import or in a string.
+TEST_MODULE = re.compile(r"\btests(?:\.\w+)*\.test_\w+|\btests\.conftest\b")
+
+
+def named_test_modules(module: str, source: str) -> set[str]:
+    """Return the other test modules that this module's source imports, or names in a string."""
+    paths = [source]
+    for origin, names in re.findall(r"^ *from ([\w.]+) import (\([^)]*|.*)", source, re.MULTILINE):
+        origin = resolve_name(origin, module.rpartition(".")[0])
+        paths += [f"{origin}.{name}" for name in re.findall(r"\w+", names)]
+    return set(TEST_MODULE.findall(" ".join(paths))) - {module}
+
+
+def test_no_module_imports_a_test_module() -> None:
+    """Shared code belongs in ``tests/support``, or in a module or the conftest of its folder."""
+    tests = Path(__file__).parent
+    found = set()
+    for path in tests.rglob("*.py"):
+        module = ".".join(path.relative_to(tests.parent).with_suffix("").parts)
+        if not module.startswith("tests.docs."):
+            named = named_test_modules(module, path.read_text(encoding="utf-8"))
+            found |= {f"{module} imports {each}" for each in named}
+    assert found == set()
+
+
+@pytest.mark.parametrize(
+    "code",
+    [
+        "from tests.unit.{} import name",
+        "from tests.unit import (\n    other,\n    {},\n)",
+        "from .{} import name",
+        "from . import {}",
+        "BACKEND = 'tests.unit.{}.Backend'",
+    ],
+)
+def test_an_import_of_a_test_module_is_recognised(code: str) -> None:
+    assert named_test_modules("tests.unit.importer", code.format("test_other"))
+    assert not named_test_modules("tests.unit.importer", code.format("shared"))

@@ -24,6 +24,12 @@ _OURS = (
     "LOG_LEVEL",
 )
 
+ISSUE = """
+from example_project.billing.demo import draft
+from example_project.billing.services import issue_invoice, record_payment
+record_payment(issue_invoice(draft().pk).pk)
+"""
+
 
 def environment(**variables: str) -> dict[str, str]:
     """This process's environment with none of the example's variables but these."""

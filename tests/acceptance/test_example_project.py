@@ -10,17 +10,12 @@ from typing import Any
 import psycopg
 import pytest
 
-from tests.acceptance.example import celery, consuming, manage, manage_well
+from tests.acceptance.example import ISSUE, celery, consuming, manage, manage_well
 from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.rabbitmq import Broker
 from tests.support.threads import wait_until
 
-ISSUE = """
-from example_project.billing.demo import draft
-from example_project.billing.services import issue_invoice, record_payment
-record_payment(issue_invoice(draft().pk).pk)
-"""
 ADMIN = """
 from django.contrib import admin
 from django.contrib.auth.models import User

@@ -13,8 +13,8 @@ from django.contrib.auth.models import User
 from playwright.sync_api import expect
 
 from django_outbox.models import OutboxMessage, Status
+from tests.browser.admin_pages import CALLS, PAGES, everything, open_page
 from tests.browser.conftest import LIST
-from tests.browser.test_looks import CALLS, PAGES, everything, open_page
 from tests.integration.admin.conftest import make
 from tests.support.children import Child
 

@@ -15,7 +15,7 @@ from django_outbox.models import MessageKey, OutboxMessage
 from django_outbox.operations.messages import changes
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.relay.gate import PauseGate
-from tests.contract.test_pauses import WHO, drain, project, put
+from tests.contract.pausing import WHO, drain, project, put
 from tests.support.databases import (
     on_every_database,
     on_postgresql,

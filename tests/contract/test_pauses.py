@@ -9,8 +9,6 @@ from datetime import timedelta
 import pytest
 from django.db.models import F
 
-from django_outbox import enqueue
-from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.messages.batches import Released, Retry
 from django_outbox.messages.routing import TopicSelection
@@ -23,40 +21,16 @@ from django_outbox.publishers import locmem
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.stop import Stop
+from tests.contract.pausing import WHO, drain, project, put
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker, elsewhere, wait_until
 
+__all__ = ["project"]
+
 pytestmark = on_every_database_and_mongodb
 
-WHO = {"by": "ada", "reason": "wrong prices"}
 HOUR = timedelta(hours=1)
-
-
-@pytest.fixture(autouse=True)
-def project(database, outbox_settings, monkeypatch):
-    outbox_settings(
-        PUBLISHERS={"default": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"}},
-        ROUTES=[("log.#", {"ordering": "none"}), ("#", {})],
-        POLL_INTERVAL=(0.02, 0.05),
-        BATCH_SIZE=4,
-    )
-    monkeypatch.setattr("django_outbox.relay.gate.CHUNK", 3)  # Every sweep needs several chunks.
-
-
-def put(*messages):
-    """Enqueue messages that are written as "topic aggregate"; they are numbered from the table's size."""
-    first = OutboxMessage.objects.count()
-    with database_for("default").atomic():
-        for number, each in enumerate(messages, first):
-            topic, _, aggregate = each.partition(" ")
-            enqueue(topic, {"n": number}, aggregate=("order", aggregate) if aggregate else None)
-
-
-def drain(**options):
-    before = len(locmem.outbox)
-    Relay(**options).drain()
-    return [each.payload["n"] for each in locmem.outbox[before:]]
 
 
 def rows(*fields):

@@ -23,8 +23,7 @@ from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.changes import REPLAY
 from django_outbox.relay.loop import Relay
-from tests.acceptance.example import consuming, manage, manage_well
-from tests.acceptance.test_example_project import ISSUE
+from tests.acceptance.example import ISSUE, consuming, manage, manage_well
 from tests.support.kafka import KafkaBroker, kafka
 from tests.support.partitioned import migrate
 from tests.support.postgresql_server import logical_database, postgresql_port

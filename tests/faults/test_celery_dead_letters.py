@@ -12,11 +12,11 @@ import pytest
 from celery import Celery
 from django.core.management import CommandError, call_command
 
-from django_outbox.models import DeadLetterStatus, StoredDeadLetter
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.celery import CeleryPublisher
-from tests.faults.test_celery_on_redis import call_of, send
 from tests.integration.admin.conftest import LIST, browse
+from tests.support.celery_messages import call_of, send
+from tests.support.dead_letters import QUICKLY_INTO_TABLE, dead
 from tests.support.messages import received
 from tests.support.plants import Plant
 from tests.support.proxy import TcpProxy
@@ -29,14 +29,12 @@ from tests.testapp.models import LedgerEntry
 __all__ = ["browse", "sqs", "workers"]
 
 PAGE = f"{LIST}dead-letters/"
-IN_TABLE = {"CONSUMERS": {"DEAD_LETTERS_IN": "table", "BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}}
 #: The ways in which a task can fail, with the task that does so.
 FAILURES = {
     **dict.fromkeys(["raise", "reject", "retry", "Reject", "die"], "fragile"),
     "hook": "unprepared",
 }
 TASKS = {f"{task}.#": f"ledger.{task}" for task in ("fragile", "unprepared", "picky", "renamed")}
-dead = StoredDeadLetter.objects.filter(status=DeadLetterStatus.DEAD)
 
 
 @pytest.fixture
@@ -84,10 +82,12 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     url, queue, connecting, settings = broker
     options = {**connecting, "QUEUE": queue, "TASKS": TASKS}
     backend = "django_outbox.publishers.celery.CeleryPublisher"
-    outbox_settings(**IN_TABLE, **settings, PUBLISHERS={"default": {"BACKEND": backend, **options}})
+    outbox_settings(
+        **QUICKLY_INTO_TABLE, **settings, PUBLISHERS={"default": {"BACKEND": backend, **options}}
+    )
     assert f"No dead letters in {queue}.dead" in command()
     more = {"CHILD_QUEUE_TYPE": "classic"} if settings else {"CHILD_KEY_PREFIX": "shop:"}
-    worker = workers.celery({**IN_TABLE, **settings}, url, queue, **more)
+    worker = workers.celery({**QUICKLY_INTO_TABLE, **settings}, url, queue, **more)
     fixable = {do: failing(broken, do, task) for do, task in FAILURES.items()}
     others = {task: failing(broken, "", task) for task in ("picky", "renamed")}
     messages = fixable | others
@@ -129,14 +129,14 @@ def test_a_dead_letter_waits_on_redis_until_the_database_takes_it(
     database, redis_server, workers, broken, outbox_settings, monkeypatch
 ):
     """The service has no publisher, so only the table knows the name of the queue."""
-    outbox_settings(**IN_TABLE)
+    outbox_settings(**QUICKLY_INTO_TABLE)
     url, client, address = redis_server.url, redis_server.client, database.connection.settings_dict
     rejected, unhandled = failing(broken, ""), call_of(received(), "ledger.picky")
     ordinary = ({"task": "ledger.plain", "id": "1"}, [[], {}, {}])
     malformed = (call_of(received())[0], "no task")
     with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
         through = {"HOST": "127.0.0.1", "PORT": str(proxy.port)}
-        worker = workers.celery(IN_TABLE, url, "ledger", database=through)
+        worker = workers.celery(QUICKLY_INTO_TABLE, url, "ledger", database=through)
         proxy.refuse()
         send(url, "ledger", ordinary, malformed, unhandled, call_of(rejected, "ledger.unprepared"))
         wait_until(lambda: client.llen("ledger.dead") == 3, "three are kept on Redis")
@@ -145,7 +145,7 @@ def test_a_dead_letter_waits_on_redis_until_the_database_takes_it(
         worker.close()
     assert not dead.exists()
     client.lpush("ledger.dead", "written by another program")
-    workers.celery(IN_TABLE, url, "ledger")
+    workers.celery(QUICKLY_INTO_TABLE, url, "ledger")
     wait_until(lambda: client.llen("ledger.dead") == 1, "they are moved")
     assert sorted(dead.values_list("cause", flat=True)) == [
         "handler_rejected",
@@ -164,7 +164,7 @@ def test_a_message_is_not_rejected_if_redis_refuses_its_dead_letter(
     database, redis_server, workers, broken
 ):
     redis_server.client.set("ledger.dead", "not a list")
-    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     send(redis_server.url, "ledger", call_of(failing(broken, "reject"), "ledger.fragile"))
     worker.wait_for_line("could not be dead-lettered")
     assert worker.stop() == 0
@@ -178,7 +178,7 @@ def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(
     """The project compresses its task messages, and so the dead letters that the worker publishes."""
     plant = Plant(rabbitmq, TYPE="classic")
     request.addfinalizer(plant.remove)
-    outbox = {"CONSUMERS": {**IN_TABLE["CONSUMERS"], "DEAD_LETTERS_IN": place}}
+    outbox = {"CONSUMERS": {**QUICKLY_INTO_TABLE["CONSUMERS"], "DEAD_LETTERS_IN": place}}
     outbox["TOPOLOGY"] = plant.settings
     outbox_settings(**outbox)
     url, queue, tasks = plant.settings["URL"], plant.queue, ["ledger.clumsy", "ledger.fragile"]

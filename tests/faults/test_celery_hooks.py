@@ -7,8 +7,8 @@ import json
 import pytest
 
 from django_outbox.models import ProcessedMessage
-from tests.faults.test_celery_dead_letters import IN_TABLE, dead
-from tests.faults.test_celery_on_redis import call_of, send
+from tests.support.celery_messages import call_of, send
+from tests.support.dead_letters import QUICKLY_INTO_TABLE, dead
 from tests.support.messages import received
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
@@ -30,7 +30,7 @@ def test_errors_of_hooks_and_the_result_backend_neither_lose_nor_repeat_a_messag
     # This user may write no key.
     backend = redis_server.url.replace("//", "//results:secret@")
     conf = json.dumps({"result_backend": backend, "task_track_started": True})
-    worker = workers.celery(IN_TABLE, redis_server.url, "ledger", CHILD_CELERY=conf)
+    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger", CHILD_CELERY=conf)
     hopeless = event("later", failures=9)
     expected = [
         (event("nowhere"), [1]),
@@ -55,7 +55,7 @@ def test_an_outage_in_a_hook_counts_no_attempt(database, redis_server, workers):
     address, message = database.connection.settings_dict, event("query")
     with TcpProxy(address["HOST"] or "127.0.0.1", int(address["PORT"] or 5432)) as proxy:
         through = {"HOST": "127.0.0.1", "PORT": str(proxy.port)}
-        worker = workers.celery(IN_TABLE, redis_server.url, "ledger", database=through)
+        worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger", database=through)
         proxy.refuse()
         send(redis_server.url, "ledger", call_of(message, "ledger.clumsy"))
         wait_until(lambda: worker.text.count("Postponed for") > 2, "it was postponed repeatedly")
@@ -66,12 +66,12 @@ def test_an_outage_in_a_hook_counts_no_attempt(database, redis_server, workers):
 
 def test_a_renamed_task_gets_the_messages_for_its_former_name(database, redis_server, workers):
     send(redis_server.url, "ledger", call_of(event("nowhere", failures=1), "ledger.former"))
-    workers.celery(IN_TABLE, redis_server.url, "ledger")
+    workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     wait_until(ProcessedMessage.objects.filter(consumer="ledger.former").exists, "it is handled")
 
 
 def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, workers):
-    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     events = [event(how) for how in ("swallow", "finally", "retry", "repeat")]
     send(redis_server.url, "ledger", *(call_of(each, "ledger.meddling") for each in events))
     wait_until(lambda: dead.count() >= len(events), "all have ended")
@@ -86,7 +86,9 @@ def test_a_surrounding_call_cannot_change_the_decision(database, redis_server, w
 
 def test_extended_results_do_not_contain_the_payload(database, redis_server, workers):
     conf = {"result_backend": redis_server.url, "result_extended": True, "task_track_started": True}
-    worker = workers.celery(IN_TABLE, redis_server.url, "ledger", CHILD_CELERY=json.dumps(conf))
+    worker = workers.celery(
+        QUICKLY_INTO_TABLE, redis_server.url, "ledger", CHILD_CELERY=json.dumps(conf)
+    )
     events = [event("nowhere"), event("nowhere", failures=9)]
     send(redis_server.url, "ledger", *(call_of(each, "ledger.clumsy") for each in events))
     wait_until(lambda: LedgerEntry.objects.exists() and dead.exists(), "both have ended")
@@ -100,7 +102,7 @@ def test_extended_results_do_not_contain_the_payload(database, redis_server, wor
 
 
 def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redis_server, workers):
-    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     send(redis_server.url, "ledger", call_of(event("nowhere"), "ledger.late"))
     wait_until(lambda: "its __call__() raised LookupError" in worker.text, "it is logged")
     assert worker.stop() == 0
@@ -112,7 +114,7 @@ def test_an_error_of_a_base_class_after_the_commit_is_only_logged(database, redi
 def test_an_event_is_retried_if_a_surrounding_transaction_rolls_back(
     database, redis_server, workers
 ):
-    worker = workers.celery(IN_TABLE, redis_server.url, "ledger")
+    worker = workers.celery(QUICKLY_INTO_TABLE, redis_server.url, "ledger")
     undone = [(event(how), [1, 2]) for how in ("raise", "retry", "roll back", "savepoint")]
     expected = [(event("nowhere"), [1]), *undone]
     send(redis_server.url, "ledger", *(call_of(each, "ledger.atomic") for each, _ in expected))

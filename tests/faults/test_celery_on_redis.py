@@ -11,14 +11,12 @@ from uuid import uuid4
 import pytest
 import redis
 from celery import Celery
-from kombu import Connection, Producer
 
-from django_outbox import Message
-from django_outbox.brokers.celery.format import to_celery
 from django_outbox.databases import Database
 from django_outbox.models import ProcessedMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.celery import CeleryPublisher
+from tests.support.celery_messages import call_of, send
 from tests.support.messages import received
 from tests.support.publishing import outcomes
 from tests.support.redis_server import RedisServer
@@ -63,26 +61,6 @@ def test_an_event_takes_effect_once_and_a_task_that_raises_is_tried_again(
     assert Balance.objects.get().amount == 12
     assert "Lovelace" not in worker.text
     assert worker.stop() == 0
-
-
-def call_of(message: Message, task: str = "ledger.book") -> tuple[dict[str, Any], Any]:
-    """The event as a call of the task: headers and body."""
-    call = to_celery(message, task)
-    return dict(call.headers), json.loads(call.body)
-
-
-def send(url: str, queue: str, *calls: tuple[dict[str, Any], Any]) -> None:
-    """Put task messages into the queue, as Celery would."""
-    with Connection(url) as connection:
-        producer = Producer(connection.default_channel, auto_declare=False)
-        for headers, body in calls:
-            producer.publish(
-                json.dumps(body),
-                routing_key=queue,
-                headers=headers,
-                content_type="application/json",
-                content_encoding="utf-8",
-            )
 
 
 #: What no worker can make a task of: the headers, and the body.

@@ -12,9 +12,8 @@ from django_outbox.models import ConsumerProcess
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.backlog import close_monitors
 from django_outbox.operations.monitoring.status import collect_status
-from tests.faults.test_incidents import QUICKLY
 from tests.support.threads import wait_until
-from tests.support.workers import workers
+from tests.support.workers import QUICKLY, workers
 
 __all__ = ["workers"]
 pytestmark = pytest.mark.compatibility

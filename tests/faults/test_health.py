@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import signal
 import socket
-from urllib.request import urlopen
 
 import pytest
 from django.core.management import CommandError, call_command
@@ -22,7 +21,7 @@ from tests.support.outages import database_away
 from tests.support.plants import plant
 from tests.support.relay_children import rabbitmq_outbox, relay_process
 from tests.support.threads import Worker, wait_until
-from tests.support.workers import workers
+from tests.support.workers import scrape, workers
 
 __all__ = ["plant", "workers"]
 
@@ -47,11 +46,6 @@ def end_the_relays_connection() -> None:
             " WHERE datname = current_database() AND pid <> pg_backend_pid()"
         )
     connections["postgresql"].close()
-
-
-def scrape(port: int) -> str:
-    with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
-        return str(answer.read().decode())
 
 
 def hear_until(manager: socket.socket, word: str) -> str:

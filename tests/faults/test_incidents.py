@@ -49,7 +49,7 @@ from tests.support.plants import Plant, plant
 from tests.support.registries import forget_event_type
 from tests.support.threads import PATIENCE, elsewhere, wait_until
 from tests.support.woken import woken
-from tests.support.workers import Process, Workers, workers
+from tests.support.workers import QUICKLY, Process, Workers, workers
 from tests.transports.events import InvoiceSent
 
 try:
@@ -61,7 +61,6 @@ __all__ = ["kafka", "plant", "woken", "workers"]
 
 pytestmark = pytest.mark.usefixtures("database")
 
-QUICKLY = {"CHILD_HEARTBEAT": "0.3", "CHILD_EVENTS": "1"}
 DATABASE = {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}
 RETRIES = {"BACKOFF_BASE": 0.02, "BACKOFF_CAP": 0.1}
 ISSUED, SENT, INVOICE = "invoice.issued", "invoice.sent", ("invoice", "7")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import signal
 from collections import defaultdict
 from collections.abc import Iterator
@@ -21,13 +20,12 @@ from django_outbox import Message
 from django_outbox.databases import Database
 from django_outbox.models import ProcessedMessage
 from django_outbox.transports.headers import POISON
-from tests.faults.test_health import scrape
+from tests.faults.kafka_consumers import order, start
 from tests.support.kafka import Group, KafkaBroker, header, kafka
-from tests.support.messages import received
 from tests.support.ports import free_port
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
-from tests.support.workers import Process, Workers, workers
+from tests.support.workers import Workers, scrape, workers
 from tests.testapp.models import Balance, LedgerEntry
 
 __all__ = ["kafka", "workers"]
@@ -39,17 +37,6 @@ def group(kafka: KafkaBroker) -> Iterator[Group]:
     yield Group(kafka)
     kafka.proxy.accept()
     kafka.proxy.flow()
-
-
-def order(aggregate: int = 0, **payload: Any) -> Message:
-    return received(body=json.dumps(payload), aggregate_id=str(aggregate or ""))
-
-
-def start(workers: Workers, group: Group, *arguments: str, **more: Any) -> Process:
-    Balance.objects.get_or_create(account="sales")
-    process = workers.outbox_consume(group.outbox, "--queue", group.queue, *arguments, **more)
-    process.wait_for_line("now reads")
-    return process
 
 
 def applied(messages: list[Message]) -> dict[str, list[int]]:

@@ -15,7 +15,7 @@ from confluent_kafka import Consumer, KafkaError, TopicPartition
 from django_outbox.brokers.kafka.options import GroupQueue
 from django_outbox.brokers.kafka.source import KafkaSource
 from django_outbox.databases import Database
-from tests.faults.test_kafka_consume import order, start
+from tests.faults.kafka_consumers import order, start
 from tests.support.kafka import FaultyCluster, Group, header
 from tests.support.ports import free_port
 from tests.support.threads import wait_until

@@ -1,4 +1,4 @@
-"""A key provider that a test can take down."""
+"""Keys to rotate to, and a key provider that a test can take down."""
 
 from __future__ import annotations
 
@@ -9,6 +9,10 @@ from django.conf import settings
 from django.test import override_settings
 
 from django_outbox.encryption.keys.keyrings import Keyring
+
+NEW_KEY = "2027a:primary:o1dJz1bJ4bNq9RkXwzKD8l8Xrme4S8s0mAKK5s0q2Wc="
+NEW_INDEX_KEY = "i2:primary:Yb0mQk0lY3l0J3E5cW1sZDhmN2c2aDVqNGszbDJtMW4="
+OLD_KEY = "2026a:retired:ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
 
 
 class UnreachableKeys:

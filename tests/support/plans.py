@@ -1,4 +1,4 @@
-"""The plans of the statements that run while a block lasts."""
+"""The statements that run while a block lasts: their number and their plans."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any
 
-from django.db import connections
+from django.db import connection, connections
+from django.test.utils import CaptureQueriesContext
 
 
 def explain(connection: Any) -> str:
@@ -49,3 +50,13 @@ def explained(alias: str = "default") -> Iterator[list[Explained]]:
 
     with connection.execute_wrapper(run_explained):
         yield found
+
+
+def queries(function):
+    """Call the function, and return its result and the number of its statements."""
+    with CaptureQueriesContext(connection) as captured:
+        result = function()
+    statements = [
+        each["sql"] for each in captured if not each["sql"].startswith(("BEGIN", "COMMIT"))
+    ]
+    return result, len(statements)

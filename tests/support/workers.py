@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
+from urllib.request import urlopen
 from uuid import UUID
 
 import pytest
@@ -23,6 +24,8 @@ from tests.support.children import python_path, signal_groups
 from tests.support.threads import PATIENCE, wait_until
 
 _ROOT = Path(__file__).parents[2]
+#: The environment of a worker that reports often, and that knows the event types of tests/transports.
+QUICKLY = {"CHILD_HEARTBEAT": "0.3", "CHILD_EVENTS": "1"}
 
 
 class Diary:
@@ -212,3 +215,9 @@ def workers(tmp_path: Path) -> Iterator[Workers]:
         print(
             f"----- {log.name}\n{log.read_text(errors='replace')[-8000:]}"
         )  # where the test failed
+
+
+def scrape(port: int) -> str:
+    """Return the metrics that a process serves on this port."""
+    with urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60) as answer:
+        return str(answer.read().decode())

@@ -21,11 +21,7 @@ from kombu.utils.limits import TokenBucket
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.calls import encoded
-
-
-def changed(what):
-    versions = f"Celery {celery.__version__} or kombu {kombu.__version__}"
-    return f"{versions} changed {what}: update django_outbox/brokers/celery/compat.py"
+from tests.support.celery_versions import changed
 
 
 @pytest.fixture

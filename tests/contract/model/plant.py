@@ -38,9 +38,9 @@ def run_sequences(name, database):
         plant(name)
     django.setup()
     connections["default"].settings_dict["NAME"] = database
+    from tests.contract.model.operators import STATES, apply_actions
     from tests.contract.model.project import project
     from tests.contract.model.sequences import SEED, SEQUENCES, THEMES, run_sequence
-    from tests.contract.model.test_operators import STATES, apply_actions
 
     first = name in FAULTS and FAULTS[name].process
     numbers = sorted(range(SEQUENCES), key=lambda n: THEMES[n % len(THEMES)][1] != first)

@@ -17,33 +17,15 @@ from django_outbox.admin.actions import ACTIONS, Chosen, preview
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import Action, Changed
+from tests.integration.admin.actions import REASON, confirm, everything
 from tests.integration.admin.conftest import LIST, hours, in_flight, make, to_the_end
 from tests.support.databases import on_every_database
-
-REASON = "the queue is bound now"
-
-
-def fields_of(page: Any) -> dict[str, Any]:
-    """The hidden inputs of the confirmation."""
-    fields: dict[str, list[str]] = {}
-    for name, value in page.context["chosen"].fields():
-        fields.setdefault(name, []).append(value)
-    return fields
 
 
 def ask(client: Any, act: str, *messages: OutboxMessage) -> Any:
     """Choose in the list, press Go."""
     form = {"action": f"{act}_selected", "_selected_action": [m.pk for m in messages]}
     return client.post(LIST, {**form, "index": 0})
-
-
-def confirm(client: Any, act: str, page: Any, reason: str = REASON, **more: Any) -> Any:
-    form = {**fields_of(page), "confirmed": "1", "reason": reason, **more}
-    return client.post(f"{LIST}act/{act}/", form, follow=True)
-
-
-def everything(client: Any, act: str, query: str) -> Any:
-    return client.post(f"{LIST}act/{act}/", {"filters": query})
 
 
 def counted(page):

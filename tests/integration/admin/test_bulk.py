@@ -18,8 +18,8 @@ from django_outbox.operations.messages.changes import Action
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.prune import prune
+from tests.integration.admin.actions import confirm, everything
 from tests.integration.admin.conftest import LIST, hours, make, to_the_end
-from tests.integration.admin.test_acting import confirm, everything
 from tests.support.databases import on_every_database
 
 

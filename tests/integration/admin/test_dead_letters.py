@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
 from io import StringIO
-from typing import Any
 from uuid import uuid4
 
 import pika
@@ -16,47 +14,15 @@ from django.core.management import call_command
 from django.urls import reverse
 from django.utils.html import escape
 
-from django_outbox import Message
 from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.advice import advice_for
 from tests.integration.admin.conftest import LIST, NAME, TOPIC
+from tests.integration.admin.dead_letters import PAGE, give_up, letters, plant
 from tests.support.databases import on_every_database
-from tests.support.plants import Plant
 from tests.support.publishing import make_message
-from tests.support.rabbitmq import Broker
 from tests.support.threads import wait_until
 
-PAGE = f"{LIST}dead-letters/"
-
-
-@pytest.fixture
-def plant(rabbitmq: Broker, outbox_settings: Any) -> Iterator[Plant]:
-    made = Plant(rabbitmq, TYPE="classic")
-    outbox_settings(TOPOLOGY=made.settings)
-    yield made
-    made.remove()
-
-
-def give_up(plant: Plant, *messages: Message, **headers: str) -> None:
-    """As a consumer leaves them."""
-    for message in messages:
-        properties = pika.BasicProperties(
-            headers={"x-outbox-reason": "ValueError", "x-outbox-queue": plant.queue, **headers},
-            message_id=str(message.id),
-            type=message.topic,
-            content_type="application/json",
-        )
-        plant.send_to_queue(message.body.encode(), properties, plant.dead_letter_queue)
-    plant.wait_for_dead(len(messages))
-
-
-@pytest.fixture
-def letters(plant: Plant, person_registered: None) -> list[str]:
-    """The ids of an invoice and a person that a consumer gave up."""
-    body = f'{{"id": 17, "person": {{"name": "{NAME}"}}}}'
-    given_up = [make_message(), make_message(topic=TOPIC, body=body)]
-    give_up(plant, *given_up)
-    return [str(message.id) for message in given_up]
+__all__ = ["letters", "plant"]
 
 
 @pytest.mark.slow

@@ -35,9 +35,9 @@ from django_outbox.publishers.registry import close_publishers, receiver_for
 from django_outbox.relay.loop import Relay
 from django_outbox.transports.dead_letters import Decision
 from tests.integration.admin.conftest import LIST, make
-from tests.integration.consumers.test_celery_tasks import event
 from tests.integration.encryption.conftest import entry, rings
 from tests.support import deliveries
+from tests.support.celery_messages import event
 from tests.support.databases import (
     on_every_database,
     on_every_database_and_mongodb,

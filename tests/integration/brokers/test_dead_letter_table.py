@@ -23,8 +23,7 @@ from django_outbox.models import StoredDeadLetter
 from django_outbox.operations.dead_letters import mover as dead_letter_mover
 from django_outbox.operations.dead_letters import table as dead_letter_table
 from django_outbox.operations.dead_letters.content import raw_in
-from django_outbox.operations.dead_letters.mover import move_queue, moving_in_background
-from django_outbox.operations.dead_letters.queues import dead_letter_queues
+from django_outbox.operations.dead_letters.mover import moving_in_background
 from django_outbox.operations.dead_letters.table import DeadLetterTable
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.selection import Selection
@@ -33,26 +32,16 @@ from django_outbox.operations.personal_data.answer_reencryption import DeadLette
 from django_outbox.operations.prune import prune
 from django_outbox.runtime.stop import Stop
 from django_outbox.transports.dead_letters import Decision
-from tests.integration.brokers.test_dead_letters import give_up
 from tests.integration.encryption.conftest import entry, rings
 from tests.support.databases import on_every_database_and_mongodb
-from tests.support.plants import Plant
+from tests.support.dead_letters import IN_TABLE, give_up, move, plant, wait_for
 from tests.support.publishing import make_message, make_messages
 from tests.support.stored_deliveries import consumer, deployed
 from tests.support.threads import wait_until
 
-__all__ = ["rings"]
+__all__ = ["plant", "rings"]
 
-IN_TABLE = {"DEAD_LETTERS_IN": "table"}
 rows = StoredDeadLetter.objects.order_by("id")
-
-
-@pytest.fixture
-def plant(request, database, rabbitmq, outbox_settings):
-    made = Plant(rabbitmq, TYPE=getattr(request, "param", "classic"))
-    outbox_settings(TOPOLOGY=made.settings, CONSUMERS=IN_TABLE)
-    yield made
-    made.remove()
 
 
 def run(*arguments):
@@ -63,14 +52,6 @@ def run(*arguments):
 
 def statuses():
     return list(rows.values_list("status", flat=True))
-
-
-def move(plant):
-    return move_queue(dead_letter_queues()[plant.dead_letter_queue])
-
-
-def wait_for(plant, queue, number):
-    wait_until(lambda: plant.broker.count(queue) == number, f"{queue} has {number} messages")
 
 
 @pytest.mark.slow

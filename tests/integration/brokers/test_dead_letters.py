@@ -25,6 +25,7 @@ from django_outbox.exceptions import RejectMessage
 from django_outbox.operations.dead_letters.actions import dead_letters
 from django_outbox.publishers.broker import BrokerUnavailable
 from django_outbox.transports.dead_letters import Decision
+from tests.support.dead_letters import give_up
 from tests.support.journeys import consume
 from tests.support.plants import Plant
 from tests.support.publishing import make_message, make_messages
@@ -58,23 +59,6 @@ def refusal(*arguments: str) -> str:
     with pytest.raises(CommandError) as raised:
         run(*arguments)
     return str(raised.value)
-
-
-def give_up(plant: Plant, *messages: Message, reason: str = "ValueError", **changes: Any) -> None:
-    """As a consumer leaves them."""
-    notes = {"x-outbox-reason": reason, "x-outbox-queue": plant.queue, "x-outbox-attempts": 10}
-    notes["x-outbox-dead-at"] = "2026-12-01T08:00:00+00:00"
-    before = plant.broker.count(plant.dead_letter_queue)
-    for message in messages:
-        properties = pika.BasicProperties(
-            headers={"ce-id": str(message.id), "ce-type": message.topic, **notes, **changes},
-            message_id=str(message.id),
-            type=message.topic,
-            content_type="application/json",
-            delivery_mode=2,
-        )
-        plant.send_to_queue(message.body.encode(), properties, plant.dead_letter_queue)
-    plant.wait_for_dead(before + len(messages))
 
 
 def ids(letters: list[tuple[Any, bytes]]) -> list[UUID]:

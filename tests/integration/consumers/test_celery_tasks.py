@@ -25,6 +25,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.models import ProcessedMessage
 from django_outbox.testing import Outbox, ScriptedPublisher
+from tests.support.celery_messages import event
 from tests.support.messages import received
 
 MOVED = {"acks_late": False, "acks_on_failure": True, "acks_on_timeout": True}
@@ -55,12 +56,6 @@ def declared(app: Celery, **options: Any) -> tuple[Any, list[Message]]:
             raise ValueError("no")
 
     return book, handled
-
-
-def event(message: Message) -> tuple[Any, dict[str, Any]]:
-    call = to_celery(message, "ledger.book")
-    (argument,), _, _ = json.loads(call.body)
-    return argument, dict(call.headers)
 
 
 def test_called_with_a_message_it_is_handled_once(database: Database, app: Celery) -> None:

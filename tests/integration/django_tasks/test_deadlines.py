@@ -20,6 +20,8 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.schedules import registry, schedule
 from django_outbox.schedules.occurrences import is_unfinished, prepare
 from django_outbox.testing import Outbox
+from tests.integration.django_tasks.attempts import crash, errors, outcome
+from tests.integration.django_tasks.options import problems
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, booked, consume, states
 from tests.support.stories import page_of, story
@@ -27,10 +29,6 @@ from tests.support.tasks import IMMEDIATE, task
 
 from . import tasks
 from .tasks import FAILED, READY, SUCCESSFUL
-from .test_deliveries import crash
-from .test_options import errors, outcome, problems, run
-
-__all__ = ["run"]
 
 pytestmark = pytest.mark.usefixtures("project")
 HOUR, EXPIRED = timedelta(hours=1), (FAILED, 0)

@@ -13,7 +13,6 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_outbox import Cancellation, KeyOutcome, Replace, cancel
-from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.source import DatabaseSource
@@ -22,6 +21,7 @@ from django_outbox.django_tasks import enqueue_with_key
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.models import Delivery, OutboxMessage, ProcessedMessage, TaskRun
 from django_outbox.relay.loop import Relay
+from tests.integration.django_tasks.attempts import crash
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import SETTINGS, booked, consume, make_due, running
 from tests.support.stories import page_of, story
@@ -65,14 +65,6 @@ def transport(project, outbox_settings, monkeypatch):
 def refreshed(result):
     result.refresh()
     return result
-
-
-def crash():
-    """Leave the first delivery as a worker does that is killed by it."""
-    Relay().drain()
-    store = store_for()
-    [lane] = store.survey("consumer", ["django-tasks"]).lanes
-    store.start(store.claim(lane, 1, 10**6, Lease.new(timedelta(0), "killed")))
 
 
 @on_every_database

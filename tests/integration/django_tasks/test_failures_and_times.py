@@ -20,9 +20,9 @@ from django_outbox.operations.monitoring.running_times import running_times
 from django_outbox.relay.loop import Relay
 from django_outbox.signals import consumer_failed
 from tests.integration.admin.conftest import LIST, browse
-from tests.integration.contrib.test_sentry import initialised
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume, make_due, send
+from tests.support.sentry import initialised
 from tests.support.stories import operator, page_of
 from tests.support.tasks import task
 

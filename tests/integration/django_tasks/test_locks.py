@@ -20,6 +20,8 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.pauses import pause, resume
 from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
+from tests.integration.django_tasks.attempts import crash
+from tests.integration.django_tasks.options import problems
 from tests.support import tenants
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import SETTINGS, booked, consume, running, states
@@ -31,8 +33,6 @@ from tests.testapp.models import LedgerEntry
 from . import tasks
 from .conftest import LOCAL
 from .tasks import Refused
-from .test_deliveries import crash
-from .test_options import problems
 
 SECRET = "a secret for the locks of these tests"
 begun, released, failing = threading.Event(), threading.Event(), set()

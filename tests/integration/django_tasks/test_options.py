@@ -10,17 +10,19 @@ from importlib import import_module
 
 import pytest
 from asgiref.sync import sync_to_async
-from django.core.checks import run_checks
 from django.utils import timezone
 
 from django_outbox.consumers.registry import consumer_named
-from django_outbox.deliveries.destinations import database_publishers, store_consumers
+from django_outbox.deliveries.destinations import database_publishers
 from django_outbox.django_tasks import non_atomic, task_options
 from django_outbox.django_tasks.compat import framework_of
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, TimeLimitExceeded
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.runtime.limits import Call
 from django_outbox.testing import Outbox
+from tests.integration.django_tasks.attempts import crash, errors, outcome
+from tests.integration.django_tasks.conftest import TWO
+from tests.integration.django_tasks.options import hang, impatient, problems
 from tests.support import journeys
 from tests.support.databases import on_every_database
 from tests.support.deliveries import SETTINGS, consume
@@ -29,15 +31,11 @@ from tests.support.tasks import IMMEDIATE, task
 from tests.support.threads import PATIENCE
 
 from . import tasks
-from .conftest import LOCAL
 from .tasks import FAILED, READY, SUCCESSFUL, Refused
-from .test_deliveries import crash
 
 __all__ = ["plant"]
 
 pytestmark = pytest.mark.usefixtures("project")
-#: The settings allow two attempts, so one task below has fewer and the others have more.
-TWO = {"MAX_ATTEMPTS": 2, "BACKOFF_BASE": 10**5, "BACKOFF_CAP": 10**5}
 
 
 @task
@@ -50,19 +48,6 @@ def once():
 @task_options(retry=[600, timedelta(hours=5)], max_attempts=4)
 def patient():
     raise Refused
-
-
-@task
-@task_options(retry=[0, 0])
-def impatient():
-    raise Refused
-
-
-@task
-@task_options(timeout=0.2, max_attempts=1)
-def hang():
-    tasks.book.call("ledger")
-    time.sleep(PATIENCE)
 
 
 @task_options(timeout=0.2, max_attempts=1)
@@ -95,27 +80,6 @@ async def pay_async():
 @task_options(timeout=PATIENCE)
 def slow():
     time.sleep(0.3)
-
-
-@pytest.fixture(params=["database", "relay"])
-def run(request, project, outbox_settings):
-    """Return a function that runs the due tasks, and returns the rows that wait for a retry."""
-    if request.param == "database":
-        outbox_settings(**SETTINGS, CONSUMERS={**TWO, "TIMEOUT": PATIENCE})
-        store_consumers()
-        return lambda: (consume(), list(Delivery.objects.open()))[1]
-    outbox_settings(PUBLISHERS=LOCAL, **TWO, CONSUMERS={"TIMEOUT": PATIENCE})
-    return lambda: (journeys.relay_all(), list(OutboxMessage.objects.pending()))[1]
-
-
-def outcome(result):
-    result.refresh()
-    return result.status, result.attempts
-
-
-def errors(result):
-    result.refresh()
-    return [each.exception_class.__name__ for each in result.errors]
 
 
 @pytest.mark.slow
@@ -290,7 +254,3 @@ def test_a_setting_that_would_have_no_effect_fails_the_check(project, by_task, a
     project(TASK_OPTIONS=by_task)
     [problem] = problems()
     assert advice in problem
-
-
-def problems():
-    return [each.msg for each in run_checks() if each.id == "django_outbox.E043"]

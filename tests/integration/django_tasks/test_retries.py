@@ -14,6 +14,9 @@ from django_outbox.deliveries.destinations import database_publishers, store_con
 from django_outbox.django_tasks import task_options
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, RetryMessage, TimeLimitExceeded
 from django_outbox.testing import Outbox
+from tests.integration.django_tasks.attempts import errors, outcome
+from tests.integration.django_tasks.conftest import TWO
+from tests.integration.django_tasks.options import problems
 from tests.support import journeys
 from tests.support.databases import on_postgresql
 from tests.support.plants import plant
@@ -21,9 +24,8 @@ from tests.support.tasks import task
 
 from . import tasks
 from .tasks import FAILED, READY
-from .test_options import TWO, errors, outcome, problems, run
 
-__all__ = ["plant", "run"]
+__all__ = ["plant"]
 
 pytestmark = pytest.mark.usefixtures("project")
 

@@ -15,7 +15,8 @@ from django.db import connection
 from django.db.models import Model
 
 from django_outbox.databases import Database
-from django_outbox.encryption.keys.keyrings import Key, KeyState, entry_of
+from django_outbox.encryption import parse_keyring
+from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, entry_of
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.scanning.locations import databases_with
 
@@ -130,3 +131,15 @@ def put_stored(instance: Model, name: str, value: str | None) -> None:
             " WHERE id = %s",
             [value, instance.pk],
         )
+
+
+class FarKeys:
+    """Stands for a KMS: counts how often it is asked."""
+
+    local = False
+    asked = 0
+    keys = entry("a")
+
+    def load(self, name: str) -> Keyring:
+        type(self).asked += 1
+        return parse_keyring(self.keys, name)

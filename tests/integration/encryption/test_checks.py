@@ -31,7 +31,6 @@ from django_outbox.encryption import (
     EncryptedDateTimeField,
     EncryptedJSONField,
     EncryptedTextField,
-    parse_keyring,
 )
 from django_outbox.encryption import checks as models_checks
 from django_outbox.encryption.checks import (
@@ -44,7 +43,7 @@ from django_outbox.encryption.checks import (
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.keys.keyrings import Keyring
 from tests.encryptionapp.models import Customer
-from tests.integration.encryption.conftest import entry, wrong_entry
+from tests.integration.encryption.conftest import FarKeys, entry, wrong_entry
 from tests.support.small_project import SmallProject
 
 REFERENCE = Path(__file__).parents[3] / "docs" / "reference" / "checks.md"
@@ -171,18 +170,6 @@ class Expired:
         raise KeyringError("has expired", cause="a code of the provider's own")
 
 
-class FarKeys:
-    """Stands for a KMS: counts how often it is asked."""
-
-    local = False
-    asked = 0
-    keys = entry("a")
-
-    def load(self, name: str) -> Keyring:
-        type(self).asked += 1
-        return parse_keyring(self.keys, name)
-
-
 def test_a_foreign_error_is_reported_without_its_text(settings: Any):
     settings.OUTBOX_ENCRYPTION = {
         "KEYRINGS": {"default": {"BACKEND": f"{__name__}.OutOfReach"}, "index": entry("i1")}
@@ -192,7 +179,7 @@ def test_a_foreign_error_is_reported_without_its_text(settings: Any):
 
 def test_a_far_ring_is_asked_for_where_databases_are_checked_only(settings: Any, database: Any):
     settings.OUTBOX_ENCRYPTION = {
-        "KEYRINGS": {"default": {"BACKEND": f"{__name__}.FarKeys"}, "index": entry("i1")}
+        "KEYRINGS": {"default": {"BACKEND": f"{FarKeys.__module__}.FarKeys"}, "index": entry("i1")}
     }
     FarKeys.asked = 0
     assert check_keyrings() == []

@@ -2,17 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
 import sys
 from base64 import b64encode
-from contextlib import ExitStack
-from functools import cache
-from io import StringIO
 
 import pytest
 from django.core import checks
-from django.core.management import CommandError, call_command
+from django.core.management import CommandError
 
 from django_outbox.consumers import Consumer
 from django_outbox.consumers.attempt import deliver
@@ -30,33 +26,15 @@ from tests.support.messages import received
 from tests.support.ports import free_port
 from tests.support.proxy import TcpProxy
 from tests.support.threads import Worker
+from tests.support.wrapped_keys import WRAPPED_KEYS, keys, service, start
+
+__all__ = ["service", "start"]
 
 # Google's libraries warn on import from a year before a Python version's end of life.
 pytestmark = pytest.mark.filterwarnings("ignore:You are using a .*Python version:FutureWarning")
 
-WRAPPED_KEYS = f"{servers.KMS}.WrappedKeys"
 OTHERS = [pytest.param(name, marks=pytest.mark.thorough) for name in ("aws", "google", "azure")]
 every_service = pytest.mark.parametrize("service", ["vault", *OTHERS], indirect=True)
-
-
-@pytest.fixture(scope="module")
-def start(tmp_path_factory):
-    with ExitStack() as stack, pytest.MonkeyPatch.context() as patched:
-        # No client may read the configuration of the person who runs the tests.
-        for name in list(os.environ):
-            if name.startswith(("AWS_", "VAULT_", "AZURE_", "GOOGLE_")):
-                patched.delenv(name)
-        patched.setenv("AWS_CONFIG_FILE", os.devnull)
-        patched.setenv("AWS_SHARED_CREDENTIALS_FILE", os.devnull)
-        patched.setenv("AWS_EC2_METADATA_DISABLED", "true")
-        yield cache(
-            lambda name: stack.enter_context(getattr(servers, name)(tmp_path_factory.mktemp(name)))
-        )
-
-
-@pytest.fixture
-def service(request, start):
-    return start(getattr(request, "param", "vault"))
 
 
 @pytest.fixture
@@ -87,12 +65,6 @@ def kms_key(service, restart, path):
     name = service.create()
     path.write_text(keys("generate", "--kid", "a", "--wrap", name))
     return name
-
-
-def keys(*arguments):
-    out = StringIO()
-    call_command("outbox_keys", *arguments, stdout=out, stderr=StringIO())
-    return out.getvalue()
 
 
 def count_requests(monkeypatch):

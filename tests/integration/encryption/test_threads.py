@@ -11,7 +11,7 @@ from django.forms import modelform_factory
 from django_outbox.encryption import conf, reload_keyrings
 from django_outbox.encryption.exceptions import KeyringError
 from tests.encryptionapp.models import Customer
-from tests.integration.encryption.conftest import entry
+from tests.integration.encryption.conftest import FarKeys, entry
 from tests.support.databases import on_every_database
 from tests.support.threads import Worker
 
@@ -125,8 +125,6 @@ def test_a_reload_that_fails_leaves_the_old_rings_in_force(
 
 
 def test_a_provider_is_asked_once_by_many_threads(settings: Any):
-    from tests.integration.encryption.test_checks import FarKeys
-
     settings.OUTBOX_ENCRYPTION = {
         "KEYRINGS": {"default": {"BACKEND": f"{FarKeys.__module__}.FarKeys"}, "index": entry("i1")}
     }

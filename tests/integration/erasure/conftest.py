@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from contextlib import ExitStack
+from contextlib import ExitStack, contextmanager
 from datetime import UTC, date, datetime
 from decimal import Decimal
 from functools import partial
@@ -16,6 +16,8 @@ from django.db.models import Model
 
 from django_outbox import Message, enqueue
 from django_outbox.consumers.registry import isolated_registry
+from django_outbox.encryption import erase
+from django_outbox.encryption.exceptions import ErasureRefused
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.event_types import event_type
 from django_outbox.models import OutboxMessage
@@ -193,3 +195,20 @@ def run(*words):
     printed = StringIO()
     call_command(*words, stdout=printed, stderr=printed)
     return printed.getvalue()
+
+
+def refused(person, match):
+    keys = list(SubjectKey.objects.order_by("pk").values())
+    for dry_run in (True, False):
+        with pytest.raises(ErasureRefused, match=match):
+            erase(person, dry_run=dry_run)
+    assert list(SubjectKey.objects.order_by("pk").values()) == keys
+
+
+@contextmanager
+def receiving(signal, receiver):
+    signal.connect(receiver)
+    try:
+        yield
+    finally:
+        signal.disconnect(receiver)

@@ -1,10 +1,7 @@
 """Erasures and backups: the journal, a restore, and destroying the key that wrapped a person's key."""
 
-import os
 import shutil
-import sqlite3
-import subprocess
-from contextlib import closing, suppress
+from contextlib import suppress
 
 import pytest
 from django.core.management import CommandError
@@ -18,13 +15,14 @@ from django_outbox.encryption.exceptions import (
     KeyDestroyed,
     UnknownKey,
 )
-from django_outbox.encryption.models import DatabaseAddress, KeyFingerprint, SubjectKey
-from django_outbox.encryption.subjects.checks import check_journal
+from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subjects.keys import WRAPPING_CONTEXT
-from django_outbox.encryption.subjects.rotation import SubjectKeySource, pending_erasures
+from django_outbox.encryption.subjects.rotation import pending_erasures
 from django_outbox.event_types.reading import read_message
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import destroys_keys, entry, stored
+from tests.integration.erasure.backups import KEYS, backup, problems, rewrap
+from tests.integration.erasure.columns import under_the_ring
 from tests.integration.erasure.conftest import (
     NURSE_VALUES,
     admit,
@@ -35,69 +33,15 @@ from tests.integration.erasure.conftest import (
     subject,
 )
 from tests.integration.erasure.models import Nurse, Patient
-from tests.integration.erasure.test_erasing import under_the_ring
-from tests.support import services
 from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 
 __all__ = ["destroys_keys"]
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
 
-MODELS = (Patient, OutboxMessage, SubjectKey, KeyFingerprint, DatabaseAddress)
-TABLES = [model._meta.db_table for model in MODELS]
-KEYS = "django_outbox_encryption.SubjectKey"
-
-
-def client(program, *words, given=None):
-    """Run a program of the database's own against the database of the test."""
-    if shutil.which(program) is None:
-        services.do_without(f"{program} is not installed")
-    found = connection.settings_dict
-    if connection.vendor == "postgresql":
-        options = ["-h", found["HOST"], "-p", found["PORT"] or 5432, "-U", found["USER"], "-d"]
-    else:
-        options = ["-h", found["HOST"], "-P", found["PORT"] or 3306, "-u", found["USER"]]
-    env = {**os.environ, "PGPASSWORD": found["PASSWORD"], "MYSQL_PWD": found["PASSWORD"]}
-    command = [program, *map(str, options), found["NAME"], *words]
-    return subprocess.run(command, input=given, env=env, check=True, stdout=subprocess.PIPE).stdout
-
-
-def backup():
-    """Dump the tables with the database's own tool, and return a function that restores them."""
-    if connection.vendor == "sqlite":
-        copy = sqlite3.connect(":memory:")
-        connection.connection.backup(copy)
-    elif connection.vendor == "postgresql":
-        dump = client("pg_dump", "--data-only", *(f"--table={table}" for table in TABLES))
-    else:
-        dump = client("mariadb-dump", "--no-create-info", *TABLES)
-
-    def restore():
-        if connection.vendor == "sqlite":
-            with closing(copy):
-                copy.backup(connection.connection)
-            return
-        with connection.cursor() as cursor:
-            for table in TABLES:
-                cursor.execute(f"DELETE FROM {table}")
-        if connection.vendor == "postgresql":
-            client("psql", "-v", "ON_ERROR_STOP=1", given=dump)
-        else:
-            client("mariadb", given=dump)
-
-    return restore
-
-
-def problems():
-    return [each.id.rpartition(".")[2] for each in check_journal(databases=["default"])]
-
 
 def pending():
     return {each.subject: each.waits_for for each in pending_erasures(keyring("subjects"))}
-
-
-def rewrap():
-    return rotation.reencrypt(SubjectKeySource(), rotation.Task())
 
 
 @on_every_database

@@ -7,12 +7,13 @@ from uuid import uuid4
 import pytest
 from django.db import connection, connections, models, transaction
 
-from django_outbox.encryption import EncryptedTextField, Erased, erase, export_subject, is_erased
+from django_outbox.encryption import Erased, erase, export_subject, is_erased
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject, SubjectErased
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.subjects.checks import check_subjects
 from django_outbox.encryption.subjects.columns import OTHER_KEYS
-from tests.integration.erasure.conftest import nurse, patient, run, subject
+from tests.integration.erasure.columns import text_of, texts
+from tests.integration.erasure.conftest import nurse, patient, refused, run, subject
 from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
 
@@ -21,22 +22,6 @@ pytestmark = pytest.mark.usefixtures("clinic")
 
 def warnings():
     return [each.id.rpartition(".")[2] for each in check_subjects()]
-
-
-def text_of(column, kind="member"):
-    return EncryptedTextField(subject=(kind, column))
-
-
-def texts(model):
-    return list(model.objects.order_by("pk").values_list("text", flat=True))
-
-
-def refused(person, match):
-    keys = list(SubjectKey.objects.order_by("pk").values())
-    for dry_run in (True, False):
-        with pytest.raises(ErasureRefused, match=match):
-            erase(person, dry_run=dry_run)
-    assert list(SubjectKey.objects.order_by("pk").values()) == keys
 
 
 @pytest.mark.slow

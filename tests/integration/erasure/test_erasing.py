@@ -21,7 +21,6 @@ from django_outbox.encryption import (
     is_erased,
     keyring,
 )
-from django_outbox.encryption.crypto import seal
 from django_outbox.encryption.decryptors import EncryptedModelFields
 from django_outbox.encryption.exceptions import (
     EncryptionSettingsError,
@@ -40,6 +39,7 @@ from django_outbox.operations.archive import ArchiveInUse, JsonLinesArchive
 from django_outbox.operations.personal_data.erasure import LeftoverSource
 from django_outbox.webhooks.outgoing.payloads import body_builder
 from tests.integration.encryption.conftest import entry, put_stored, stored
+from tests.integration.erasure.columns import under_the_ring
 from tests.integration.erasure.conftest import (
     NURSE_VALUES,
     OWN,
@@ -60,12 +60,6 @@ from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, OWN_TABLES, tenant
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
-
-
-def under_the_ring(row, name, text):
-    """Store a value as it was stored before its field named a subject."""
-    context = row._meta.get_field(name).seal_context
-    put_stored(row, name, seal(text.encode(), keyring().primary, context))
 
 
 def name_in(row):

@@ -47,9 +47,9 @@ from tests.integration.erasure.conftest import (
     received,
 )
 from tests.integration.erasure.models import Patient, Visit
-from tests.integration.erasure.test_fields import queries
 from tests.support import deliveries
 from tests.support.databases import on_every_database
+from tests.support.plans import queries
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")
 

@@ -15,7 +15,6 @@ from django.db.models import Count, F, OuterRef, Subquery, Window
 from django.db.models.functions import RowNumber
 from django.http import JsonResponse
 from django.template import Context, Template
-from django.test.utils import CaptureQueriesContext
 
 from django_outbox.encryption import Erased, Subject, Undecryptable
 from django_outbox.encryption.exceptions import (
@@ -32,17 +31,9 @@ from tests.integration.encryption.conftest import entry, put_stored, stored
 from tests.integration.erasure.conftest import NURSE_VALUES, destroy_key, nurse, patient
 from tests.integration.erasure.models import Nurse, Patient, Visit
 from tests.support.databases import on_every_database, on_mysql, on_postgresql_and_mysql
+from tests.support.plans import queries
 
 pytestmark = pytest.mark.usefixtures("clinic")
-
-
-def queries(function):
-    with CaptureQueriesContext(connection) as captured:
-        result = function()
-    statements = [
-        each["sql"] for each in captured if not each["sql"].startswith(("BEGIN", "COMMIT"))
-    ]
-    return result, len(statements)
 
 
 @on_every_database

@@ -17,9 +17,9 @@ from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.subjects.rotation import pending_erasures
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry
-from tests.integration.erasure.conftest import patient, run, subject
-from tests.integration.erasure.models import Patient
-from tests.integration.erasure.test_backups import KEYS, backup, problems, rewrap
+from tests.integration.erasure.backups import KEYS, backup, problems, rewrap
+from tests.integration.erasure.columns import names
+from tests.integration.erasure.conftest import patient, receiving, run, subject
 from tests.support.databases import on_every_database
 from tests.support.registries import forget_event_type
 from tests.support.tenants import HOOK, retire, tenant
@@ -33,19 +33,6 @@ def at(address):
     with pytest.MonkeyPatch.context() as patched:
         patched.setattr(addresses, "address_of", lambda connection: address)
         yield addresses.current("default").label
-
-
-@contextmanager
-def receiving(signal, receiver):
-    signal.connect(receiver)
-    try:
-        yield
-    finally:
-        signal.disconnect(receiver)
-
-
-def names():
-    return [each.name for each in Patient.objects.order_by("pk")]
 
 
 def erased_elsewhere(person, also=lambda: None):

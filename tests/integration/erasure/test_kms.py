@@ -5,9 +5,9 @@ import pytest
 from django_outbox.encryption import erase
 from django_outbox.encryption.models import SubjectKey
 from tests.integration.encryption.conftest import entry
-from tests.integration.encryption.test_kms import WRAPPED_KEYS, keys, service, start
 from tests.integration.erasure.conftest import patient, run, subject
 from tests.integration.erasure.models import Patient
+from tests.support.wrapped_keys import WRAPPED_KEYS, keys, service, start
 
 __all__ = ["service", "start"]
 

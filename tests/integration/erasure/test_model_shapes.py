@@ -11,9 +11,9 @@ from django_outbox.encryption import EncryptedTextField, Erased, erase, export_s
 from django_outbox.encryption.checks import _check_contexts
 from django_outbox.encryption.exceptions import InvalidSubject
 from django_outbox.encryption.subjects import columns
-from tests.integration.erasure.conftest import patient, run, subject
+from tests.integration.erasure.columns import text_of, texts
+from tests.integration.erasure.conftest import patient, refused, run, subject
 from tests.integration.erasure.models import Patient
-from tests.integration.erasure.test_doubts import refused, text_of, texts
 from tests.support.databases import on_every_database, on_postgresql
 
 pytestmark = pytest.mark.usefixtures("clinic")

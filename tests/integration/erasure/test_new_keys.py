@@ -15,10 +15,10 @@ from django_outbox.encryption.subjects.keys import secret_of
 from django_outbox.encryption.subjects.rotation import NewKeys
 from django_outbox.event_types.reading import read_message
 from tests.integration.encryption.conftest import entry, stored
-from tests.integration.erasure.conftest import admit, patient, received, run, subject
+from tests.integration.erasure.backups import KEYS, backup, problems
+from tests.integration.erasure.columns import names
+from tests.integration.erasure.conftest import admit, patient, received, receiving, run, subject
 from tests.integration.erasure.models import Patient
-from tests.integration.erasure.test_backups import KEYS, backup, problems
-from tests.integration.erasure.test_journal import names, receiving
 from tests.support.databases import on_every_database
 
 pytestmark = pytest.mark.usefixtures("clinic", "topics")

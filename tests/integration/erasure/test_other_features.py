@@ -18,8 +18,6 @@ from django_outbox.operations.pauses import pause, resume
 from django_outbox.operations.personal_data.erasure import LeftoverDeadLetters
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from tests.integration.brokers.test_dead_letter_table import move, plant, wait_for
-from tests.integration.brokers.test_dead_letters import give_up
 from tests.integration.encryption.conftest import entry
 from tests.integration.erasure.conftest import (
     OWN,
@@ -32,6 +30,7 @@ from tests.integration.erasure.conftest import (
     subject,
 )
 from tests.support.databases import on_every_database
+from tests.support.dead_letters import give_up, move, plant, wait_for
 
 __all__ = ["plant"]
 

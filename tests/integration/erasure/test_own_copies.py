@@ -12,9 +12,9 @@ from django_outbox.encryption import EncryptedTextField, Erased, erase, export_s
 from django_outbox.encryption.erasure import subject_erasing
 from django_outbox.encryption.exceptions import ErasureRefused, InvalidSubject
 from django_outbox.encryption.models import SubjectKey
+from tests.integration.erasure.columns import under_the_ring
 from tests.integration.erasure.conftest import patient, run, subject
 from tests.integration.erasure.models import Patient, Visit
-from tests.integration.erasure.test_erasing import under_the_ring
 from tests.support.databases import on_every_database
 
 pytestmark = pytest.mark.usefixtures("clinic")

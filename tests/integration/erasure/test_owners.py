@@ -10,9 +10,9 @@ from django_outbox.encryption.crypto import subject_key_id
 from django_outbox.encryption.exceptions import InvalidSubject, SubjectErased
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.models import SubjectKey
+from tests.integration.erasure.columns import under_the_ring
 from tests.integration.erasure.conftest import patient, subject
 from tests.integration.erasure.models import Patient, Visit
-from tests.integration.erasure.test_erasing import under_the_ring
 from tests.support.databases import on_every_database
 
 pytestmark = pytest.mark.usefixtures("clinic")

@@ -23,9 +23,9 @@ from django_outbox.encryption.subjects.columns import OTHER_KEYS, subject_fields
 from django_outbox.encryption.subjects.rotation import SubjectFieldSource
 from django_outbox.models import OutboxMessage
 from tests.integration.encryption.conftest import entry, stored
+from tests.integration.erasure.backups import backup, problems, rewrap
 from tests.integration.erasure.conftest import SHARED, admit, nurse, patient, run, subject
 from tests.integration.erasure.models import Nurse, Patient, Visit
-from tests.integration.erasure.test_backups import backup, problems, rewrap
 from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, OwnTables, retire, tenant
 

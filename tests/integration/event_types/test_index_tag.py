@@ -26,13 +26,14 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.personal_data import reencryption
 from django_outbox.operations.personal_data.index_tags import tags_to_search
 from django_outbox.operations.personal_data.reencryption import PayloadSource
-from tests.integration.event_types.test_sealing import handled, travelled
+from tests.integration.event_types.receiving import handled, travelled
 from tests.support.databases import (
     on_every_database,
     on_every_database_and_mongodb,
     on_mysql,
 )
 from tests.support.isolation import isolation
+from tests.support.key_service import NEW_INDEX_KEY, NEW_KEY, OLD_KEY
 from tests.support.registries import forget_event_type
 from tests.support.rows import LIMITS
 from tests.support.threads import Worker
@@ -40,9 +41,6 @@ from tests.support.threads import Worker
 __all__ = ["isolation"]
 
 TOPIC = "person.registered"
-NEW_KEY = "2027a:primary:o1dJz1bJ4bNq9RkXwzKD8l8Xrme4S8s0mAKK5s0q2Wc="
-NEW_INDEX_KEY = "i2:primary:Yb0mQk0lY3l0J3E5cW1sZDhmN2c2aDVqNGszbDJtMW4="
-OLD_KEY = "2026a:retired:ViH1cIZhaByRskHXdEwbcC/ihLuaMwu7j3wdF3W6uYs="
 OLD_INDEX_KEY = "i1:retired:hxNjGcXajVDc/A5wP1bluaoJpkdkfMCqMZK6Lp0Ep1U="
 
 

@@ -8,10 +8,9 @@ from uuid import uuid4
 import pydantic
 import pytest
 from django.core.management import call_command
-from django.db import connection, transaction
+from django.db import transaction
 
 from django_outbox import Message, enqueue
-from django_outbox.consumers import Consumer, process_once
 from django_outbox.databases import database_for
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled, UnknownKey
 from django_outbox.event_types import event_type, upcasts
@@ -25,6 +24,7 @@ from django_outbox.exceptions import (
     UnknownTopic,
 )
 from django_outbox.models import OutboxMessage, ProcessedMessage
+from tests.integration.event_types.receiving import handled, stored_text, travelled
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.registries import forget_event_type, forget_upcaster
 
@@ -79,28 +79,6 @@ def registered(settings):
 def enqueued(payload=PAYLOAD):
     with database_for("default").atomic():
         return enqueue(TOPIC, payload, aggregate=("customer", 1))
-
-
-def stored_text():
-    if connection.vendor == "mongodb":
-        return connection.get_collection(OutboxMessage._meta.db_table).find_one()["payload"]
-    column = "payload::text" if connection.vendor == "postgresql" else "payload"
-    with connection.cursor() as cursor:
-        cursor.execute(f"SELECT {column} FROM {OutboxMessage._meta.db_table}")
-        return cursor.fetchone()[0]
-
-
-def travelled(row, **changes):
-    """The row as a consumer receives it."""
-    message = Message(id=row.message_id, topic=row.topic, body=stored_text())
-    return replace(message, **changes)
-
-
-def handled(message, **options):
-    """What a handler of this message sees."""
-    seen = []
-    process_once(Consumer(name="reader", handler=seen.append, **options), message)
-    return seen[0]
 
 
 @on_every_database_and_mongodb

@@ -17,12 +17,12 @@ from django_outbox.mail import find_mail, forget_recipient
 from django_outbox.operations.archive import ArchiveInUse
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.prune import prune
-from tests.integration.event_types.test_index_tag import NEW_INDEX_KEY, NEW_KEY, OLD_KEY
-from tests.integration.mail.test_sending import ADA, BOB, EVE, relay, rows, send
+from tests.integration.mail.sending import ADA, BOB, EVE, relay, rows, send
 from tests.support.databases import (
     on_every_database,
     on_every_database_and_mongodb,
 )
+from tests.support.key_service import NEW_INDEX_KEY, NEW_KEY, OLD_KEY
 from tests.support.tenants import HOOK, tenant
 
 pytestmark = pytest.mark.filterwarnings(

@@ -16,11 +16,9 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.registry import close_publishers
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.testing import Outbox
-from tests.integration.mail.test_services import SHOP, relay, rows, send, service, states
+from tests.integration.mail.through_services import SHOP, relay, rows, send, states
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.mail_services import ADA, ANSWERS, BOB, ID
-
-__all__ = ["service"]
 
 pytestmark = pytest.mark.filterwarnings(
     "ignore::PendingDeprecationWarning",

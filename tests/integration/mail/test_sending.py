@@ -16,7 +16,7 @@ from aiosmtpd.smtp import AuthResult
 from django.conf import settings as django_settings
 from django.contrib.auth.models import User
 from django.core import mail
-from django.core.mail import EmailMessage, EmailMultiAlternatives, send_mail, send_mass_mail
+from django.core.mail import EmailMessage, EmailMultiAlternatives, send_mass_mail
 from django.core.mail.backends.base import BaseEmailBackend
 from django.core.management import CommandError, call_command
 from django.db import OperationalError, connection, transaction
@@ -31,12 +31,12 @@ from django_outbox.context import context
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, MessageTooLarge, NoRoute
 from django_outbox.mail import EmailBackend
 from django_outbox.messages.routing import EVENT_KINDS
-from django_outbox.models import OutboxMessage
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import Outbox
+from tests.integration.mail.sending import ADA, BOB, EVE, relay, rows, send
 from tests.support.databases import (
     on_every_database,
     on_every_database_and_mongodb,
@@ -51,18 +51,6 @@ from tests.support.transactions import managed_by_hand
 pytestmark = pytest.mark.filterwarnings(
     "ignore::PendingDeprecationWarning", "ignore::DeprecationWarning"
 )
-
-ADA, BOB, EVE = "ada@example.com", "bob@example.com", "eve@example.com"
-rows = OutboxMessage.objects.order_by("id")
-
-
-def send(*to, subject="Your diagnosis"):
-    return send_mail(subject, "Dear Lovelace", "shop@example.com", list(to or [ADA]))
-
-
-def relay():
-    Outbox().make_due()
-    return RelayWithMail().drain()
 
 
 @contextmanager

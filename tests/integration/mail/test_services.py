@@ -33,13 +33,12 @@ from django.utils.translation import gettext_lazy
 from django_outbox.mail import UnstorableOption
 from django_outbox.mail.content import StoredEmail, to_content
 from django_outbox.mail.options import ANYMAIL_OPTIONS
-from django_outbox.models import OutboxMessage
-from django_outbox.publishers.registry import close_publishers
 from django_outbox.relay.threads import RelayWithMail
 from django_outbox.signals import mail_sent
 from django_outbox.testing import Outbox
+from tests.integration.mail.through_services import SHOP, relay, rows, send, states
 from tests.support.databases import on_every_database_and_mongodb
-from tests.support.mail_services import ADA, ANSWERS, BOB, ID, MailService, anymail_settings
+from tests.support.mail_services import ADA, ANSWERS, BOB, ID, MailService
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.tenants import HOOK, tenant
 
@@ -49,28 +48,6 @@ pytestmark = pytest.mark.filterwarnings(
     "ignore::anymail.exceptions.AnymailWarning",
 )
 
-SHOP = "Zoë <shop@example.com>"
-rows = OutboxMessage.objects.order_by("id")
-
-
-@pytest.fixture
-def service(database, settings, outbox_settings, monkeypatch):
-    """The server. ``service.use(name)`` makes Anymail's backend of that name the real backend."""
-    monkeypatch.setattr(mail.DNS_NAME, "_fqdn", "shop.example", raising=False)  # no look-up
-    monkeypatch.setenv("no_proxy", "*")
-
-    def use(name, url=None, **options):
-        server.backend = f"anymail.backends.{name}.EmailBackend"
-        server.answer = lambda body: (200, ANSWERS[name])
-        settings.EMAIL_BACKEND = OUTBOX_BACKEND
-        settings.ANYMAIL = {**anymail_settings(name, url or server.url), **options}
-        outbox_settings(MAIL={"BACKEND": server.backend, "MAX_ATTEMPTS": 3})
-
-    with MailService() as server:
-        server.use = use
-        yield server
-        close_publishers()
-
 
 @contextmanager
 def connected(signal, receiver):
@@ -79,23 +56,6 @@ def connected(signal, receiver):
         yield
     finally:
         signal.disconnect(receiver)
-
-
-def send(to=ADA, **attributes):
-    message = EmailMessage("Hi", "Text", SHOP, [to])
-    vars(message).update(attributes)
-    return message.send()
-
-
-def relay():
-    """Try each waiting mail once, as a new process would."""
-    close_publishers()
-    Outbox().make_due()
-    return RelayWithMail().drain()
-
-
-def states():
-    return [(row.status, row.attempts) for row in rows.all()]
 
 
 class Template(str, Enum):  # noqa: UP042 - str() of this kind of enum is not its value

@@ -17,7 +17,7 @@ from django_outbox import enqueue
 from django_outbox.databases.capturing import connector_name, heartbeat_topic
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
-from tests.integration.management.test_outbox_debezium import (
+from tests.integration.management.debezium_command import (
     BY_DEBEZIUM,
     KAFKA,
     checked,

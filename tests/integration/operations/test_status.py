@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import logging
 from dataclasses import asdict, replace
 from datetime import timedelta
@@ -14,7 +13,6 @@ from uuid import uuid4
 import pytest
 from django.core.management import call_command
 from django.db import OperationalError, connection
-from django.test import RequestFactory
 from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
@@ -23,14 +21,10 @@ from django_outbox.causes import Cause
 from django_outbox.consumers.activity import Activity, Attempted, Report, Unfinished
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import consumer, isolated_registry
-from django_outbox.contrib.health.views import HealthView
-from django_outbox.contrib.prometheus import OutboxCollector
 from django_outbox.exceptions import RejectMessage
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import (
     ConsumerProcess,
-    Delivery,
-    Destination,
     OutboxMessage,
     Pause,
     RelayProcess,
@@ -58,52 +52,13 @@ from tests.support.databases import (
 from tests.support.messages import received
 from tests.support.plants import Plant, plant
 from tests.support.relay_children import rabbitmq_outbox
+from tests.support.status import deliver, health, problems, process, relay, scraped
 from tests.support.threads import wait_until
 
-__all__ = ["browse", "plant"]
+__all__ = ["browse", "plant", "relay"]
 
 pytestmark = pytest.mark.usefixtures("database")
 MINUTE = timedelta(minutes=1)
-
-
-@pytest.fixture(autouse=True)
-def relay(database: Any) -> None:
-    RelayProcess.objects.create(name="relay:1")
-
-
-def deliver(name: str = "ledger", number: int = 1, **fields: Any) -> None:
-    destination, _ = Destination.objects.get_or_create(name=name)
-    Delivery.objects.bulk_create(
-        Delivery(destination=destination, message_id=uuid4(), topic="a.b", **fields)
-        for _ in range(number)
-    )
-
-
-def process(name: str = "host:1", row: Any = None, **report: Any) -> None:
-    reports = [asdict(Report(**{"transport": "database", "consumer": "ledger", **report}))]
-    ConsumerProcess.objects.create(
-        name=name, reports=reports, **{"is_connected": True, **(row or {})}
-    )
-
-
-def problems() -> list[tuple[str, str, str]]:
-    return [(each.code, each.level, each.subject) for each in diagnose(collect_status())]
-
-
-def scraped(name: str, collector: Any = None) -> dict[tuple[str, ...], float]:
-    families = (collector or OutboxCollector()).collect()
-    samples = [
-        sample
-        for each in families
-        for sample in each.samples
-        if sample.name == f"django_outbox_{name}"
-    ]
-    return {tuple(sample.labels.values()): sample.value for sample in samples}
-
-
-def health(**options: Any) -> dict[str, str]:
-    response = HealthView.as_view(**options)(RequestFactory().get("/"))
-    return {each["code"]: each["text"] for each in json.loads(response.content)["troubles"]}
 
 
 @on_every_database

@@ -13,9 +13,9 @@ from confluent_kafka import TopicPartition
 from django_outbox.operations.monitoring import backlog
 from django_outbox.operations.monitoring.stats import Count
 from django_outbox.operations.monitoring.status import collect_status
-from tests.integration.operations.test_status import problems, relay
 from tests.support.kafka import FaultyCluster, Group, kafka
 from tests.support.messages import received
+from tests.support.status import problems, relay
 
 __all__ = ["kafka", "relay"]
 

@@ -9,7 +9,6 @@ from uuid import uuid4
 import pytest
 from django.core.management import call_command
 from django.db.models import F
-from django.utils import timezone
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
@@ -33,7 +32,6 @@ from django_outbox.operations.pauses import pause
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
 from tests.integration.admin.conftest import make
-from tests.integration.operations.test_status import deliver, health, problems, process, scraped
 from tests.support.databases import (
     on_every_database,
     on_every_database_and_mongodb,
@@ -41,13 +39,13 @@ from tests.support.databases import (
 from tests.support.deliveries import SETTINGS, consume, make_due, send
 from tests.support.messages import received
 from tests.support.plants import plant
+from tests.support.status import MINUTE, ago, deliver, health, problems, process, running, scraped
 from tests.support.tasks import task
 from tests.support.threads import wait_until
 
 __all__ = ["plant"]
 
 pytestmark = pytest.mark.usefixtures("database")
-MINUTE = timedelta(minutes=1)
 
 
 @pytest.fixture(autouse=True)
@@ -59,25 +57,9 @@ def project(database, outbox_settings):
         yield
 
 
-def ago(minutes):
-    return timezone.now() - minutes * MINUTE
-
-
 def problem(code):
     (found,) = (each for each in diagnose(collect_status()) if each.code == code)
     return found
-
-
-def running(minutes, attempts=1):
-    return {
-        "is_running": True,
-        "attempts": attempts,
-        "started_at": ago(minutes),
-        "last_attempted_at": ago(minutes),
-        "lease_token": uuid4(),
-        "lease_expires_at": ago(-60),
-        "leased_by": "host:1",
-    }
 
 
 def failed(minutes, **fields):

@@ -12,9 +12,8 @@ from django_outbox.contrib.health.views import stats_and_problems
 from django_outbox.databases import vacuum
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
-from tests.integration.operations.test_status import deliver
-from tests.integration.operations.test_stored_problems import running
 from tests.support.databases import on_postgresql
+from tests.support.status import deliver, running
 
 pytestmark = [
     on_postgresql,

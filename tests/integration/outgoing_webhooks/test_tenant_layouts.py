@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.integration.tenants.test_layouts import DATABASES, EXAMPLES, databases, schemas
 from tests.support.small_project import SETTINGS
+from tests.support.tenant_layouts import DATABASES, EXAMPLES, databases, schemas
 from tests.support.webhooks import LOOPBACK, OUTBOX
 
 __all__ = ["databases", "schemas"]

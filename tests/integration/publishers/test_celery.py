@@ -3,8 +3,7 @@
 from __future__ import annotations
 
 import json
-import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from dataclasses import replace
 from datetime import timedelta
 from typing import Any
@@ -12,7 +11,6 @@ from uuid import uuid4
 
 import pytest
 import redis
-from celery import Celery
 from kombu import Exchange, Queue
 
 from django_outbox.brokers.celery.format import ARGS_REPR, from_celery
@@ -20,39 +18,12 @@ from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.celery import CeleryPublisher
+from tests.integration.publishers.celery_publishers import TASKS, Publish, app_on, publisher
 from tests.support.publishing import by_message, make_message, make_messages, outcomes
 from tests.support.rabbitmq import Broker
 from tests.support.redis_server import RedisServer
 
-TASKS = {"invoice.*": "ledger.book", "order.#": "orders.take"}
-Publish = Callable[..., CeleryPublisher]
-
-
-@pytest.fixture
-def publisher() -> Iterator[Publish]:
-    """Makes publishers; their options are given."""
-    made: list[CeleryPublisher] = []
-
-    def of(**options: Any) -> CeleryPublisher:
-        made.append(CeleryPublisher("tasks", {"TASKS": TASKS, **options}))
-        return made[-1]
-
-    yield of
-    for each in made:
-        each.close()
-
-
-@pytest.fixture
-def app_on(monkeypatch: pytest.MonkeyPatch) -> Callable[..., str]:
-    """Makes a Celery app on a broker; the path that APP names it by."""
-
-    def make(url: str, **conf: Any) -> str:
-        app = Celery("project", broker=url, set_as_current=False)
-        app.conf.update(conf)
-        monkeypatch.setattr(sys.modules[__name__], "app", app, raising=False)
-        return f"{__name__}:app"
-
-    return make
+__all__ = ["app_on", "publisher"]
 
 
 @pytest.fixture

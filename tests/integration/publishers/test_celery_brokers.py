@@ -17,7 +17,7 @@ from django_outbox.brokers.celery import kombu_sender
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
 from django_outbox.causes import Cause
 from django_outbox.publishers.base import Outcome
-from tests.integration.publishers.test_celery import app_on, publisher
+from tests.integration.publishers.celery_publishers import app_on, publisher
 from tests.support.publishing import make_message, make_messages, outcomes
 from tests.support.redis_server import sentinel
 from tests.support.sqs import sqs

@@ -6,7 +6,7 @@ from types import SimpleNamespace
 import kombu
 
 from django_outbox.brokers.celery import compat
-from tests.unit.test_celery_compat import changed
+from tests.support.celery_versions import changed
 
 
 def test_the_keys_of_a_redis_broker_are_found(redis_server):

@@ -14,7 +14,7 @@ from django_outbox.publishers.base import Outcome
 from django_outbox.relay import loop, policy
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
-from tests.integration.relay.test_relay import enqueued, relay_to, rows
+from tests.integration.relay.relays import enqueued, relay_to, rows
 from tests.support.bulk_rows import fill, text
 from tests.support.databases import on_postgresql
 from tests.support.rows import LIMITS

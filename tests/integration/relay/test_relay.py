@@ -29,25 +29,10 @@ from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.stop import Stop
 from django_outbox.testing import ScriptedPublisher
+from tests.integration.relay.relays import enqueued, relay_to, rows
 from tests.support.aliases import set_up
 from tests.support.databases import on_databases, on_every_database, on_postgresql
 from tests.support.threads import Worker, wait_until
-
-
-def enqueued(count=1, aggregate=None, topic="invoice.issued", **options):
-    with transaction.atomic():
-        return [
-            enqueue(topic, {"n": n}, aggregate=("t", aggregate) if aggregate else None, **options)
-            for n in range(count)
-        ]
-
-
-def relay_to(publisher, **options):
-    return Relay(publisher_for=lambda alias: publisher, **options)
-
-
-def rows():
-    return OutboxMessage.objects.order_by("id")
 
 
 def sent(publisher):

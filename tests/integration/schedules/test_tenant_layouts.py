@@ -2,7 +2,7 @@
 
 import pytest
 
-from tests.integration.tenants.test_layouts import (
+from tests.support.tenant_layouts import (
     DATABASES,
     EXAMPLES,
     MIGRATE,

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.integration.tenants import test_layouts as layouts
-from tests.integration.tenants.test_layouts import databases, schemas
+from tests.support import tenant_layouts as layouts
+from tests.support.tenant_layouts import databases, schemas
 
 __all__ = ["databases", "schemas"]
 

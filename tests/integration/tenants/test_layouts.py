@@ -4,59 +4,22 @@ Each test runs the functions of ``scenarios.py`` that it names in a process of t
 """
 
 import re
-from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 
-from tests.support import services
-from tests.support.small_project import SETTINGS, small_project
+from tests.support.tenant_layouts import (
+    DATABASES,
+    EXAMPLES,
+    MIGRATE,
+    PAGE,
+    SHOP,
+    databases,
+    scenarios,
+    schemas,
+    write_shop,
+)
 
-PAGE = (Path(__file__).parents[3] / "docs/howto/tenants.md").read_text("utf-8")
-EXAMPLES = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
-SHOP = """
-from django.db import models
-from django_outbox.encryption import EncryptedCharField
-
-class Note(models.Model):
-    text = EncryptedCharField(max_length=20)
-"""
-CUSTOMERS = """
-from django_tenants.models import DomainMixin, TenantMixin
-
-class Client(TenantMixin): pass
-class Domain(DomainMixin): pass
-"""
-TASKS = """
-from tests.support.tasks import task
-from shop.models import Note
-
-@task
-def note(text):
-    Note.objects.create(text=text)
-    return text
-"""
-COMMON = """
-TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "OPTIONS": {"SEAL": True}}}
-"""
-DATABASES = """
-INSTALLED_APPS = ["django_outbox", *INSTALLED_APPS]
-# Otherwise a transaction that reads before it writes fails at once if a worker is writing.
-DATABASES["default"]["OPTIONS"] = {"transaction_mode": "IMMEDIATE", "timeout": 60}
-for alias in ("acme", "beta"):
-    DATABASES[alias] = {**DATABASES["default"], "NAME": f"{alias}.sqlite3"}
-"""
-
-
-def write_shop(project, settings):
-    project.write("settings.py", SETTINGS + COMMON + settings)
-    project.write("shop/models.py", SHOP)
-    project.write("shop/jobs.py", TASKS)
-    project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
-
-
-def scenarios(*names):
-    return [f"from tests.integration.tenants import scenarios; scenarios.{n}()" for n in names]
+__all__ = ["databases", "schemas"]
 
 
 def commands(heading):
@@ -65,26 +28,6 @@ def commands(heading):
     lines = re.findall(r"^python manage.py (.+)$", section, re.MULTILINE)
     assert lines
     return [f"$ {line} --once" if "outbox_relay" in line else f"$ {line}" for line in lines]
-
-
-@pytest.fixture
-def schemas(tmp_path, database):
-    services.require(services.POSTGRESQL_URL, "PostgreSQL")
-    if not find_spec("django_tenants"):
-        services.do_without("django-tenants is not installed")
-    with small_project(tmp_path, "postgresql") as project:
-        project.write("customers/models.py", CUSTOMERS)
-        yield project
-
-
-@pytest.fixture
-def databases(tmp_path):
-    with small_project(tmp_path, "sqlite", "shop") as project:
-        project.write("tenancy.py", EXAMPLES["tenancy.py"])
-        yield project
-
-
-MIGRATE = ("$ makemigrations shop", "$ migrate", "$ migrate --database beta")
 
 
 @pytest.mark.parametrize("outbox_in", ["SHARED_APPS", "TENANT_APPS"])

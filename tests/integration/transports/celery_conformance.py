@@ -13,7 +13,7 @@ from django.db import connections
 from kombu import Exchange, Queue
 
 from django_outbox.consumers.celery import ConsumerTask
-from tests.integration.transports.test_conformance_rabbitmq import OnRabbitMQ
+from tests.integration.transports.on_rabbitmq import OnRabbitMQ
 from tests.support.threads import PATIENCE, wait_until
 
 pytestmark = pytest.mark.usefixtures("database")

@@ -2,76 +2,17 @@
 
 import subprocess
 import sys
-from contextlib import contextmanager
 from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import ClassVar
 
-import pika
 import pytest
 
-from django_outbox.brokers.rabbitmq.options import read_connection_options
-from django_outbox.brokers.rabbitmq.source import ConsumerOptions, RabbitMQSource
-from django_outbox.brokers.rabbitmq.topology import WorkQueue, declare
-from django_outbox.testing import TransportConformance
-from tests.support.plants import Plant, reason_of
-from tests.support.threads import PATIENCE
+from django_outbox.brokers.rabbitmq.topology import WorkQueue
+from tests.integration.transports.on_rabbitmq import OnRabbitMQ
 
 pytestmark = pytest.mark.usefixtures("database")
-
-
-class OnRabbitMQ(TransportConformance):
-    timeout = PATIENCE
-    kind = "quorum"
-
-    @pytest.fixture(autouse=True)
-    def queue(self, rabbitmq, outbox_settings):
-        self.plant = Plant(rabbitmq, TYPE=self.kind)
-        self.letters = []
-        outbox_settings(TOPOLOGY=self.plant.settings)
-        with rabbitmq.proxy() as self.proxy:
-            yield
-        self.plant.remove()
-
-    def publish(self, messages):
-        for message in messages:
-            self.plant.publish(message, correlation_id=message.correlation_id)
-
-    def publish_malformed(self):
-        self.plant.send(b"\xff", pika.BasicProperties())
-
-    def topology(self):
-        return self.plant.topology
-
-    def create_source(self, consumer):
-        plant = self.plant
-        connection, _ = read_connection_options({"URL": plant.broker.through(self.proxy)}, "test")
-        return RabbitMQSource(
-            ConsumerOptions((plant.queue,), (consumer,), self.topology(), connection)
-        )
-
-    def dead_letters(self):
-        for properties, _ in self.plant.broker.take(self.plant.dead_letter_queue):
-            message_id = properties.message_id or (properties.headers or {}).get("id")
-            self.letters.append((message_id, reason_of(properties)))
-        return self.letters
-
-    @contextmanager
-    def refusing_writes(self):
-        """RabbitMQ returns the copies, because no queue takes them."""
-        plant = self.plant
-        [queue] = plant.topology.queues
-        for name in (queue.dead_letter_queue, *(name for _, name in queue.wait_queues)):
-            plant.broker.channel.queue_delete(name)
-        yield
-        list(declare(plant.topology, plant.connection))
-
-    @contextmanager
-    def outage(self):
-        self.proxy.refuse()
-        yield
-        self.proxy.accept()
 
 
 class TestRabbitMQ(OnRabbitMQ):
