@@ -54,11 +54,19 @@ def counts(told: str) -> list[int]:
     return [int(number) for number in re.findall(r"(?<=: )\d+", told)]
 
 
+def assert_rolls_both_back(output: str) -> None:
+    rollback = output.split("3. ")[1].split("4. ")[0]
+    before, inside = counts(line(rollback, "before")), counts(line(rollback, "inside"))
+    assert [now - then for then, now in zip(before, inside, strict=True)] == [1, 1]
+    assert counts(line(rollback, "rolled back")) == before
+
+
 def test_the_demo_shows_a_messages_life_and_can_be_run_again(tmp_path: Path) -> None:
     path = tmp_path / "demo.sqlite3"
     for run in (1, 2):
         output = demo(f"sqlite:///{path}")
         assert_tells_the_story(output)
+        assert_rolls_both_back(output)
         message_id = line(output, "enqueued").split(":")[0].replace("-", "")
         with sqlite3.connect(path) as database:
             [row] = database.execute(
@@ -70,14 +78,6 @@ def test_the_demo_shows_a_messages_life_and_can_be_run_again(tmp_path: Path) -> 
             [(entries,)] = database.execute("SELECT count(*) FROM ledger_entry")
         database.close()
         assert (published, entries) == (run, 2 * run)
-
-
-def test_the_demo_rolls_both_back_or_commits_both(tmp_path: Path) -> None:
-    output = demo(f"sqlite:///{tmp_path / 'demo.sqlite3'}")
-    rollback = output.split("3. ")[1].split("4. ")[0]
-    before, inside = counts(line(rollback, "before")), counts(line(rollback, "inside"))
-    assert [now - then for then, now in zip(before, inside, strict=True)] == [1, 1]
-    assert counts(line(rollback, "rolled back")) == before
 
 
 def test_the_demo_runs_on_postgresql_by_one_variable(postgresql_url: str) -> None:

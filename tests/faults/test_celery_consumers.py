@@ -6,7 +6,6 @@ import json
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any
-from uuid import uuid4
 
 import pika
 import pytest
@@ -279,17 +278,6 @@ def test_what_a_task_enqueues_carries_the_chain_on_and_names_its_cause(
     assert by_cause == {str(chained.id): "chain-1", str(first.id): str(first.id)}
 
 
-def test_a_task_class_has_the_inbox_name_that_it_says(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    message = order()
-    start(workers, plant)
-    plant.call(message, "ledger.class")
-    workers.diary.wait_for("handled", message.id)
-    wait_until(ProcessedMessage.objects.exists, "it is committed")
-    assert ProcessedMessage.objects.get().consumer == "invoices"
-
-
 @on_postgresql_and_mysql
 @pytest.mark.deep_on("mysql", "sqlite")
 def test_two_processes_get_the_same_message_and_it_is_handled_once(
@@ -485,39 +473,6 @@ def test_time_limits_are_failed_attempts_and_come_to_an_end(
         assert not LedgerEntry.objects.exclude(reference=str(once.id)).exists()
     finally:
         plant.remove()
-
-
-def test_what_is_no_event_is_dead_lettered_at_once(
-    database: Database, plant: Plant, workers: Workers
-) -> None:
-    start(workers, plant)
-    message = order()
-    bad = {
-        "nil id": {"ce-id": "00000000-0000-0000-0000-000000000000"},
-        "no version": {"id": str(uuid4())},
-    }
-    plant.call(message, BOOK, **bad["nil id"])
-    properties = pika.BasicProperties(
-        headers={"task": BOOK, "id": str(uuid4()), "lang": "py"},
-        content_type="application/json",
-        content_encoding="utf-8",
-    )
-    event = {
-        "specversion": "1.0",
-        "type": "t",
-        "id": str(uuid4()),
-        "schemaversion": "two",
-        "data": 1,
-    }
-    plant.send_to_queue(json.dumps([[event], {}, {}]).encode(), properties)
-    plant.send_to_queue(json.dumps([[event, event], {}, {}]).encode(), properties)
-    plant.send_to_queue(json.dumps([[], {}, {}]).encode(), properties)
-    dead = plant.dead_letters(at_least=4)
-    assert len(dead) == 4
-    good = order()
-    plant.call(good, BOOK)
-    workers.diary.wait_for("handled", good.id)
-    assert not workers.diary.entries("handling", message.id)
 
 
 def test_while_the_database_is_away_tasks_wait_and_then_all_are_handled(

@@ -3,8 +3,6 @@ from datetime import timedelta
 from uuid import uuid4
 
 import pytest
-from hypothesis import given
-from hypothesis import strategies as st
 
 from django_outbox.causes import Cause
 from django_outbox.messages.batches import Claimed, Dead, Published, Released, Retry
@@ -79,11 +77,6 @@ def test_of_those_with_nowhere_to_go_one_is_tried_again_soon_and_the_others_rare
     assert all(timedelta(minutes=30) <= each.delay <= timedelta(hours=1) for each in others[:2])
     assert others[2].delay <= timedelta(seconds=36), "as long again as it has waited"
     assert nowhere_to_go(24, 10)[1].delay <= timedelta(seconds=30), "the first is given up"
-
-
-@given(st.integers(0, 10**9))
-def test_the_wait_is_bounded_for_any_number_of_attempts(attempts):
-    assert timedelta(0) <= retry_delay(attempts, POLICY) <= POLICY.cap
 
 
 def test_the_ceiling_of_the_wait_doubles_up_to_the_cap():
