@@ -114,7 +114,6 @@ def test_messages_that_are_read_together_are_handled_and_acknowledged_one_by_one
     wait_until(lambda: plant.broker.count(plant.queue) == 2, "the rest is in the queue again")
 
 
-@on_postgresql_and_mysql
 def test_two_workers_get_the_same_message_and_it_is_handled_once(database, plant, workers):
     message = order(do="sleep", seconds=0.2)
     consumers = [start(workers, plant, "--prefetch", "1") for _ in range(2)]
@@ -245,7 +244,6 @@ def test_what_a_handler_enqueues_carries_the_chain_on_and_names_its_cause(databa
     assert by_cause == {str(chained.id): "chain-1", str(first.id): str(first.id)}
 
 
-@on_postgresql_and_mysql
 def test_killed_between_handling_and_commit_it_runs_again(database, plant, workers):
     message = order(do="die", until=2)
     good = order()
@@ -264,7 +262,6 @@ def test_killed_between_handling_and_commit_it_runs_again(database, plant, worke
     assert booked(message) == booked(good) == 1
 
 
-@on_postgresql_and_mysql
 def test_killed_after_the_commit_and_before_the_ack_it_is_not_handled_again(
     database, plant, workers
 ):

@@ -291,7 +291,6 @@ def test_a_database_that_gives_statements_up_is_waited_for(database, running, ca
         wait_until(lambda: publisher.received, "the relay goes on")
 
 
-@on_postgresql_and_mysql
 def test_a_bad_message_does_not_hold_up_its_neighbours(database, rabbitmq, settings):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange, "good.*")

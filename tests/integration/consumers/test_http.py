@@ -77,7 +77,6 @@ def atomic_requests(database: Any) -> Iterator[None]:
     settings["ATOMIC_REQUESTS"] = before
 
 
-@on_every_database
 @pytest.mark.parametrize("url", ["/order", "/class", "/required", "/async", "/async-class"])
 def test_the_same_request_again_gets_the_stored_response(database, url):
     first, second = post(url), post(url)

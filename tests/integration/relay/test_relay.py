@@ -79,7 +79,6 @@ def test_a_failed_message_waits_and_is_dead_after_the_limit(database, outbox_set
 
 
 @pytest.mark.slow
-@on_every_database
 def test_an_outage_charges_no_attempt_and_opens_and_closes_the_breaker_once(
     database, outbox_settings
 ):
