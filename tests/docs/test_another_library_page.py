@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.conftest import EVERY_DATABASE
+from tests.support.databases import EVERY_DATABASE, on_databases
 from tests.support.other_libraries import LIBRARIES
 from tests.support.pypi import pypi_packages
 from tests.support.small_project import SETTINGS, small_project
@@ -53,7 +53,7 @@ def project(database, tmp_path):
         yield project
 
 
-@pytest.mark.parametrize("database", DATABASES, indirect=True)
+@on_databases(*DATABASES)
 def test_text_columns_are_converted_in_place(project):
     # A second model has the types whose stored text depends on the database.
     values = (
@@ -89,7 +89,7 @@ def test_text_columns_are_converted_in_place(project):
 
 
 @pytest.mark.parametrize("library", OLD_FIELDS)
-@pytest.mark.parametrize("database", DATABASES, indirect=True)
+@on_databases(*DATABASES)
 def test_binary_columns_are_copied(project, library):
     original = LIBRARIES[library]["vectors"][0]
     project.write("crm/models.py", MODEL.format(*OLD_FIELDS[library]))

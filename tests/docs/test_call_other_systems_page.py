@@ -17,6 +17,7 @@ from django.db import connection, transaction
 from django_outbox import enqueue
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.models import Delivery, Outage
+from tests.support.databases import on_postgresql
 from tests.support.ports import free_port
 from tests.support.redis_server import redis_server
 from tests.support.small_project import SmallProject
@@ -114,7 +115,7 @@ def ledger(account):
 
 @pytest.mark.thorough
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 @pytest.mark.parametrize("workers", ["outbox_consume", "celery"])
 def test_the_recipe_outlasts_an_outage_and_reacts_to_a_dead_letter(
     workers, database, tmp_path, request

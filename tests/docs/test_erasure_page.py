@@ -8,6 +8,7 @@ import pytest
 
 from tests.integration.encryption.conftest import entry
 from tests.support import services
+from tests.support.databases import on_databases, on_postgresql
 from tests.support.small_project import SETTINGS, small_project
 
 DOCS = Path(__file__).parents[2] / "docs/howto"
@@ -110,10 +111,8 @@ OUTBOX_TENANTS = "django_outbox.tenants.DjangoTenants"
     assert len(list(tmp_path.glob("journal/erasures/tenant-acme/*.json"))) == 2
 
 
-on_each_database = pytest.mark.parametrize(
-    "database",
-    ["postgresql", *(pytest.param(each, marks=pytest.mark.deep) for each in ("mysql", "sqlite"))],
-    indirect=True,
+on_each_database = on_databases(
+    "postgresql", *(pytest.param(each, marks=pytest.mark.deep) for each in ("mysql", "sqlite"))
 )
 THREE_CUSTOMERS = """
 from crm.models import *
@@ -225,7 +224,7 @@ print("erased:", [is_erased(("customer", each.uid)) for each in (ada, bob, cem)]
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_erasure_during_a_merge_reaches_the_duplicate(tmp_path, database):
     with small_project(tmp_path, "postgresql", "crm") as project:
         write_examples(project)

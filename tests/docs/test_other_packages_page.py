@@ -5,6 +5,7 @@ import re
 import pytest
 
 from tests.integration.encryption.conftest import entry
+from tests.support.databases import on_postgresql
 from tests.support.pages import DOCS
 from tests.support.small_project import SETTINGS, small_project
 
@@ -474,7 +475,7 @@ assert [each.split()[0] for each in warnings("W109")] == ["crm.LedgerEvent"]
 """
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_history_tables_are_encrypted_rotated_and_erased(tmp_path, database):
     apps = ["crm", "pghistory", "pgtrigger", "simple_history", *DJANGO]
     with small_project(tmp_path, "postgresql", *apps) as project:
@@ -493,7 +494,7 @@ def test_history_tables_are_encrypted_rotated_and_erased(tmp_path, database):
         run(project, AFTER_ROTATION, *MIGRATE, "$ makemigrations --check")
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_the_events_of_a_renamed_field_stay_readable(tmp_path, database):
     models = """
 import pghistory
@@ -549,7 +550,7 @@ assert "exclude 'end' from the history" in error.hint
 """
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_a_history_can_track_some_fields_and_have_conditions(tmp_path, database):
     with small_project(tmp_path, "postgresql", "crm", "pghistory", "pgtrigger", *DJANGO) as project:
         project.write("settings.py", SITE)

@@ -6,8 +6,8 @@ import re
 
 import pytest
 
-from tests.conftest import EVERY_DATABASE
 from tests.integration.encryption.conftest import entry
+from tests.support.databases import EVERY_DATABASE
 from tests.support.pages import DOCS
 from tests.support.small_project import SETTINGS, small_project
 
