@@ -85,7 +85,7 @@ class PublisherWithTasks(LocalPublisher):
     def consumers_of(self, message: Message) -> Sequence[Consumer]:
         """Return the message's consumers, followed by those that represent its tasks."""
         tasks = self._tasks_of(message.topic)
-        return [*super().consumers_of(message), *(task.declared for task in tasks)]
+        return [*super().consumers_of(message), *(task.outbox_consumer for task in tasks)]
 
     def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
         """Return the retry policy of the message's task, if it has one."""

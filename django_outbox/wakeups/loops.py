@@ -21,7 +21,7 @@ from django_outbox.brokers.celery.jobs import Job, Work, task_of, travels_like_r
 from django_outbox.brokers.celery.presence import report_attempts
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.sender import wake_in_background
-from django_outbox.brokers.celery.task import is_from_pool
+from django_outbox.brokers.celery.state import is_from_pool
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import database_for

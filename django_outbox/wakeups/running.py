@@ -20,8 +20,12 @@ from django.db import connections
 from django_outbox.brokers.celery.jobs import Job, Work
 from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.sender import flush_wake_ups
-from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat, until_shutdown
-from django_outbox.brokers.celery.task import is_delivery
+from django_outbox.brokers.celery.state import (
+    count_repeats,
+    is_from_broker,
+    is_worker_or_beat,
+    until_shutdown,
+)
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.errors import is_transient, is_unmigrated
@@ -73,7 +77,7 @@ def receive(task: Any, wake_up: Mapping[str, Any]) -> None:
     """Run the job of a wake-up that ``task`` has received. Ignore it if this code cannot."""
     if not celery_app_path() or wake_up["work"] not in list(Work):
         return
-    if is_delivery(task.request):
+    if is_from_broker(task.request):
         _prepare_process()
     where = {name: wake_up[name] for name in ("database", "tenant", "name", "queue")}
     limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)

@@ -211,7 +211,7 @@ def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
                 task
             ):  # Another check covers the others.
                 try:
-                    _ = task.declared, task.retry_policy
+                    _ = task.outbox_consumer, task.retry_policy
                 except (ImproperlyConfiguredOutbox, ValueError) as error:
                     yield invalid_task(name, re.sub(r"^@consumer\(.*?\): ", "", str(error)))
 

@@ -1,4 +1,6 @@
-"""Tracks whether this process is a Celery worker, is retrying a task, or is running migrations.
+"""Tells how the running task was called, and what this process is doing.
+
+The process may be a Celery worker, be retrying a task, or be running migrations.
 
 This module can be imported before Django has its settings.
 """
@@ -17,8 +19,33 @@ from django.apps import apps
 from django.db import connections, router
 from django.db.models.signals import post_migrate, pre_migrate
 
+from django_outbox.brokers.celery import compat
 from django_outbox.databases.features import uses_sql
 from django_outbox.logs.repeats import counting_repeats
+
+# The running task.
+
+
+def is_from_broker(request: Any) -> bool:
+    """Return whether a broker delivered the task, which is not so for an eager or a direct call."""
+    return not (request.called_directly or request.is_eager)
+
+
+def attempt_number(request: Any) -> int:
+    """Return the number of the task's current attempt, starting at 1.
+
+    The broker's delivery count is not used, because it includes messages that were only prefetched.
+    """
+    return int(request.retries or 0) + 1
+
+
+def is_from_pool(error: BaseException) -> bool:
+    """Return whether Celery or its pool may have raised this in order to end the task or the process."""
+    packages = {str(each.__module__).partition(".")[0] for each in type(error).__mro__}
+    if packages & {"celery", "billiard", "gevent", "eventlet", "greenlet"}:
+        return True
+    return isinstance(error, SystemExit) and compat.is_pool_process()  # The worker replaces it.
+
 
 # Retries and replacements.
 

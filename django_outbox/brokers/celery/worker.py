@@ -17,7 +17,8 @@ from django_outbox.brokers.celery.redis_dead_letters import (
     explain_rejection,
     keeps_dead_letters,
 )
-from django_outbox.brokers.celery.task import ConsumerMixin, DeadLettered, rejection_of
+from django_outbox.brokers.celery.republishing import DeadLettered, rejection_of
+from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.logs import class_name

@@ -126,7 +126,7 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
             " that name. Replay without --force."
         )
         raise UnknownConsumer(name, [], hint=hint)
-    return task.declared
+    return task.outbox_consumer
 
 
 def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
