@@ -272,8 +272,10 @@ def test_the_cause_of_a_handler_that_keeps_losing_its_connection_is_not_a_reject
 
 def test_the_cause_of_a_celery_task_without_retries_left_is_not_a_rejection():
     task = pytest.importorskip("django_outbox.brokers.celery.task")
+    from django_outbox.brokers.celery.republishing import rejection_of
+
     error = task._NoRetriesLeft("no retries are left")
-    assert failure_of(error, "default").cause == task.rejection_of(error)[1] == Cause.RAISED
+    assert failure_of(error, "default").cause == rejection_of(error)[1] == Cause.RAISED
 
 
 @pytest.mark.parametrize("healthy", [range(40, 41), range(40, 60), range(18, 26)])

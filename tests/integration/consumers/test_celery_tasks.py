@@ -204,7 +204,7 @@ def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is
     database: Database, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a pool of threads two poison messages lost each other's acks, and multiplied without end."""
-    monkeypatch.setattr("django_outbox.brokers.celery.task.count_repeats", lambda: None)
+    monkeypatch.setattr("django_outbox.brokers.celery.task_message.count_repeats", lambda: None)
     app.conf.task_always_eager = False
     poison, made = received(), []
 

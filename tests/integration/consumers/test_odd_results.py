@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
+from django_outbox.brokers.celery.task_message import TaskMessage
 from django_outbox.consumers import consumer
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
@@ -201,7 +202,7 @@ def test_a_celery_task_ends_with_an_ordinary_result(caplog):
         plan(*pairs)
         for number, (kind, _) in enumerate(pairs):
             odd.push_request(id=str(uuid4()))
-            result, *_ = odd._attempt({"n": number}, (), {})
+            result, *_ = TaskMessage(odd, odd._new_attempt)._attempt({"n": number}, (), {})
             odd.pop_request()
             assert kind is None or b"\0" not in result.reason.encode()
         assert calls == list(range(len(pairs)))
