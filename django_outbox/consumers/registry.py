@@ -49,6 +49,20 @@ _ASYNC = (
 )
 
 
+class InvalidConsumer(ImproperlyConfiguredOutbox):
+    """A consumer's declaration is invalid, so the consumer was not registered.
+
+    ``problem`` is the text without the mention of ``@consumer``, which a Celery task does not use.
+    """
+
+    def __init__(self, name: str, problem: str) -> None:
+        super().__init__(name, problem)
+        self.name, self.problem = name, problem
+
+    def __str__(self) -> str:
+        return f"@consumer(name={self.name!r}): {self.problem}"
+
+
 class Mode(StrEnum):
     """The values of the ``mode`` option, which decides when a message is recorded as processed."""
 
@@ -147,7 +161,7 @@ class Consumer:
         object.__setattr__(self, "timeout", options.timeout)
         object.__setattr__(self, "_options", options)
         for problem in _problems(self):
-            raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {problem}")
+            raise InvalidConsumer(self.name, problem)
 
     def call(self, argument: Any) -> None:
         """Call the handler with ``argument``, which is a message or, for a batch, a list of them.
@@ -337,16 +351,15 @@ def consumer(
         generator, or cannot be called with one argument.
     """
     if not patterns:
-        raise ImproperlyConfiguredOutbox(
-            f"@consumer(name={name!r}): no topic was given. Pass at least one, as in"
-            ' @consumer("invoice.issued", …).'
+        raise InvalidConsumer(
+            name, 'no topic was given. Pass at least one, as in @consumer("invoice.issued", …).'
         )
 
     classes = tuple(each for each in patterns if isinstance(each, type))
     topics = tuple(each for each in patterns if not isinstance(each, type))
     if classes and topics:
-        raise ImproperlyConfiguredOutbox(
-            f"@consumer(name={name!r}): names both classes and topics. Name only classes, or only topics."
+        raise InvalidConsumer(
+            name, "names both classes and topics. Name only classes, or only topics."
         )
     if classes:
         topics = tuple(sorted({each.topic for kind in classes for each in event_types_of(kind)}))
@@ -515,8 +528,8 @@ def _mode(name: str, mode: Mode | str) -> Mode:
         return Mode(mode)
     except ValueError:
         known = ", ".join(repr(each.value) for each in Mode)
-        raise ImproperlyConfiguredOutbox(
-            f"@consumer(name={name!r}): mode={mode!r} does not exist. Known modes: {known}."
+        raise InvalidConsumer(
+            name, f"mode={mode!r} does not exist. Known modes: {known}."
         ) from None
 
 
@@ -524,7 +537,7 @@ def _options(name: str, *options: object) -> AttemptOptions:
     try:
         return AttemptOptions.read(*options)
     except ValueError as error:
-        raise ImproperlyConfiguredOutbox(f"@consumer(name={name!r}): {error}") from None
+        raise InvalidConsumer(name, str(error)) from None
 
 
 def _problems(declared: Consumer) -> Iterator[str]:

@@ -6,7 +6,6 @@ first need the list of consumers. Enqueuing does not need it.
 
 from __future__ import annotations
 
-import re
 import threading
 from dataclasses import dataclass, field
 from typing import Any
@@ -14,7 +13,7 @@ from typing import Any
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.task import ConsumerMixin
-from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.registry import Consumer, InvalidConsumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
@@ -65,9 +64,10 @@ def project_tasks() -> ProjectTasks:
             try:
                 found.consumers.append(consumer := task.for_deliveries)
                 found.by_consumer[consumer.name] = task
+            except InvalidConsumer as error:
+                found.invalid.append(f"The task {task.name!r} is invalid: {error.problem}")
             except (ImproperlyConfiguredOutbox, ValueError) as error:
-                problem = re.sub(r"^@consumer\(.*?\): ", "", str(error))
-                found.invalid.append(f"The task {task.name!r} is invalid: {problem}")
+                found.invalid.append(f"The task {task.name!r} is invalid: {error}")
     for problem in sorted(
         {*found.problems, *found.invalid} - {*earlier.problems, *earlier.invalid}
     ):

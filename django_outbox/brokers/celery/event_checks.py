@@ -6,7 +6,6 @@ loading them makes Celery run the other checks.
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
@@ -19,7 +18,7 @@ from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.checks import events_unread, outbox_app
 from django_outbox.conf import celery_app_path, outbox_settings
-from django_outbox.consumers.registry import all_consumers, registry_problems
+from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import EVENT_KINDS, covers, overlap
 from django_outbox.publishers.registry import all_brokers, is_own_transport, publisher_class
@@ -207,13 +206,14 @@ def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about consumer tasks whose options make every event fail."""
     for app in _apps():
         for name, task in sorted(_loaded_tasks(app).items()):
-            if _is_consumer(task) and not _gets_deliveries(
-                task
-            ):  # Another check covers the others.
+            # Another check covers the tasks that get deliveries.
+            if _is_consumer(task) and not _gets_deliveries(task):
                 try:
                     _ = task.outbox_consumer, task.retry_policy
+                except InvalidConsumer as error:
+                    yield invalid_task(name, error.problem)
                 except (ImproperlyConfiguredOutbox, ValueError) as error:
-                    yield invalid_task(name, re.sub(r"^@consumer\(.*?\): ", "", str(error)))
+                    yield invalid_task(name, str(error))
 
 
 def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
