@@ -23,7 +23,7 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 from django_outbox.brokers.kafka.client import Client, Handshakes, error_name, new_reader
 from django_outbox.brokers.kafka.options import GroupQueue, KafkaOptions
 from django_outbox.brokers.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABLE, in_words
-from django_outbox.brokers.kafka.received import LEFT_AT, AssignedPartition, Delivery, copy_of
+from django_outbox.brokers.kafka.received import LEFT_AT, AssignedPartition, ReceivedRecord, copy_of
 from django_outbox.brokers.kafka.records import KafkaRecord, from_kafka, headers_of
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
@@ -56,7 +56,7 @@ _COUNT_TIMEOUT: Final = 2.0
 #: includes markers and removed dead letters.
 _COUNTED: Final = 10_000
 
-_Chosen = list[tuple[Delivery, Decision]]
+_Chosen = list[tuple[ReceivedRecord, Decision]]
 
 
 @dataclass(slots=True)
@@ -189,13 +189,13 @@ class KafkaDeadLetters:
         visit.discarded += len(self._remove(queue, discarded, producer, visit))
 
     def _requeue(
-        self, queue: str, deliveries: Sequence[Delivery], producer: Client, visit: Visit
-    ) -> list[Delivery]:
+        self, queue: str, deliveries: Sequence[ReceivedRecord], producer: Client, visit: Visit
+    ) -> list[ReceivedRecord]:
         """Send dead letters back to their consumer group, and return those that Kafka confirmed."""
         # The settings normally say which queue this dead-letter topic belongs to. The record's
         # header is used only if they do not.
         own = next((q.name for q in self._queues.values() if q.dead_letter_queue == queue), "")
-        sent: list[tuple[str, Delivery]] = []
+        sent: list[tuple[str, ReceivedRecord]] = []
         for delivery in deliveries:
             headers = headers_of(delivery.record)
             if not (original := own or text_of(headers.get(QUEUE))):
@@ -218,8 +218,8 @@ class KafkaDeadLetters:
         return confirmed
 
     def _remove(
-        self, queue: str, deliveries: Sequence[Delivery], producer: Client, visit: Visit
-    ) -> list[Delivery]:
+        self, queue: str, deliveries: Sequence[ReceivedRecord], producer: Client, visit: Visit
+    ) -> list[ReceivedRecord]:
         """Mark dead letters as removed, and return those for which this succeeded.
 
         Kafka cannot delete a record, so a marker record that names it is appended to the topic.
@@ -327,7 +327,7 @@ def _scan_existing(client: Consumer, queue: str) -> _Topic:
     return _scan(client, queue, _starts(client, queue, partitions, _SILENCE), _SILENCE)
 
 
-def _letters_in(client: Consumer, queue: str, topic: _Topic) -> Iterator[Delivery]:
+def _letters_in(client: Consumer, queue: str, topic: _Topic) -> Iterator[ReceivedRecord]:
     """Read the topic again, and yield the dead letters that the scan has found."""
     for delivery in _records(client, queue, topic, _SILENCE):
         if (delivery.partition.number, delivery.offset) in topic.letters:
@@ -353,7 +353,9 @@ def _scan(client: Consumer, queue: str, starts: dict[int, int], timeout: float) 
     return topic
 
 
-def _records(client: Consumer, queue: str, topic: _Topic, timeout: float) -> Iterator[Delivery]:
+def _records(
+    client: Consumer, queue: str, topic: _Topic, timeout: float
+) -> Iterator[ReceivedRecord]:
     """Yield the records of the Kafka topic ``queue``, from ``topic.starts`` up to ``topic.ends``.
 
     If the end of a partition is not known yet, the partition is read completely, and its end is
@@ -375,19 +377,19 @@ def _records(client: Consumer, queue: str, topic: _Topic, timeout: float) -> Ite
             continue  # This arrived after the partition's end was found, so it is left for the next read.
         is_at_end = error is not None or 0 <= unread[number] <= offset
         if error is None and not is_at_end:
-            yield Delivery.of(partitions[number], polled)
+            yield ReceivedRecord.of(partitions[number], polled)
         if is_at_end or offset + 1 == unread[number]:
             topic.ends.setdefault(number, offset)
             del unread[number]
 
 
-def _letter(delivery: Delivery) -> DeadLetter:
+def _letter(delivery: ReceivedRecord) -> DeadLetter:
     headers, value = headers_of(delivery.record), delivery.record.value or b""
     decode = partial(from_kafka, headers, value, timestamp=delivery.timestamp)
     return letter_of(headers, value, decode, topic=text_of(headers.get(ROUTING_KEY)))
 
 
-def _taken(delivery: Delivery) -> TakenLetter:
+def _taken(delivery: ReceivedRecord) -> TakenLetter:
     record, time = delivery.record, delivery.timestamp
     timestamp = None if time is None else str(time).encode()
     raw = (("timestamp", timestamp), ("key", record.key), ("value", record.value), *record.headers)
@@ -396,13 +398,13 @@ def _taken(delivery: Delivery) -> TakenLetter:
     return TakenLetter(_letter(delivery), raw, identity, may_recur=False)
 
 
-def _restored(queue: str, raw: RawLetter, offset: int = 0) -> Delivery:
+def _restored(queue: str, raw: RawLetter, offset: int = 0) -> ReceivedRecord:
     (_, time), (_, key), (_, value), *headers = raw
     record = KafkaRecord(key, value, tuple(headers))
-    return Delivery(AssignedPartition(queue, 0), offset, record, int(time) if time else None)
+    return ReceivedRecord(AssignedPartition(queue, 0), offset, record, int(time) if time else None)
 
 
-def _note(delivery: Delivery) -> KafkaRecord:
+def _note(delivery: ReceivedRecord) -> KafkaRecord:
     place = f"{delivery.partition.number}@{delivery.offset}"
     return KafkaRecord(None, None, ((DONE, place.encode()),))
 

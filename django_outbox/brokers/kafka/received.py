@@ -68,7 +68,7 @@ class AssignedPartition:
         return TopicPartition(self.topic, self.number, offset)
 
 
-class Delivery(NamedTuple):
+class ReceivedRecord(NamedTuple):
     """A received record, with its partition and offset."""
 
     partition: AssignedPartition
@@ -78,8 +78,8 @@ class Delivery(NamedTuple):
     """The record's timestamp in milliseconds since 1970, or None if it has none."""
 
     @classmethod
-    def of(cls, partition: AssignedPartition, polled: Polled) -> Delivery:
-        """Create a ``Delivery`` from a message that confluent-kafka's ``poll()`` returned."""
+    def of(cls, partition: AssignedPartition, polled: Polled) -> ReceivedRecord:
+        """Create a ``ReceivedRecord`` from a message that confluent-kafka's ``poll()`` returned."""
         headers: Any = polled.headers()
         record = KafkaRecord(polled.key(), polled.value(), tuple(headers or ()))
         kind, timestamp = polled.timestamp()
@@ -93,7 +93,7 @@ class Delivery(NamedTuple):
 
 
 def copy_of(
-    delivery: Delivery, added: Mapping[str, str], *, with_value: bool = True
+    delivery: ReceivedRecord, added: Mapping[str, str], *, with_value: bool = True
 ) -> KafkaRecord:
     """Return a copy of a received record, to retry, dead-letter or requeue it.
 

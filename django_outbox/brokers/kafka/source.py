@@ -30,7 +30,7 @@ from django_outbox.brokers.kafka.publisher import (
     UNROUTABLE,
     in_words,
 )
-from django_outbox.brokers.kafka.received import AssignedPartition, Delivery, Wait, copy_of
+from django_outbox.brokers.kafka.received import AssignedPartition, ReceivedRecord, Wait, copy_of
 from django_outbox.brokers.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
 from django_outbox.conf import outbox_settings
 from django_outbox.logs.safety import get_logger
@@ -77,7 +77,7 @@ class _Brokers(Enum):
 class KafkaSource(Source):
     """The source from which a worker receives the records of one Kafka consumer group.
 
-    The ``handle`` attribute of each ``Incoming`` item is a ``kafka.received.Delivery``, which
+    The ``handle`` attribute of each ``Incoming`` item is a ``kafka.received.ReceivedRecord``, which
     identifies the record. Items are ordered per partition, not per aggregate, because committing an
     offset marks all earlier records as done.
     """
@@ -110,7 +110,7 @@ class KafkaSource(Source):
         self._paused: set[Hashable] = set()
         """The partitions that the worker has paused."""
         self._is_all_paused = False
-        self._polled: deque[Delivery] = deque()
+        self._polled: deque[ReceivedRecord] = deque()
         """The records that were polled but not yet returned by ``fetch()``."""
         self._polled_at = 0.0
         self._joining_since: float | None = None
@@ -218,7 +218,7 @@ class KafkaSource(Source):
             elif partition:
                 partition.is_at_end = bool(error)
                 if not error:
-                    self._polled.append(Delivery.of(partition, each))
+                    self._polled.append(ReceivedRecord.of(partition, each))
 
     def _read_waits(self, client: KafkaClient) -> None:
         """Read the ``Wait`` of each partition that has delivered its first record."""
@@ -227,7 +227,7 @@ class KafkaSource(Source):
                 [committed] = client.committed([partition.at(0)], _ANSWER_TIMEOUT)
                 partition.wait, partition.is_wait_known = Wait.read(committed.metadata), True
 
-    def _take(self, limit: int) -> list[Delivery]:
+    def _take(self, limit: int) -> list[ReceivedRecord]:
         """Remove and return at most ``limit`` of the records that were already polled.
 
         Each partition has a limit too: the number of its records that this process has handled
@@ -235,7 +235,7 @@ class KafkaSource(Source):
         case a record crashed the partition's previous owner.
         """
         polled, self._polled = self._polled, deque()
-        taken: list[Delivery] = []
+        taken: list[ReceivedRecord] = []
         number: Counter[AssignedPartition] = Counter()
         for each in polled:
             number[each.partition] += 1
@@ -243,26 +243,26 @@ class KafkaSource(Source):
             (taken if fits else self._polled).append(each)
         return taken
 
-    def _incoming(self, delivery: Delivery) -> Incoming:
-        headers = headers_of(delivery.record)
+    def _incoming(self, received: ReceivedRecord) -> Incoming:
+        headers = headers_of(received.record)
         item = Incoming(
-            handle=delivery,
-            body=delivery.record.value or b"",
+            handle=received,
+            body=received.record.value or b"",
             headers=headers,
             queue=self._queue.name,
             failures=failed_attempts(headers),
             # Kafka does not mark redeliveries, so the first record may have killed the last owner.
-            redelivered=not delivery.partition.proven or has_poison_mark(headers),
-            ordering_key=delivery.partition,
+            redelivered=not received.partition.proven or has_poison_mark(headers),
+            ordering_key=received.partition,
             retries_may_reorder=not self._queue.is_ordered,
         )
-        if (wait := delivery.partition.wait) and wait.offset == delivery.offset:
+        if (wait := received.partition.wait) and wait.offset == received.offset:
             item.failures, item.hold_until = wait.failures, wait.due_at
-        longest = self._longest_waits.get(delivery.partition.topic)
-        if longest and delivery.timestamp is not None:
+        longest = self._longest_waits.get(received.partition.topic)
+        if longest and received.timestamp is not None:
             # A retry waits in its partition for at most its topic's delay, and is then copied again.
             with suppress(OverflowError, ValueError, OSError):  # The timestamp is out of range.
-                sent_at = datetime.fromtimestamp(delivery.timestamp / 1000, UTC)
+                sent_at = datetime.fromtimestamp(received.timestamp / 1000, UTC)
                 item.due_at = sent_at + still_to_wait(headers)
                 item.hold_until = min(item.due_at, sent_at + longest)
         return item
@@ -273,12 +273,12 @@ class KafkaSource(Source):
         Tombstones (records with neither a value nor CloudEvents headers) and events whose topic
         this queue does not handle are skipped. An invalid record raises ``MalformedMessage``.
         """
-        delivery: Delivery = item.handle
+        received: ReceivedRecord = item.handle
         refuse_too_large(item.body)
-        if delivery.record.value is None and not has_attributes(item.headers):
+        if received.record.value is None and not has_attributes(item.headers):
             return None
         message = from_kafka(
-            item.headers, item.body, timestamp=delivery.timestamp, attempt=item.failures + 1
+            item.headers, item.body, timestamp=received.timestamp, attempt=item.failures + 1
         )
         is_bound = any(matches(pattern, message.topic) for pattern in self._queue.patterns)
         return require_json(message) if message.topic and is_bound else None
@@ -308,8 +308,8 @@ class KafkaSource(Source):
 
     def note_wait(self, item: Incoming, due_at: datetime, *, failures: int) -> None:
         """Commit the record's own offset with its retry state, so the record stays unacknowledged."""
-        delivery: Delivery = item.handle
-        partition, wait = delivery.partition, Wait(delivery.offset, failures, due_at)
+        received: ReceivedRecord = item.handle
+        partition, wait = received.partition, Wait(received.offset, failures, due_at)
         if self._client is not None and self._brokers is _Brokers.UP:
             place = TopicPartition(partition.topic, partition.number, wait.offset, wait.metadata)
             with suppress(KafkaException):  # The next pass then repeats this attempt.
@@ -331,13 +331,13 @@ class KafkaSource(Source):
 
     def ack(self, item: Incoming) -> None:
         """Mark the record as done. By default, the client commits the new offset within a second."""
-        delivery: Delivery = item.handle
+        received: ReceivedRecord = item.handle
         # Count only records that were really handled, because duplicates and failures may lie
         # before the record that crashed an earlier process.
-        delivery.partition.proven += item.was_handled
+        received.partition.proven += item.was_handled
         if self._client is not None:
             with suppress(KafkaException):  # The partition was revoked in the meantime.
-                self._client.store_offsets(offsets=[delivery.partition.at(delivery.offset + 1)])
+                self._client.store_offsets(offsets=[received.partition.at(received.offset + 1)])
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Copy the record to a retry topic, so that it is handled again after ``delay``.

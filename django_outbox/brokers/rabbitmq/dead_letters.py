@@ -28,7 +28,7 @@ from django_outbox.brokers.rabbitmq.management import read_delivery_limit
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
 from django_outbox.brokers.rabbitmq.retries import CONFIRM_TIMEOUT, copy_of, first_routing_key
-from django_outbox.brokers.rabbitmq.subscription import Delivery, Subscription
+from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery, Subscription
 from django_outbox.brokers.rabbitmq.topology import (
     NO_LIMIT,
     PARTITION_HEADER,
@@ -230,7 +230,7 @@ class RabbitMQDeadLetters:
                     visit.interruption = (
                         "another consumer of this queue has received the remaining messages"
                     )
-                chosen: list[Delivery] = []
+                chosen: list[AmqpDelivery] = []
                 for delivery in portion:
                     decision = decide(_letter(delivery))
                     visit.seen += 1
@@ -248,8 +248,12 @@ class RabbitMQDeadLetters:
                 visit.interruption = reading.close_reason.text
 
     def _requeue(
-        self, queue: str, chosen: Sequence[Delivery], publisher: ConfirmingPublisher, visit: Visit
-    ) -> Iterator[Delivery]:
+        self,
+        queue: str,
+        chosen: Sequence[AmqpDelivery],
+        publisher: ConfirmingPublisher,
+        visit: Visit,
+    ) -> Iterator[AmqpDelivery]:
         """Send dead letters back to the queue in which they failed, and yield those that succeed.
 
         ``queue`` is their dead-letter queue. Each one is yielded once RabbitMQ has confirmed its
@@ -258,7 +262,7 @@ class RabbitMQDeadLetters:
         work_queue = next(
             (each for each in self._topology.queues if each.dead_letter_queue == queue), None
         )
-        waiting: list[tuple[Delivery, Outgoing]] = []
+        waiting: list[tuple[AmqpDelivery, Outgoing]] = []
         for delivery in chosen:
             exchange, key = work_queue.entrance if work_queue else ("", _letter(delivery).queue)
             if key:
@@ -268,7 +272,7 @@ class RabbitMQDeadLetters:
         while waiting and not visit.interruption:
             # Receipts identify messages by id, so two messages with the same id cannot be sent
             # together.
-            sent: dict[UUID, tuple[Delivery, Outgoing]] = {}
+            sent: dict[UUID, tuple[AmqpDelivery, Outgoing]] = {}
             waiting = [
                 each for each in waiting if sent.setdefault(each[1].message_id, each) is not each
             ]
@@ -294,11 +298,11 @@ class _Portions(Subscription):
         self._is_paused = False
         super().__init__(options, (queue,), prefetch=_PORTION)
 
-    def portion(self, size: int) -> list[Delivery]:
+    def portion(self, size: int) -> list[AmqpDelivery]:
         """Return the next ``size`` messages, or fewer after a timeout or a lost connection."""
         if self._is_paused:
             self.call(self._resume)
-        taken: list[Delivery] = []
+        taken: list[AmqpDelivery] = []
         while len(taken) < size and (more := self.take(size - len(taken), _SILENCE)):
             taken += more
         # Pause, because each ack would otherwise trigger another delivery before it is wanted.
@@ -446,7 +450,7 @@ def _argument(value: str) -> int | bool | str:
     return int(value) if value.removeprefix("-").isdecimal() else value
 
 
-def _letter(delivery: Delivery) -> DeadLetter:
+def _letter(delivery: AmqpDelivery) -> DeadLetter:
     death = _death_of(delivery.headers)
     properties, key = delivery.properties, first_routing_key(delivery)
     return letter_of(
@@ -461,7 +465,7 @@ def _letter(delivery: Delivery) -> DeadLetter:
     )
 
 
-def _taken(delivery: Delivery) -> TakenLetter:
+def _taken(delivery: AmqpDelivery) -> TakenLetter:
     raw = (
         ("exchange", delivery.exchange.encode()),
         ("routing_key", delivery.routing_key.encode()),
@@ -475,14 +479,14 @@ def _taken(delivery: Delivery) -> TakenLetter:
     return TakenLetter(_letter(delivery), raw, identity + delivery.body, may_recur=True)
 
 
-def _restored(raw: RawLetter, tag: int = 0) -> Delivery:
-    """Rebuild a ``Delivery`` from a dead letter that is stored in the database.
+def _restored(raw: RawLetter, tag: int = 0) -> AmqpDelivery:
+    """Rebuild a ``AmqpDelivery`` from a dead letter that is stored in the database.
 
     The result has no subscription, so it cannot be acknowledged.
     """
     exchange, key, properties, body = (value or b"" for _, value in raw)
     nobody, parsed = cast("Subscription", None), parse_properties(properties)
-    return Delivery(nobody, tag, "", exchange.decode(), key.decode(), False, parsed, body)
+    return AmqpDelivery(nobody, tag, "", exchange.decode(), key.decode(), False, parsed, body)
 
 
 def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
@@ -492,7 +496,7 @@ def _death_of(headers: Mapping[str, Any]) -> Mapping[str, Any]:
     return last if isinstance(last, Mapping) else {}
 
 
-def _fresh_copy(delivery: Delivery, exchange: str, routing_key: str) -> Outgoing:
+def _fresh_copy(delivery: AmqpDelivery, exchange: str, routing_key: str) -> Outgoing:
     """Return a copy of the dead letter with its attempt count and failure headers reset."""
     death = _death_of(delivery.headers)
     if keys := death.get("routing-keys"):

@@ -14,7 +14,7 @@ from uuid import UUID, uuid4
 from django_outbox.brokers.rabbitmq.frames import Outgoing
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, RabbitMQOptions
-from django_outbox.brokers.rabbitmq.subscription import Delivery
+from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import Topology
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.amqp import BUCKETS, OWN_PREFIX, is_brokers
@@ -35,7 +35,7 @@ logger = get_logger("django_outbox.brokers.rabbitmq")
 CONFIRM_TIMEOUT: Final = 10.0
 
 
-def first_routing_key(delivery: Delivery) -> str:
+def first_routing_key(delivery: AmqpDelivery) -> str:
     """Return the routing key with which the message was originally published."""
     key = delivery.headers.get(ROUTING_KEY)
     return key if isinstance(key, str) and key else delivery.routing_key
@@ -59,7 +59,12 @@ class Republisher:
         self._publisher = ConfirmingPublisher("retries", options)
 
     def retry(
-        self, delivery: Delivery, delay: timedelta, attempts: int, *, may_be_poison: bool = False
+        self,
+        delivery: AmqpDelivery,
+        delay: timedelta,
+        attempts: int,
+        *,
+        may_be_poison: bool = False,
     ) -> None:
         """Schedule the message for redelivery after ``delay``.
 
@@ -75,7 +80,7 @@ class Republisher:
             headers[POISON] = 1
         self._republish(delivery, copy_of(delivery, "", wait.queue, headers, str(wait.time)))
 
-    def dead_letter(self, delivery: Delivery, reason: str, cause: str = "") -> None:
+    def dead_letter(self, delivery: AmqpDelivery, reason: str, cause: str = "") -> None:
         """Move the message to the dead-letter queue, with the reason in its headers."""
         headers = dead_letter_headers(reason, delivery.queue, cause)
         key = self._topology.work_queue(delivery.queue).name
@@ -86,7 +91,7 @@ class Republisher:
         """Close the connection on which messages are republished for a retry or as dead letters."""
         self._publisher.close()
 
-    def _republish(self, delivery: Delivery, copy: Outgoing) -> None:
+    def _republish(self, delivery: AmqpDelivery, copy: Outgoing) -> None:
         (receipt,) = self._publisher.send([copy])
         if receipt.outcome is Outcome.CONFIRMED:
             delivery.ack()
@@ -112,7 +117,7 @@ class Republisher:
 
 
 def copy_of(
-    delivery: Delivery,
+    delivery: AmqpDelivery,
     exchange: str,
     routing_key: str,
     added: Mapping[str, str | int],

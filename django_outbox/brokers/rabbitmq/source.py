@@ -18,7 +18,7 @@ from pika import spec
 from django_outbox.brokers.rabbitmq.connection import CloseReason
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
 from django_outbox.brokers.rabbitmq.retries import Republisher, first_routing_key
-from django_outbox.brokers.rabbitmq.subscription import Delivery, Subscription
+from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery, Subscription
 from django_outbox.brokers.rabbitmq.topology import (
     WHERE,
     Exchange,
@@ -115,7 +115,7 @@ class RabbitMQSource(Source):
     """The ``Source`` through which a worker receives messages from RabbitMQ queues.
 
     It uses one connection for all queues. The ``handle`` of each ``Incoming`` message is its AMQP
-    ``Delivery``.
+    ``AmqpDelivery``.
     """
 
     logger = logger
@@ -187,7 +187,7 @@ class RabbitMQSource(Source):
         error = SourceUnavailable if self._has_received else SourceMisconfigured
         raise error(_advice(at, subscription.obstacle))
 
-    def _incoming(self, delivery: Delivery) -> Incoming:
+    def _incoming(self, delivery: AmqpDelivery) -> Incoming:
         headers, key = delivery.headers, self._ordering_keys.get(delivery.queue)
         # If the queue was partitioned after this retry began, the remaining delay is dropped.
         delay = None if key else still_to_wait(headers)
@@ -206,7 +206,7 @@ class RabbitMQSource(Source):
         """Parse the received AMQP message into a ``Message``, or return None for a Debezium
         heartbeat.
         """
-        delivery: Delivery = item.handle
+        delivery: AmqpDelivery = item.handle
         if delivery.routing_key.startswith(DEBEZIUM_HEARTBEAT_PREFIX):
             return None
         refuse_too_large(item.body)
@@ -369,7 +369,7 @@ class RabbitMQSource(Source):
             )
 
 
-def may_be_poison(delivery: Delivery) -> bool:
+def may_be_poison(delivery: AmqpDelivery) -> bool:
     """Return whether the message was redelivered so often that it may have crashed a consumer
     process.
 

@@ -34,7 +34,7 @@ _GATHER: Final = 0.05
 _FLUSH_TIMEOUT: Final = 2.0
 
 
-class Delivery(NamedTuple):
+class AmqpDelivery(NamedTuple):
     """A message received from the broker, with the subscription that can acknowledge it."""
 
     subscription: Subscription
@@ -145,8 +145,8 @@ class Subscription(ClusterConnection):
         self._prefetch = prefetch
         self._unchecked = deque[Item]([*needed, *map(Queue, queues)])
         """The exchanges and queues that remain to be checked. The first is being checked now."""
-        self._deliveries: SimpleQueue[Delivery | None] = SimpleQueue()
-        self.unsettled: dict[int, Delivery] = {}
+        self._deliveries: SimpleQueue[AmqpDelivery | None] = SimpleQueue()
+        self.unsettled: dict[int, AmqpDelivery] = {}
         """The deliveries that are neither done nor rejected, by tag. Copy it before iterating."""
         self._acks = threading.Lock()  # guards the window and the flag
         self._window = AckWindow()
@@ -167,12 +167,12 @@ class Subscription(ClusterConnection):
         """The number of deliveries that have not been acknowledged yet."""
         return len(self._window)
 
-    def take(self, limit: int, timeout: float, linger: float = 0.0) -> list[Delivery]:
+    def take(self, limit: int, timeout: float, linger: float = 0.0) -> list[AmqpDelivery]:
         """Return up to ``limit`` deliveries, or an empty list if none arrives within ``timeout``.
 
         After the first delivery, wait up to ``linger`` seconds for more.
         """
-        taken: list[Delivery] = []
+        taken: list[AmqpDelivery] = []
         until = monotonic() + timeout
         while len(taken) < limit:
             try:
@@ -268,7 +268,7 @@ class Subscription(ClusterConnection):
     def _on_delivery(self, raw: RawDelivery) -> None:
         with self._acks:
             self._window.received(raw.delivery_tag)
-        delivery = self.unsettled[raw.delivery_tag] = Delivery(
+        delivery = self.unsettled[raw.delivery_tag] = AmqpDelivery(
             self,
             raw.delivery_tag,
             self._queues[raw.consumer_tag],
