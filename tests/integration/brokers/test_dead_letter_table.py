@@ -13,7 +13,7 @@ from django.core import checks
 from django.core.management import CommandError, call_command
 from django.db import OperationalError
 
-from django_outbox.brokers.rabbitmq.subscription import Delivery
+from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption import rotation
 from django_outbox.encryption.conf import keyring
@@ -103,7 +103,7 @@ def test_a_redelivery_adds_no_row_and_does_not_undo_a_discard(plant, monkeypatch
     first, second = make_messages(2)
     give_up(plant, first, second)
     with monkeypatch.context() as patch:
-        patch.setattr(Delivery, "ack", lambda self: None)  # The process ends after the commit.
+        patch.setattr(AmqpDelivery, "ack", lambda self: None)  # The process ends after the commit.
         assert move(plant).moved == 2
     run("--queue", plant.dead_letter_queue, "--discard", "--id", str(first.id), "--reason", "x")
     plant.wait_for_dead(2)
