@@ -17,7 +17,7 @@ from django.dispatch import Signal
 
 from django_outbox.causes import Cause
 from django_outbox.exceptions import is_interrupt
-from django_outbox.logs import Traceback, class_name, messages_in_words
+from django_outbox.logs import Traceback, class_name, message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.batches import Claimed, Dead, Retry
@@ -94,7 +94,7 @@ def send_message_published(messages: Sequence[Message]) -> None:
     """Log that these messages were published, and send ``message_published``."""
     logger.debug(
         "Published %s.",
-        messages_in_words(len(messages)),
+        message_count_text(len(messages)),
         extra={"event": "message_published", "count": len(messages)},
     )
     notify(message_published, messages=list(messages))
@@ -105,7 +105,7 @@ def send_message_failed(failed: Sequence[tuple[Claimed, Retry]]) -> None:
     for messages, reason, fields in _by_topic_and_reason(failed):
         logger.warning(
             "Publishing failed, %s will be tried again: %s (%s)",
-            messages_in_words(len(messages)),
+            message_count_text(len(messages)),
             reason,
             _named(messages),
             extra={"event": "message_failed", **fields},
@@ -132,7 +132,7 @@ def send_message_dead(
     for messages, reason, fields in _by_topic_and_reason(dead):
         logger.error(
             "Marked %s as dead: %s (%s). %s",
-            messages_in_words(len(messages)),
+            message_count_text(len(messages)),
             reason,
             _named(messages),
             _ONLY_DISCARD if reason in final else f"Fix the cause, then run {commands}.",
@@ -154,7 +154,7 @@ def send_lease_lost(messages: Sequence[Message]) -> None:
         "Lost the lease of %s before the outcome was recorded (%s), so duplicates are"
         " possible. Either this process was paused, or LEASE is too short and should be"
         " increased. Deleting a tenant also ends the leases of its messages.",
-        messages_in_words(len(messages)),
+        message_count_text(len(messages)),
         _named(messages),
         extra={"event": "lease_lost", "count": len(messages)},
     )

@@ -25,7 +25,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, member_kid
 from django_outbox.encryption.masking import MASK
 from django_outbox.encryption.subjects import Erased
-from django_outbox.event_types.sealing import open_members, personal_members
+from django_outbox.event_types.sealing import decrypt_fields, find_personal_fields
 from django_outbox.event_types.sensitive_fields import Member
 
 #: The maximum number of characters shown. A payload of a megabyte would freeze the browser.
@@ -49,7 +49,7 @@ def revealed_html(topic: str, payload: Any, event_id: UUID | str) -> SafeString:
 
 def has_personal(topic: str, payload: Any) -> bool:
     """Return whether the payload contains any personal field."""
-    return bool(personal_members(topic, [payload]))
+    return bool(find_personal_fields(topic, [payload]))
 
 
 def pretty(value: Any) -> str:
@@ -65,7 +65,7 @@ def _rendered(topic: str, payload: Any, show: Callable[[Member], SafeString]) ->
     nonce = uuid4().hex
     holder = [deepcopy(payload)]
     shown: list[SafeString] = []
-    for member in personal_members(topic, holder):
+    for member in find_personal_fields(topic, holder):
         shown.append(show(member))
         member.replace(f"{nonce}:{len(shown) - 1}")
     text = escape(pretty(holder[0]))
@@ -91,7 +91,7 @@ def _opened(topic: str, event_id: UUID | str, member: Member) -> SafeString:
     if is_wrapper(member.value):
         try:
             ring = keyring_if_configured()
-            open_members([member], ring, topic, event_id)
+            decrypt_fields([member], ring, topic, event_id)
         except EncryptionError as error:
             # The error is safe to show: it names paths and keys, but never values.
             return format_html(

@@ -342,10 +342,15 @@ def apply_once(
                 transaction = effect_transaction(database, consumer, messages, before_commit)
                 with retries, transaction as handled:
                     outcomes = record(database, consumer, messages, known, max_wait)
-                    new = [messages[n] for n, it in enumerate(outcomes) if it is Processed.HANDLED]
+                    new = [
+                        messages[n]
+                        for n, outcome in enumerate(outcomes)
+                        if outcome is Processed.HANDLED
+                    ]
                     if effect is None or not new:
                         return [
-                            Processed.ERASED if it is Processed.HANDLED else it for it in outcomes
+                            Processed.ERASED if outcome is Processed.HANDLED else outcome
+                            for outcome in outcomes
                         ]
                     savepoint = database.begin_effect()
                     with (
@@ -412,11 +417,11 @@ class Effect:
         The handler gets its own copy of each payload, so its changes do not affect other handlers.
         """
         if not self._is_read:
-            new = [read_message(each, open_sealed=consumer.open) for each in new]
-        own, name = [each.unread() for each in new], consumer.name
+            new = [read_message(each, may_decrypt=consumer.open) for each in new]
+        copies, name = [each.unread() for each in new], consumer.name
         # A batch has no single causation id. The handler can choose one with handling().
-        with caused_by(name, own[0]) if len(own) == 1 else context(consumer=name):
-            yield partial(consumer.call, own if consumer.batch else own[0])
+        with caused_by(name, copies[0]) if len(copies) == 1 else context(consumer=name):
+            yield partial(consumer.call, copies if consumer.batch else copies[0])
 
     def store(self, returned: object) -> None:
         """Store the handler's return value in its transaction. That of a consumer is ignored."""

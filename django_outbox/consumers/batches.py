@@ -94,7 +94,7 @@ def deliver_batch(
 
 
 def process_batch(
-    declared: Consumer,
+    consumer: Consumer,
     messages: Sequence[Message],
     on_failure: OnFailure,
     *,
@@ -105,7 +105,7 @@ def process_batch(
     """Process the messages with a batch consumer, and return their results in the same order.
 
     The handler receives the messages that are neither duplicates nor stale, in their original order
-    and at most ``declared.batch`` at a time. One call never contains messages of two tenants.
+    and at most ``consumer.batch`` at a time. One call never contains messages of two tenants.
 
     If the handler raises, the batch is split until the failing message is found. That message is
     passed to ``on_failure``, and its result is a ``Failed``. If the database is down, the
@@ -118,7 +118,7 @@ def process_batch(
     results: dict[int, Result] = {}
     for group in _by_tenant(messages, in_order=in_order):
         batch = _Batch(
-            declared, on_failure, in_order, stop_at_dead, INBOX_LOCK_TIMEOUT, before_commit
+            consumer, on_failure, in_order, stop_at_dead, INBOX_LOCK_TIMEOUT, before_commit
         )
         batch.process_in_tenant(group)
         results |= batch.results
@@ -146,7 +146,7 @@ def _by_tenant(messages: Sequence[Message], *, in_order: bool) -> list[_Group]:
 class _Batch:
     """The state of one tenant's part of a batch, including the result of each message so far."""
 
-    declared: Consumer
+    consumer: Consumer
     on_failure: OnFailure
     in_order: bool
     stop_at_dead: bool
@@ -172,7 +172,7 @@ class _Batch:
             for position, message in group:
                 try:
                     read = read_message(
-                        unscoped(message.identified()), open_sealed=self.declared.open
+                        unscoped(message.identified()), may_decrypt=self.consumer.open
                     )
                     refuse_unrecordable(read)
                     readable.append((position, read))
@@ -195,18 +195,18 @@ class _Batch:
         for position, message in group:
             if self.is_over:
                 return
-            self.results[position] = failed = failure_of(error, inbox_alias(self.declared))
+            self.results[position] = failed = failure_of(error, inbox_alias(self.consumer))
             self.on_failure(message, error, failed)
-            is_outage = self.declared.options_for(message).means_outage(failed.exception)
+            is_outage = self.consumer.options_for(message).means_outage(failed.exception)
             self.in_a_row += is_outage
             if self.in_order:
-                disposition = decide(failed, message.attempt, retry_policy(self.declared))
+                disposition = decide(failed, message.attempt, retry_policy(self.consumer))
                 self.is_over = self.stop_at_dead or is_outage or not isinstance(disposition, GiveUp)
             elif is_outage and self.in_a_row >= IN_A_ROW:
                 self.outage = waiting(class_name(error), pause_by_age(message))
 
     def _process_all(self, group: _Group) -> None:
-        size = self.declared.batch or 1
+        size = self.consumer.batch or 1
         for start in range(0, len(group), size):
             self._process(group[start : start + size])
 
@@ -221,11 +221,11 @@ class _Batch:
         if self.outage:
             self.results |= dict.fromkeys(positions, self.outage)
             return
-        work, effect = Consuming(self.declared.name, list(messages)), Effect(is_read=True)
+        work, effect = Consuming(self.consumer.name, list(messages)), Effect(is_read=True)
         try:
             with consuming(work), Timing(work):
                 outcomes = apply_once(
-                    self.declared,
+                    self.consumer,
                     messages,
                     effect,
                     self.lock_timeout,
@@ -237,7 +237,7 @@ class _Batch:
         except BaseException as error:
             if is_interrupt(error):
                 raise
-            failed = failure_of(error, inbox_alias(self.declared))
+            failed = failure_of(error, inbox_alias(self.consumer))
             stopped = error.message_ids if isinstance(error, HandlerStopped) else frozenset()
             if failed.failure is Failure.UNAVAILABLE:
                 self.outage = failed

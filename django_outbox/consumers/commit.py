@@ -31,7 +31,7 @@ BeforeCommit: TypeAlias = Callable[[Sequence[Message], str], object]
 @contextmanager
 def effect_transaction(
     database: Database,
-    declared: Consumer,
+    consumer: Consumer,
     messages: Sequence[Message],
     before_commit: BeforeCommit | None,
 ) -> Iterator[list[Message]]:
@@ -47,7 +47,7 @@ def effect_transaction(
     When the handler has returned, add its messages to the list that is yielded. A connection that
     turns out to be lost after that, for example at the commit, is counted against them.
     """
-    consumer, began = declared.name, monotonic()
+    name, began = consumer.name, monotonic()
     handled: list[Message] = []
     is_outermost = not database.is_in_transaction
     is_committed = False
@@ -57,7 +57,7 @@ def effect_transaction(
         is_committed = True
 
     def guard(callback: Callable[[], object]) -> Callable[[], object]:
-        wrapped = partial(guarded, declared, messages, callback, is_committed=True)
+        wrapped = partial(guarded, consumer, messages, callback, is_committed=True)
         return update_wrapper(wrapped, callback)  # Django logs the name of a callback that fails.
 
     try:
@@ -72,13 +72,13 @@ def effect_transaction(
                 before_commit(messages, database.alias)
     except BaseException as error:
         if handled and not is_committed and isinstance(error, Exception) and lost_connection(error):
-            count_lost_connection(consumer, database.alias, handled, error, monotonic() - began)
+            count_lost_connection(name, database.alias, handled, error, monotonic() - began)
         if not is_committed or is_interrupt(error):
             raise
         logger.error(
             "%s: %s (%r) is processed, but an on_commit callback raised %s. Neither that callback nor the"
             " ones after it are retried.\n%s",
-            consumer,
+            name,
             messages[0].id
             if len(messages) == 1
             else f"the batch that starts with {messages[0].id}",
@@ -87,7 +87,7 @@ def effect_transaction(
             Traceback(error),
             extra={
                 "event": "on_commit_failed",
-                "consumer": consumer,
+                "consumer": name,
                 "message_id": str(messages[0].id),
                 "topic": messages[0].topic,
                 "error": class_name(error),

@@ -94,7 +94,7 @@ _BOUNDS = {"topic": 255, "aggregate_type": 100, "aggregate_id": 255}
 
 def record(
     database: Database,
-    declared: Consumer,
+    consumer: Consumer,
     messages: Sequence[Message],
     known: Collection[UUID],
     max_wait: float,
@@ -106,7 +106,7 @@ def record(
 
     :raises MessageInProgress: Another worker has held a row for more than ``max_wait`` seconds.
     """
-    name, outcomes = inbox_name(declared), [Processed.DUPLICATE] * len(messages)
+    name, outcomes = inbox_name(consumer), [Processed.DUPLICATE] * len(messages)
     first: dict[int, int] = {}  # The keys are the ids as integers, which are faster than UUIDs.
     for position, message in enumerate(messages):
         if not known or message.id not in known:
@@ -115,7 +115,7 @@ def record(
     rows = [inbox_row(messages[first[number]]) for number in sorted(first)]
     new = sorted([first[each.int] for each in database.insert_new(name, rows, max_wait)])
     passed = [True] * len(new)
-    if declared.drop_stale and new:
+    if consumer.drop_stale and new:
         with database.lock_timeout(max_wait):
             if len(messages) == 1:
                 passed = [advance(database.alias, name, messages[0])]
@@ -126,24 +126,24 @@ def record(
     return outcomes
 
 
-def inbox_alias(declared: Consumer) -> str:
+def inbox_alias(consumer: Consumer) -> str:
     """Return the alias of the database that stores the consumer's inbox rows."""
-    return declared.database or alias_for(ProcessedMessage)
+    return consumer.database or alias_for(ProcessedMessage)
 
 
-def inbox_name(declared: Consumer) -> str:
+def inbox_name(consumer: Consumer) -> str:
     """Return the consumer name to store in inbox rows and in ``AggregateCursor`` rows.
 
     If tenants share the inbox, the name is ``consumer@tenant``, so that two tenants can process
     messages with the same id.
     """
-    tenant = current_tenant() if declared.database else sharing_tenant(ProcessedMessage)
-    return inbox_name_in(declared, tenant)
+    tenant = current_tenant() if consumer.database else sharing_tenant(ProcessedMessage)
+    return inbox_name_in(consumer, tenant)
 
 
-def inbox_name_in(declared: Consumer, tenant: str | None) -> str:
+def inbox_name_in(consumer: Consumer, tenant: str | None) -> str:
     """Return the consumer's name in an inbox that this tenant shares with others."""
-    return declared.name if tenant is None else fitted(scoped_name(declared.name, tenant), MAX_NAME)
+    return consumer.name if tenant is None else fitted(scoped_name(consumer.name, tenant), MAX_NAME)
 
 
 def refuse_unrecordable(message: Message) -> None:
@@ -276,13 +276,13 @@ def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> N
     row with the same aggregate id and an empty type, if there is one.
     """
     subjects = {each.aggregate_id for each in messages if each.source and not each.aggregate_type}
-    noted = _without_source(alias, consumer, subjects) if subjects else {}
+    stored = _without_source(alias, consumer, subjects) if subjects else {}
     cursors = [
         AggregateCursor(
             consumer=consumer,
             aggregate_type=kind,
             aggregate_id=identifier,
-            sequence=BEFORE_FIRST if each.aggregate_type else noted.get(identifier, BEFORE_FIRST),
+            sequence=BEFORE_FIRST if each.aggregate_type else stored.get(identifier, BEFORE_FIRST),
         )
         for each in messages
         for kind, identifier in (_aggregate(each),)
@@ -388,7 +388,7 @@ def inbox_for(alias: str, mode: Mode) -> InboxTable | InboxCache:
     return InboxTable(alias)
 
 
-def forget(declared: Consumer, messages: Sequence[Message]) -> None:
+def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
     """Remove the messages from the consumer's inbox, so that it handles them again if redelivered.
 
     A consumer with ``drop_stale`` still skips a message as stale if it has seen a higher sequence
@@ -400,9 +400,9 @@ def forget(declared: Consumer, messages: Sequence[Message]) -> None:
     for group in by_tenant.values():
         # The worker reports an unknown tenant when it gets the message.
         with suppress(UnknownTenant), in_tenant_of(group[0]):
-            alias, name = inbox_alias(declared), inbox_name(declared)
+            alias, name = inbox_alias(consumer), inbox_name(consumer)
             received = [unscoped(each.identified()) for each in group]
-            for each in filter(_has_sequence, received) if declared.drop_stale else ():
+            for each in filter(_has_sequence, received) if consumer.drop_stale else ():
                 kind, identifier = _aggregate(each)
                 _cursors(alias, name).filter(
                     aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence or 0
@@ -410,7 +410,7 @@ def forget(declared: Consumer, messages: Sequence[Message]) -> None:
             ids = {
                 each for message in received for each in (message.id, message.unbound_id) if each
             }
-            inbox_for(alias, declared.mode).remove(name, ids)
+            inbox_for(alias, consumer.mode).remove(name, ids)
 
 
 def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) -> set[UUID]:
@@ -426,8 +426,8 @@ def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) ->
     rows = ProcessedMessage.objects.using(alias).filter(
         consumer=consumer, message_id__in={former for former, _ in unbound.values()}
     )
-    noted = set(rows.values_list("message_id", "topic"))
-    return {message_id for message_id, row in unbound.items() if row in noted}
+    stored = set(rows.values_list("message_id", "topic"))
+    return {message_id for message_id, row in unbound.items() if row in stored}
 
 
 # Classifying the exceptions that occur while a message is processed.
@@ -528,7 +528,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
         case _:
             cause = Cause.MISSING_KEY if isinstance(error, _KEY_ERRORS) else None
             # A missing key or a deadlock is not the handler's own error, and is always retried.
-            own = None if cause or is_retryable(error) else type(error)
+            exception_class = None if cause or is_retryable(error) else type(error)
             details = error_message(error)
             return Failed(
                 Failure.RAISED,
@@ -536,7 +536,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
                 None,
                 details,
                 specific_cause=cause,
-                exception=own,
+                exception=exception_class,
             )
 
 

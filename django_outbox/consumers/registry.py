@@ -188,22 +188,24 @@ class Consumer:
         """Return the topic that an outage of this message concerns, or "" for all of the consumer's."""
         return message.topic if self.has_outages_by_topic else ""
 
-    def takes(self, topic: str) -> bool:
+    def handles(self, topic: str) -> bool:
         """Return whether any of the consumer's patterns matches the topic."""
         return any(subscribes(pattern, topic) for pattern in self.patterns)
+
+    takes = handles  # The released name.
 
 
 _registered: dict[str, list[Consumer]] = {}
 
 
-def _declared() -> dict[str, list[Consumer]]:
+def _consumers_by_name() -> dict[str, list[Consumer]]:
     """Return the consumers by name, including the Celery tasks that get deliveries."""
     if not (apps.ready and celery_app_path() and find_spec("celery")):
         return _registered
-    found = dict(_registered)
+    by_name = dict(_registered)
     for each in on_use("brokers.celery.discovery.task_consumers")():
-        found[each.name] = [*found.get(each.name, ()), each]
-    return found
+        by_name[each.name] = [*by_name.get(each.name, ()), each]
+    return by_name
 
 
 @overload
@@ -396,7 +398,7 @@ def consumers_for(topic: str) -> list[Consumer]:
 
     Raise ``ImproperlyConfiguredOutbox`` if any two consumers of the project have the same name.
     """
-    return [found for found in all_consumers() if found.takes(topic)]
+    return [each for each in all_consumers() if each.handles(topic)]
 
 
 def consumer_named(name: str) -> Consumer:
@@ -405,47 +407,49 @@ def consumer_named(name: str) -> Consumer:
     Raise ``UnknownConsumer`` if there is none, and ``ImproperlyConfiguredOutbox`` if there are
     several.
     """
-    found = _declared().get(name)
-    if found:
-        return _the_only(found)
+    namesakes = _consumers_by_name().get(name)
+    if namesakes:
+        return _the_only(namesakes)
     if reaction := _reaction_named(name):
         return reaction
-    raise UnknownConsumer(name, sorted(_declared()))
+    raise UnknownConsumer(name, sorted(_consumers_by_name()))
 
 
 def is_registered(name: str) -> bool:
     """Return whether a consumer with this name has been declared."""
-    return name in _registered or name in _declared() or _reaction_named(name) is not None
+    return name in _registered or name in _consumers_by_name() or _reaction_named(name) is not None
 
 
 def with_reactions(consumers: Iterable[Consumer]) -> list[Consumer]:
     """Return the consumers, followed by those that run their ``on_give_up`` functions."""
-    found = {each.name: each for each in consumers}
-    for reaction in [_reaction_of(each) for each in found.values() if each.on_give_up]:
-        found.setdefault(reaction.name, reaction)
-    return list(found.values())
+    by_name = {each.name: each for each in consumers}
+    for reaction in [_reaction_of(each) for each in by_name.values() if each.on_give_up]:
+        by_name.setdefault(reaction.name, reaction)
+    return list(by_name.values())
 
 
 def _reaction_named(name: str) -> Consumer | None:
-    found = name.endswith(REACTION_SUFFIX) and _declared().get(name.removesuffix(REACTION_SUFFIX))
-    return _reaction_of(found[0]) if found and found[0].on_give_up else None
+    namesakes = name.endswith(REACTION_SUFFIX) and _consumers_by_name().get(
+        name.removesuffix(REACTION_SUFFIX)
+    )
+    return _reaction_of(namesakes[0]) if namesakes and namesakes[0].on_give_up else None
 
 
 @lru_cache(maxsize=1024)
-def _reaction_of(declared: Consumer) -> Consumer:
+def _reaction_of(consumer: Consumer) -> Consumer:
     """Return the consumer that runs ``on_give_up``. It is not registered, so it gets no events."""
-    on_give_up: Any = declared._options.on_give_up
+    on_give_up: Any = consumer._options.on_give_up
 
     def react(message: Message, cause: str = "") -> None:
         on_give_up(message, cause)  # The attempt passes the cause.
 
     return Consumer(
-        name=declared.name + REACTION_SUFFIX,
-        patterns=declared.patterns,
-        event_classes=declared.event_classes,
+        name=consumer.name + REACTION_SUFFIX,
+        patterns=consumer.patterns,
+        event_classes=consumer.event_classes,
         handler=react,
-        database=declared.database,
-        open=declared.open,
+        database=consumer.database,
+        open=consumer.open,
         attempt_class=on_use("deliveries.reactions.ReactionAttempt"),
     )
 
@@ -455,7 +459,7 @@ def all_consumers() -> list[Consumer]:
 
     Raise ``ImproperlyConfiguredOutbox`` if two consumers have the same name.
     """
-    return [_the_only(found) for _, found in sorted(_declared().items())]
+    return [_the_only(namesakes) for _, namesakes in sorted(_consumers_by_name().items())]
 
 
 def registry_problems() -> list[tuple[str, str]]:
@@ -465,14 +469,16 @@ def registry_problems() -> list[tuple[str, str]]:
         " so each would skip the messages that the other has processed."
     )
     missing = f"Known aliases: {', '.join(connections)}."
-    declared = [found for _, found in sorted(_declared().items())]
-    return [(_taken_twice(found), shared) for found in declared if len(found) > 1] + [
+    groups = [namesakes for _, namesakes in sorted(_consumers_by_name().items())]
+    return [
+        (_duplicate_name_problem(namesakes), shared) for namesakes in groups if len(namesakes) > 1
+    ] + [
         (
             f"The consumer {each.name!r} writes to the database {each.database!r}, which is not in DATABASES.",
             missing,
         )
-        for found in declared
-        for each in found
+        for namesakes in groups
+        for each in namesakes
         if each.database is not None and each.database not in connections
     ]
 
@@ -496,7 +502,7 @@ def register_declared(new: Consumer) -> None:
     others = [
         old
         for old in _registered.get(new.name, [])
-        if old.handler is new.handler or _home(old) != _home(new)
+        if old.handler is new.handler or _handler_path(old) != _handler_path(new)
     ]
     _registered[new.name] = [*others, new]
 
@@ -506,19 +512,19 @@ def unregister(name: str) -> None:
     _registered.pop(name, None)
 
 
-def _the_only(found: list[Consumer]) -> Consumer:
-    if len(found) > 1:
-        raise ImproperlyConfiguredOutbox(_taken_twice(found))
-    return found[0]
+def _the_only(namesakes: list[Consumer]) -> Consumer:
+    if len(namesakes) > 1:
+        raise ImproperlyConfiguredOutbox(_duplicate_name_problem(namesakes))
+    return namesakes[0]
 
 
-def _taken_twice(found: list[Consumer]) -> str:
-    homes = " and ".join(_home(each) for each in found)
-    return f"The consumer name {found[0].name!r} is used more than once: by {homes}."
+def _duplicate_name_problem(namesakes: list[Consumer]) -> str:
+    homes = " and ".join(_handler_path(each) for each in namesakes)
+    return f"The consumer name {namesakes[0].name!r} is used more than once: by {homes}."
 
 
-def _home(declared: Consumer) -> str:
-    handler = inspect.unwrap(declared.handler)
+def _handler_path(consumer: Consumer) -> str:
+    handler = inspect.unwrap(consumer.handler)
     name = getattr(handler, "__qualname__", type(handler).__qualname__)
     return f"{getattr(handler, '__module__', '?')}.{name}"
 
@@ -540,38 +546,40 @@ def _options(name: str, *options: object) -> AttemptOptions:
         raise InvalidConsumer(name, str(error)) from None
 
 
-def _problems(declared: Consumer) -> Iterator[str]:
-    if not declared.name or len(declared.name) > MAX_NAME or not declared.name.isprintable():
+def _problems(consumer: Consumer) -> Iterator[str]:
+    if not consumer.name or len(consumer.name) > MAX_NAME or not consumer.name.isprintable():
         yield f"the name must have 1 to {MAX_NAME} printable characters."
-    elif declared.on_give_up and len(declared.name) > (most := MAX_NAME - len(REACTION_SUFFIX)):
-        yield f"with on_give_up, the name must have at most {most} characters."
-    for pattern in declared.patterns:
+    elif consumer.on_give_up and len(consumer.name) > (
+        max_length := MAX_NAME - len(REACTION_SUFFIX)
+    ):
+        yield f"with on_give_up, the name must have at most {max_length} characters."
+    for pattern in consumer.patterns:
         try:
             pattern_regex(pattern)
         except ValueError as error:
             yield str(error)
-    if declared.batch is not None and declared.batch < 1:
+    if consumer.batch is not None and consumer.batch < 1:
         yield "batch must be a number above 0, or None for one message at a time."
-    if declared.mode is Mode.SEEN and declared.drop_stale:
+    if consumer.mode is Mode.SEEN and consumer.drop_stale:
         yield (
             "drop_stale needs mode='transactional', because the sequence number must be stored in"
             " the handler's transaction. Remove drop_stale or mode='seen'."
         )
-    if declared.mode is Mode.SEEN and declared.batch is not None:
+    if consumer.mode is Mode.SEEN and consumer.batch is not None:
         yield (
             "batch needs mode='transactional', because a batch is processed in one transaction."
             " Remove batch or mode='seen'."
         )
-    yield from _class_problems(declared)
-    yield from _handler_problems(declared)
+    yield from _class_problems(consumer)
+    yield from _handler_problems(consumer)
 
 
-def _class_problems(declared: Consumer) -> Iterator[str]:
-    for kind in declared.event_classes:
+def _class_problems(consumer: Consumer) -> Iterator[str]:
+    for kind in consumer.event_classes:
         event_types = event_types_of(kind)
         if not event_types:
             yield f"{kind.__name__} is not registered as an event type. Decorate it with @event_type."
-        if not declared.open and any(each.has_personal for each in event_types):
+        if not consumer.open and any(each.has_personal for each in event_types):
             yield (
                 f"{kind.__name__} has personal fields, which open=False leaves encrypted. Remove"
                 " open=False, or name the topic and read message.payload."
@@ -582,8 +590,8 @@ def _class_problems(declared: Consumer) -> Iterator[str]:
             yield str(error)
 
 
-def _handler_problems(declared: Consumer) -> Iterator[str]:
-    handler: Any = declared.handler
+def _handler_problems(consumer: Consumer) -> Iterator[str]:
+    handler: Any = consumer.handler
     if not callable(handler):
         yield "the handler is not callable. Decorate a function."
         return
@@ -596,7 +604,7 @@ def _handler_problems(declared: Consumer) -> Iterator[str]:
     try:
         inspect.signature(handler).bind(None)
     except TypeError:
-        takes = "one list of messages" if declared.batch else "one message"
-        yield f"the handler must be callable with one positional argument, {takes}."
+        argument = "one list of messages" if consumer.batch else "one message"
+        yield f"the handler must be callable with one positional argument, {argument}."
     except ValueError:
         return  # Some built-in functions have no signature to inspect.

@@ -94,7 +94,7 @@ def is_secondary(alias: str) -> bool:
     return bool(outbox_settings().databases) and alias != main_alias()
 
 
-def database_in_words(alias: str) -> str:
+def describe_database(alias: str) -> str:
     """Return "database" for a log line, followed by the alias if several outboxes are listed."""
     return f"database {alias!r}" if len(outbox_settings().databases) > 1 else "database"
 

@@ -87,7 +87,7 @@ INBOX_LOCK_TIMEOUT = 5.0
 #: short, so that the worker does not wait for the same message again.
 _NEXT_LOCK_TIMEOUT = 0.1
 #: The maximum number of message ids that are remembered so that they get ``_NEXT_LOCK_TIMEOUT``.
-_MOST_HELD = 1000
+_MAX_LOCKED_IDS = 1000
 #: The maximum seconds between two checks of whether the server has become read-only.
 _ROLE_INTERVAL = 5.0
 #: The maximum number of rows and message bytes in one INSERT. MariaDB closes the connection if a
@@ -237,7 +237,7 @@ class Database(ABC):
 
     def __init__(self, alias: str) -> None:
         self.alias = alias
-        self._held_elsewhere: set[tuple[str, object]] = set()
+        self._locked_elsewhere: set[tuple[str, object]] = set()
         self._asks_role_at: WeakKeyDictionary[BaseDatabaseWrapper, float] = WeakKeyDictionary()
 
     @property
@@ -330,21 +330,27 @@ class Database(ABC):
     def _copy(self, row_ids: Sequence[int]) -> None:
         values = ", ".join(self.copied_as.get(column, column) for column in COPIED_COLUMNS)
         captured, columns = self._table_of("CapturedMessage"), ", ".join(COPIED_COLUMNS)
-        words = {"captured": captured, "columns": columns, "values": values}
-        self._execute_on(_COPY, self.table, row_ids, **words)
+        placeholders = {"captured": captured, "columns": columns, "values": values}
+        self._execute_on(_COPY, self.table, row_ids, **placeholders)
         self._execute_on(self.delete_listed, captured, row_ids)
 
-    def _execute_on(self, sql: str, table: str, row_ids: Sequence[int], **words: str) -> None:
+    def _execute_on(
+        self, sql: str, table: str, row_ids: Sequence[int], **placeholders: str
+    ) -> None:
         """Run the SQL template ``sql`` on the rows of ``table`` with these ids, 1,000 at a time.
 
         The template can use ``{table}``, ``{ids}``, ``{now}`` and ``{listed}``, which is a FROM
-        clause that selects those rows. ``words`` fills any other placeholders.
+        clause that selects those rows. ``placeholders`` fills any other placeholders.
         """
         with self.connection.cursor() as cursor:
             for chunk in chunks(row_ids):
                 named = {"table": table, "ids": ", ".join(map(str, chunk))}
-                words |= {"listed": self.listed.format(**named), "now": self.dialect.now, **named}
-                cursor.execute(sql.format(**words), ())
+                placeholders |= {
+                    "listed": self.listed.format(**named),
+                    "now": self.dialect.now,
+                    **named,
+                }
+                cursor.execute(sql.format(**placeholders), ())
 
     def is_same_as(self, alias: str) -> bool:
         """Return whether the database alias ``alias`` uses the same outbox table as this object's
@@ -421,9 +427,9 @@ class Database(ABC):
 
     def _settling(self, sql: str, outcome: str, ids: str = "") -> str:
         """Fill in the SQL template ``sql``, which stores one of the outcomes in lifecycle.py."""
-        words = self.dialect
-        changes = lifecycle.settling(outcome, now=words.now, due=words.due)
-        named = {"id_in_list": words.id_in_list, "failed": words.failed}
+        dialect = self.dialect
+        changes = lifecycle.settling(outcome, now=dialect.now, due=dialect.due)
+        named = {"id_in_list": dialect.id_in_list, "failed": dialect.failed}
         return sql.format(table=self.table, changes=changes, ids=ids, **named)
 
     def _transaction_for(self, statements: int) -> AbstractContextManager[CursorWrapper]:
@@ -458,19 +464,19 @@ class Database(ABC):
         timeouts instead. On MongoDB, the waiting is done by ``retrying()``.
         """
         ids = {(consumer, row["message_id"]) for row in rows}
-        was_held = not self._held_elsewhere.isdisjoint(ids)
-        if was_held:
+        was_locked = not self._locked_elsewhere.isdisjoint(ids)
+        if was_locked:
             max_wait = min(max_wait, _NEXT_LOCK_TIMEOUT)
         try:
             new = self._insert_new(consumer, rows, max_wait)
         except DatabaseError as error:
             if not is_lock_timeout(error):
                 raise
-            if len(rows) == 1 and len(self._held_elsewhere) < _MOST_HELD:
-                self._held_elsewhere |= ids
+            if len(rows) == 1 and len(self._locked_elsewhere) < _MAX_LOCKED_IDS:
+                self._locked_elsewhere |= ids
             raise MessageInProgress from error
-        if was_held:
-            self._held_elsewhere -= ids
+        if was_locked:
+            self._locked_elsewhere -= ids
         return new
 
     def prepare_inbox(self, *, is_on: bool) -> None:  # noqa: B027 - only PostgreSQL gains from it
@@ -577,12 +583,12 @@ class Database(ABC):
         attempted, and the earliest that has not. Messages whose topic is in ``unordered`` are
         ignored.
         """
-        loose, params = selected(unordered, self.dialect)
+        is_unordered, params = selected(unordered, self.dialect)
         sql = FIRST_PARKED.format(
             table=self.table,
             by_aggregate=self.dialect.force_index.format("django_outbox_aggregate"),
             by_due_time=self.dialect.force_index.format("django_outbox_due"),
-            unordered=loose,
+            unordered=is_unordered,
             ids=", ".join(map(str, row_ids)),
             **self.parked_words,
         )
@@ -596,11 +602,11 @@ class Database(ABC):
         return rows
 
     def _claiming(
-        self, sql: str, limits: Limits, *, only_due: bool = True, **words: object
+        self, sql: str, limits: Limits, *, only_due: bool = True, **placeholders: object
     ) -> Fragment:
         """Insert the conditions for claimable messages into the template ``sql``.
 
-        If ``only_due`` is false, the conditions also match messages that are not due yet. ``words``
+        If ``only_due`` is false, the conditions also match messages that are not due yet. ``placeholders``
         fills the template's other placeholders. Return the SQL and the parameters of the
         conditions.
         """
@@ -619,7 +625,7 @@ class Database(ABC):
             order=", ".join(limits.order),
             with_busy=with_busy,
             free=condition,
-            **words,
+            **placeholders,
         )
         params = busy_params + free_params
         return text, tuple(limits.due_since if each is DUE_SINCE else each for each in params)
@@ -647,19 +653,19 @@ class Database(ABC):
         """Return what ``scalars()`` does. Use this if an index has many rows to rule out."""
         return self.scalars(queries)
 
-    def some_ids(self, rows: QuerySet[Any], most: int) -> list[Any]:
-        """Return the ids of up to ``most`` rows. Use this if an index has many rows to rule out."""
-        return list(rows.values_list("pk", flat=True)[:most])
+    def some_ids(self, rows: QuerySet[Any], limit: int) -> list[Any]:
+        """Return the ids of up to ``limit`` rows. Use this if an index has many rows to rule out."""
+        return list(rows.values_list("pk", flat=True)[:limit])
 
     def grouped(
-        self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int
+        self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, limit: int
     ) -> list[Group]:
-        """Group the rows by the columns in ``by``, and return the largest groups, up to ``most``.
+        """Group the rows by the columns in ``by``, and return the largest groups, up to ``limit``.
 
         ``oldest`` names a timestamp column. Each ``Group`` has the values of ``by``, its number of
         rows, and its earliest value in that column.
         """
-        return bounded.grouped(self.connection, rows, by, oldest, most)
+        return bounded.grouped(self.connection, rows, by, oldest, limit)
 
     def search(
         self,
@@ -668,18 +674,18 @@ class Database(ABC):
         head: int,
         *,
         newest_first: bool,
-        most: int | None,
+        limit: int | None,
     ) -> list[tuple[Any, ...]]:
         """Return the messages that are in one of ``parts`` and match the filter of ``wanted``.
 
         ``parts`` are sliced querysets, which limit how many rows the database reads.
 
-        The result has up to ``most`` tuples (all if ``most`` is None), ordered by id. Each has the
+        The result has up to ``limit`` tuples (all if ``limit`` is None), ordered by id. Each has the
         id, the status, the topic, the first ``head`` characters of the last error, and whether the
         message is in flight.
         """
         return bounded.search(
-            self.connection, parts, wanted, head, newest_first=newest_first, most=most
+            self.connection, parts, wanted, head, newest_first=newest_first, limit=limit
         )
 
     def listener(self) -> WorkListener:
@@ -828,7 +834,7 @@ class Database(ABC):
         with self.transaction() as cursor:
             yield cursor
 
-    def announce_held_rows(self) -> None:  # noqa: B027 - only PostgreSQL's claim has to be told
+    def announce_locked_rows(self) -> None:  # noqa: B027 - only PostgreSQL's claim has to be told
         """Tell relays that the open transaction is about to lock a pending, ordered message.
 
         Until the transaction ends, a claim that skips a locked message also skips the later
@@ -905,7 +911,7 @@ class Database(ABC):
         return self.connection.ops.quote_name(name)
 
 
-def inserted(found: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, Inserted]:
+def inserted(rows: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, Inserted]:
     """Convert the rows that an INSERT returned to ``Inserted`` tuples, keyed by message id.
 
     Each row has the message id, the row id, ``available_at`` and ``created_at``.
@@ -914,7 +920,7 @@ def inserted(found: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, In
         message_id if isinstance(message_id, UUID) else UUID(message_id): Inserted(
             row_id, as_model_value(due), as_model_value(written)
         )
-        for message_id, row_id, due, written in found
+        for message_id, row_id, due, written in rows
     }
 
 

@@ -141,11 +141,11 @@ def search(
     head: int,
     *,
     newest_first: bool,
-    most: int | None,
+    limit: int | None,
 ) -> list[tuple[Any, ...]]:
     """Search only the messages in the sliced querysets ``parts`` for those that match ``wanted``.
 
-    Return up to ``most`` tuples (all if ``most`` is None), ordered by id. Each has the id, the
+    Return up to ``limit`` tuples (all if ``limit`` is None), ordered by id. Each has the id, the
     status, the topic, the first ``head`` characters of the last error, and whether the message is
     in flight.
 
@@ -168,7 +168,7 @@ def search(
             f" CASE WHEN {quote('lease_expires_at')} > {now} THEN 1 ELSE 0 END"
             f" FROM ({' UNION ALL '.join(tables)}) AS {quote(wanted.model._meta.db_table)}"
             f" WHERE {condition} ORDER BY {quote('id')} {'DESC' if newest_first else 'ASC'}"
-            f"{'' if most is None else f' LIMIT {most:d}'}",
+            f"{'' if limit is None else f' LIMIT {limit:d}'}",
             [*params, *its_params],
         )
         found: list[tuple[Any, ...]] = cursor.fetchall()

@@ -97,14 +97,14 @@ class ClaimRule:
 _BUSY = """
 WITH busy {materialized} (
     SELECT aggregate_type, aggregate_id, min(id) AS head
-    FROM ({held}) AS held
+    FROM ({blockers}) AS held
     GROUP BY aggregate_type, aggregate_id
 )
 """
 _UNROUTABLE = """
 , unroutable {materialized} (
     SELECT aggregate_type, aggregate_id, topic, min(id) AS head
-    FROM ({held}) AS held
+    FROM ({blockers}) AS held
     GROUP BY aggregate_type, aggregate_id, topic
 )
 """
@@ -112,12 +112,12 @@ _UNROUTABLE = """
 _BLOCKED = """
 (status = 'pending' AND {relayed} AND aggregate_id <> '' AND NOT {unordered} AND CASE
     WHEN attempts > 0 THEN id NOT IN (
-        SELECT {hint} min(id) FROM ({held}) AS held GROUP BY aggregate_type, aggregate_id)
+        SELECT {hint} min(id) FROM ({blockers}) AS held GROUP BY aggregate_type, aggregate_id)
     AND id NOT IN (
         SELECT {hint} min(id) FROM ({unroutable}) AS held
         GROUP BY aggregate_type, aggregate_id, topic)
     ELSE (aggregate_type, aggregate_id)
-        IN (SELECT {hint} aggregate_type, aggregate_id FROM ({held}) AS held)
+        IN (SELECT {hint} aggregate_type, aggregate_id FROM ({blockers}) AS held)
     OR (aggregate_type, aggregate_id, topic)
         IN (SELECT {hint} aggregate_type, aggregate_id, topic FROM ({unroutable}) AS held)
 END)
@@ -236,23 +236,23 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
         if (chosen, chosen_params) != EVERYTHING:
             condition += f" AND {chosen}"
             params += chosen_params
-    loose, loose_params = selected(limits.unordered, dialect)
+    is_unordered, unordered_params = selected(limits.unordered, dialect)
     relayed = of_kinds(limits.kinds)
-    if (loose, loose_params) == EVERYTHING:
+    if (is_unordered, unordered_params) == EVERYTHING:
         return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
-    holding = partial(_holding, dialect, table, limits.unordered, limits.blocking)
+    select_blockers = partial(_select_blockers, dialect, table, limits.unordered, limits.blocking)
     apart = limits.unroutable_apart
     is_free = _IS_FREE.format(
         hint=dialect.hint,
         or_first_of_topic=_OR_FIRST_OF_TOPIC.format(hint=dialect.hint) if apart else "",
         and_topic_is_free=_AND_TOPIC_IS_FREE.format(hint=dialect.hint) if apart else "",
     )
-    held, held_params = holding(is_unroutable=False if apart else None)
-    busy = _BUSY.format(materialized=dialect.materialized, held=held)
+    blockers, blocker_params = select_blockers(is_unroutable=False if apart else None)
+    busy = _BUSY.format(materialized=dialect.materialized, blockers=blockers)
     if apart:
-        unroutable, unroutable_params = holding(is_unroutable=True)
-        busy += _UNROUTABLE.format(materialized=dialect.materialized, held=unroutable)
-        held_params += unroutable_params
+        unroutable, unroutable_params = select_blockers(is_unroutable=True)
+        busy += _UNROUTABLE.format(materialized=dialect.materialized, blockers=unroutable)
+        blocker_params += unroutable_params
     search_params: tuple[Any, ...] = ()
     if dialect.indexes_busy_aggregates:
         # A relay starts from a due time after slow claims. The index of busy rows may then be full
@@ -266,11 +266,13 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
             order=", ".join(limits.order),
             rows=limits.rows + SEARCHED_CANDIDATES,
         )
-        held_params += params
+        blocker_params += params
         search, search_params = _search(dialect, table, limits)
         is_free = f"coalesce({search}, {is_free})"
-    condition += " AND " + _IN_ORDER.format(unordered=loose, is_free=is_free, relayed=relayed)
-    return ClaimRule((busy, held_params), (condition, params + loose_params + search_params))
+    condition += " AND " + _IN_ORDER.format(
+        unordered=is_unordered, is_free=is_free, relayed=relayed
+    )
+    return ClaimRule((busy, blocker_params), (condition, params + unordered_params + search_params))
 
 
 def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
@@ -280,13 +282,13 @@ def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
     is NULL if that is undecided, because the lookup is made only for the first candidates of a
     claim and reads at most ``ROWS_PER_SEARCH`` attempted rows for each.
     """
-    loose, params = selected(limits.unordered, dialect)
+    is_unordered, params = selected(limits.unordered, dialect)
     dead, dead_params = selected(limits.blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING
     search = _SEARCH.format(
         table=table,
         when_dead=_WHEN_DEAD.format(table=table, blocking=dead) if is_blocking else "",
-        unordered=loose,
+        unordered=is_unordered,
         blocks=(_BLOCKS_APART if limits.unroutable_apart else _BLOCKS).format(table=table),
         rows=ROWS_PER_SEARCH,
     )
@@ -307,24 +309,26 @@ def blocked(
     ``kinds``. Topics in ``unordered`` never wait. A dead message blocks others only if its topic is
     in ``blocking``.
     """
-    loose, loose_params = selected(unordered, dialect)
-    if (loose, loose_params) == EVERYTHING:
+    is_unordered, unordered_params = selected(unordered, dialect)
+    if (is_unordered, unordered_params) == EVERYTHING:
         return NOTHING
-    held, held_params = _holding(dialect, table, unordered, blocking, is_unroutable=False)
-    unroutable, unroutable_params = _holding(
+    blockers, blocker_params = _select_blockers(
+        dialect, table, unordered, blocking, is_unroutable=False
+    )
+    unroutable, unroutable_params = _select_blockers(
         dialect, table, unordered, blocking, is_unroutable=True
     )
     condition = _BLOCKED.format(
-        unordered=loose,
+        unordered=is_unordered,
         hint=dialect.hint,
         relayed=of_kinds(kinds),
-        held=held,
+        blockers=blockers,
         unroutable=unroutable,
     )
-    return condition, loose_params + 2 * (held_params + unroutable_params)
+    return condition, unordered_params + 2 * (blocker_params + unroutable_params)
 
 
-def _holding(
+def _select_blockers(
     dialect: Dialect,
     table: str,
     unordered: TopicSelection,
@@ -338,7 +342,7 @@ def _holding(
     messages whose topic is in ``blocking``. ``is_unroutable`` selects only unroutable messages
     (True), only the others (False) or both (None).
     """
-    loose, params = selected(unordered, dialect)
+    is_unordered, params = selected(unordered, dialect)
     dead, dead_params = selected(blocking, dialect)
     is_blocking = (dead, dead_params) != NOTHING
     which = ""
@@ -349,16 +353,16 @@ def _holding(
             params += dead_params
         which = f"AND {apart}" if is_unroutable else f"AND NOT ({apart})"
     columns = "topic, id" if is_unroutable else "id"
-    held = _TRIED.format(
+    blockers = _TRIED.format(
         table=table,
         columns=columns,
         index=dialect.force_index.format("django_outbox_busy"),
-        unordered=loose,
+        unordered=is_unordered,
         which=which,
     )
     if is_unroutable or not is_blocking:
-        return held, params
-    return f"{held} {_BLOCKING.format(table=table, blocking=dead)}", params + dead_params
+        return blockers, params
+    return f"{blockers} {_BLOCKING.format(table=table, blocking=dead)}", params + dead_params
 
 
 def selected(selection: TopicSelection, dialect: Dialect) -> Fragment:

@@ -20,7 +20,7 @@ from typing import Any
 from django.db import DatabaseError, InterfaceError, connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
-from django_outbox.databases import database_in_words
+from django_outbox.databases import describe_database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.connecting import (
     leads_to_server,
@@ -272,7 +272,7 @@ class PostgreSQLListener(WorkListener):
             logger.warning(
                 "Lost the connection that listens for new messages in the %s (%s). The relay polls "
                 "until it has reconnected.",
-                database_in_words(self._alias),
+                describe_database(self._alias),
                 reason,
                 extra={"event": "listening_lost", "database": self._alias},
             )

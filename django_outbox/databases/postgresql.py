@@ -222,12 +222,12 @@ due AS MATERIALIZED (
     LIMIT {rows}
     FOR UPDATE SKIP LOCKED
 )"""
-#: The number of the advisory lock that ``announce_held_rows`` takes (see ``lock_key``).
-HELD_ROWS_LOCK = 16
+#: The number of the advisory lock that ``announce_locked_rows`` takes (see ``lock_key``).
+LOCKED_ROWS_LOCK = 16
 # A transaction that cancels a message or uses its key locks the row, and may leave it pending. The
 # later rows of its aggregate must wait as well. ``skipped`` finds such rows: earlier ones that are
 # not in ``due`` and that somebody has locked (xmax). It is computed only while a transaction has
-# called ``announce_held_rows``. The range on the aggregate id makes it use the index of fresh rows.
+# called ``announce_locked_rows``. The range on the aggregate id makes it use the index of fresh rows.
 _TAKEN = """
 skipped AS MATERIALIZED (
     SELECT earlier.* FROM (
@@ -413,8 +413,8 @@ class PostgreSQL(Database):
     def scalars_by_page(self, queries: Sequence[ScalarQuery]) -> tuple[Any, ...]:
         return self._read_with(_BY_PAGE, *scalars_sql(self.connection, queries))[0]
 
-    def some_ids(self, rows: QuerySet[Any], most: int) -> list[Any]:
-        query = rows.order_by().values("pk")[:most].query
+    def some_ids(self, rows: QuerySet[Any], limit: int) -> list[Any]:
+        query = rows.order_by().values("pk")[:limit].query
         return [pk for (pk,) in self._read_with(_BY_PAGE, *query.get_compiler(self.alias).as_sql())]
 
     def _read_with(self, settings: str, sql: str, params: Sequence[Any]) -> list[tuple[Any, ...]]:
@@ -439,19 +439,19 @@ class PostgreSQL(Database):
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:
             return self._insert(rows)
         written: dict[UUID, Inserted] = {}
-        for part in self._unseen(self._insert, rows):
+        for part in self._insert_skipping_invisible(self._insert, rows):
             written.update(part)
         return written
 
     def _insert(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if len(rows) == 1:
             return self._insert_one(rows[0])
-        found: list[tuple[Any, ...]] = []
+        returned: list[tuple[Any, ...]] = []
         with self.connection.cursor() as cursor:
             for chunk in message_chunks(rows):
                 cursor.execute(self._insert_many_sql, self._arrays(chunk))
-                found += cursor.fetchall()
-        return inserted(found)
+                returned += cursor.fetchall()
+        return inserted(returned)
 
     def _insert_one(self, row: NewMessage) -> dict[UUID, Inserted]:
         given = [
@@ -469,11 +469,11 @@ class PostgreSQL(Database):
             due = _CAPTURED
         with self.connection.cursor() as cursor:
             cursor.execute(_insert_sql(self.table, columns, due, row.is_fresh), params)
-            found = cursor.fetchone()
-        if found is None:
+            returned = cursor.fetchone()
+        if returned is None:
             return {}
-        row_id, written, *scheduled = found
-        created_at = as_model_value(written)
+        row_id, created_text, *scheduled = returned
+        created_at = as_model_value(created_text)
         available_at = as_model_value(scheduled[0]) if scheduled else created_at
         return {row.message_id: Inserted(row_id, available_at, created_at)}
 
@@ -528,13 +528,17 @@ class PostgreSQL(Database):
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:
         connection = self.connection
-        unseen = compat.is_repeatable_read(connection)
-        if len(rows) == 1 and not unseen:
+        is_repeatable_read = compat.is_repeatable_read(connection)
+        if len(rows) == 1 and not is_repeatable_read:
             return self._insert_one_processed(connection, consumer, max_wait, rows[0])
         insert = partial(self._insert_processed, consumer, max_wait)
         parts: list[set[UUID]] = []
         for chunk in chunks(rows):
-            parts += self._unseen(insert, chunk) if unseen else [insert(chunk)]
+            parts += (
+                self._insert_skipping_invisible(insert, chunk)
+                if is_repeatable_read
+                else [insert(chunk)]
+            )
         return set().union(*parts)
 
     def _insert_processed(
@@ -625,7 +629,7 @@ class PostgreSQL(Database):
         """Return whether the connection is configured for REPEATABLE READ."""
         return compat.is_repeatable_read(self.connection)
 
-    def _unseen(
+    def _insert_skipping_invisible(
         self, insert: Callable[[Sequence[Row]], Written], rows: Sequence[Row]
     ) -> list[Written]:
         """Call ``insert(rows)`` at REPEATABLE READ, skipping duplicates that the snapshot cannot see.
@@ -642,7 +646,7 @@ class PostgreSQL(Database):
                 raise
         if len(rows) == 1:
             return []
-        return [part for row in rows for part in self._unseen(insert, [row])]
+        return [part for row in rows for part in self._insert_skipping_invisible(insert, [row])]
 
     @property
     def dialect(self) -> Dialect:
@@ -712,8 +716,12 @@ class PostgreSQL(Database):
             calls.append(self._claim_lock)
             # If the claim gets this lock, no transaction has announced that it locks a pending row,
             # and none can do so until the claim ends.
-            is_held = f"NOT pg_try_advisory_xact_lock({lock_key(self._oid(), HELD_ROWS_LOCK)})"
-            calls.append(f"set_config('django_outbox.rows_are_held', ({is_held})::text, TRUE)")
+            are_rows_locked = (
+                f"NOT pg_try_advisory_xact_lock({lock_key(self._oid(), LOCKED_ROWS_LOCK)})"
+            )
+            calls.append(
+                f"set_config('django_outbox.rows_are_held', ({are_rows_locked})::text, TRUE)"
+            )
         return [f"SELECT {', '.join(calls)}"] if calls else []
 
     @property
@@ -767,14 +775,14 @@ class PostgreSQL(Database):
         with self.connection.cursor() as cursor:
             cursor.execute("SHOW default_transaction_isolation")
             (level,) = cursor.fetchone()
-        found = []
-        is_told = "isolation_level" in self.connection.settings_dict["OPTIONS"]
-        if not is_told and level != "read committed":
+        problems = []
+        is_configured = "isolation_level" in self.connection.settings_dict["OPTIONS"]
+        if not is_configured and level != "read committed":
             problem = _UNKNOWN_ISOLATION.format(level=level)
-            found.append((problem, "Set OPTIONS['isolation_level'] to the server's level."))
+            problems.append((problem, "Set OPTIONS['isolation_level'] to the server's level."))
         if outbox_settings().wakeup == "notify" and not leads_to_server(self.connection):
-            found.append((_POOLED, _UNPOOL))
-        return found
+            problems.append((_POOLED, _UNPOOL))
+        return problems
 
     def is_same_as(self, alias: str) -> bool:
         # The settings cannot tell: a pooler has its own address, and search paths may differ.
@@ -801,8 +809,8 @@ class PostgreSQL(Database):
             cursor.execute(_NOTICE_LOST_CLIENT, [connection.connection.info.backend_pid])
         self._watched.add(connection.connection)
 
-    def announce_held_rows(self) -> None:
-        key = lock_key(self._oid(), HELD_ROWS_LOCK)
+    def announce_locked_rows(self) -> None:
+        key = lock_key(self._oid(), LOCKED_ROWS_LOCK)
         with self.connection.cursor() as cursor:
             cursor.execute(f"SELECT pg_advisory_xact_lock_shared({key})")
 
@@ -832,8 +840,8 @@ class PostgreSQL(Database):
                 cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
                 lock = "SELECT pg_try_advisory_xact_lock(hashtextextended(%s, %s))"
                 cursor.execute(lock, [f"django_outbox:{name}", oid])
-                (mine,) = cursor.fetchone()
-            yield mine
+                (has_lock,) = cursor.fetchone()
+            yield has_lock
 
     def _oid(self) -> str:
         """Return a SQL expression for the outbox table's OID, which is unique across schemas."""

@@ -139,21 +139,21 @@ class Claimer:
         """The monotonic time at which each delivery was first postponed, by id, while
         ``is_draining`` is set.
         """
-        self.suspect_turn = threading.Lock()
+        self.crash_retry_lock = threading.Lock()
         """A lock that a thread holds while it retries a delivery that was running when a process
         crashed.
 
         One crash interrupts the deliveries of all threads. Retrying them one at a time shows which
         of them caused it.
         """
-        self._turn = threading.Lock()
+        self._claim_lock = threading.Lock()
         self._progress = Progress()
         self._are_stored = False
         self.pauses = PauseWatch(store.database.alias)
         self.gate = DeliveryGate(store, self.pauses)
         self._lane_finder = LaneFinder(store, self._serves, listening_interval(self._longest, inf))
         self._topic_pauses: tuple[int, ...] = ()
-        self._misses, self._dozes_until = 0, 0.0
+        self._futile_wake_ups, self._ignores_until = 0, 0.0
         self._is_moving = False
         """Whether the last attempt to claim changed the due time of deliveries, because their topic
         was paused or resumed. If so, another attempt may find more work at once.
@@ -166,20 +166,20 @@ class Claimer:
         """
         self._backlog: Lane | None = None
         """Where the last claim came from, if it was a full batch and no other work was due."""
-        self._surveyed = 0.0
+        self._surveyed_at = 0.0
         """The monotonic time at which the database was last asked which consumers have work."""
-        self._look_at = 0.0
+        self._query_at = 0.0
         """The monotonic time at which to query for due deliveries again, unless a wake-up comes
         earlier.
         """
         self._interval = self._shortest
         self._listener: WorkListener | None = None
-        self._checked = 0.0
+        self._listener_checked_at = 0.0
         """The monotonic time at which the connection that listens for new deliveries was last
         checked.
         """
-        self._bell: tuple[socket.socket, socket.socket] | None = None
-        """A socket pair through which ``ring()`` wakes the thread that is waiting for deliveries.
+        self._wake_sockets: tuple[socket.socket, socket.socket] | None = None
+        """A socket pair through which ``wake_up()`` wakes the thread that is waiting for deliveries.
 
         It is created when a thread first waits.
         """
@@ -203,8 +203,8 @@ class Claimer:
         """
         until = monotonic() + timeout
         if not timeout:
-            self.ring()
-        if not self._turn.acquire(timeout=timeout or -1):
+            self.wake_up()
+        if not self._claim_lock.acquire(timeout=timeout or -1):
             return None
         try:
             # The threads that wait for their turn would keep saying that the process is alive.
@@ -222,7 +222,7 @@ class Claimer:
                     pass
                 return claim
         finally:
-            self._turn.release()
+            self._claim_lock.release()
 
     def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
         """Return for how long to postpone a delivery whose handler has asked for ``delay``.
@@ -241,26 +241,26 @@ class Claimer:
         """Note that a thread has finished with a claim, and so may have made other deliveries due."""
         ordered = [each.id for each in claim.deliveries if each.ordering_key is not None]
         self._lane_finder.look_again(claim.lane, min(ordered, default=None))
-        self.ring()
+        self.wake_up()
 
-    def ring(self) -> None:
+    def wake_up(self) -> None:
         """Wake the thread that is waiting for deliveries, so that it queries the database at once.
 
         Any thread may call this.
         """
-        self._look_at = 0.0
-        if self._bell and self._turn.locked():
+        self._query_at = 0.0
+        if self._wake_sockets and self._claim_lock.locked():
             with suppress(OSError):  # It is full or closed.
-                self._bell[1].send(b"x")
+                self._wake_sockets[1].send(b"x")
 
     def close(self) -> None:
         """Close the connection that listens for new deliveries. No thread may be claiming at the
         time.
         """
-        for each in (self._listener, *(self._bell or ())):
+        for each in (self._listener, *(self._wake_sockets or ())):
             if each is not None:
                 each.close()
-        self._listener, self._bell, self._look_at = None, None, 0.0
+        self._listener, self._wake_sockets, self._query_at = None, None, 0.0
         self._lane_finder.is_listening = False
 
     def _wait(self, until: float) -> bool:
@@ -268,66 +268,76 @@ class Claimer:
 
         Return whether the caller should now query for due deliveries.
         """
-        if self._bell is None:
-            self._bell = socket.socketpair()
-            for each in self._bell:
+        if self._wake_sockets is None:
+            self._wake_sockets = socket.socketpair()
+            for each in self._wake_sockets:
                 each.settimeout(0)
             self._listener = self.store.listener()
-        bell, now = self._bell[0], monotonic()
-        until, is_dozing = min(self._look_at, until), now < self._dozes_until
-        if until > now and (self._listener is None or is_dozing):
-            select([bell], [], [], (min(until, self._dozes_until) if is_dozing else until) - now)
+        wake_socket, now = self._wake_sockets[0], monotonic()
+        until, is_ignoring = min(self._query_at, until), now < self._ignores_until
+        if until > now and (self._listener is None or is_ignoring):
+            select(
+                [wake_socket],
+                [],
+                [],
+                (min(until, self._ignores_until) if is_ignoring else until) - now,
+            )
         elif until > now and self._listener is not None:
-            self._listener.wait(until - now, bell.fileno())
-        is_woken = is_notified = self._hear()
+            self._listener.wait(until - now, wake_socket.fileno())
+        is_woken = is_notified = self._read_notifications()
         with suppress(BlockingIOError):
-            is_woken |= bool(bell.recv(4096))
-        if not is_woken and monotonic() < self._look_at:
+            is_woken |= bool(wake_socket.recv(4096))
+        if not is_woken and monotonic() < self._query_at:
             return False
-        self._misses += is_notified
+        self._futile_wake_ups += is_notified
         # A listener that loses its connection reports a notification that names no lane.
         is_trusted = self._lane_finder.is_listening and not self._lane_finder.is_unsure
-        is_checked = is_trusted and (is_notified or now < self._checked + self._longest)
+        is_checked = is_trusted and (is_notified or now < self._listener_checked_at + self._longest)
         if self._listener is not None and not is_checked:
-            self._lane_finder.is_listening, self._checked = self._listener.prepare(), now
-            self._hear()  # Notifications may have arrived with the answer to its query.
+            self._lane_finder.is_listening, self._listener_checked_at = (
+                self._listener.prepare(),
+                now,
+            )
+            self._read_notifications()  # Notifications may have arrived with the answer to its query.
         return True
 
-    def _hear(self) -> bool:
-        return self._listener is not None and self._lane_finder.hear(self._listener.take_payloads())
+    def _read_notifications(self) -> bool:
+        return self._listener is not None and self._lane_finder.note_notifications(
+            self._listener.take_payloads()
+        )
 
     def _claim(self, limit: int, names: Sequence[str], is_exact: bool) -> Claim | None:
         """Claim from the first lane in turn. With ``is_exact``, all lanes are surveyed first."""
-        self._look_at = 0.0  # It stays so if a statement fails or a claim succeeds.
+        self._query_at = 0.0  # It stays so if a statement fails or a claim succeeds.
         paused = self.pauses.current()
         names = [name for name in names if name not in paused.consumers]
         if claim := self._continue_backlog(limit, names):
             return claim
         is_moving = self.gate.catch_up()
-        self._surveyed = monotonic()
+        self._surveyed_at = monotonic()
         if is_exact or is_moving or paused.topic_pauses != self._topic_pauses:
             self._topic_pauses = paused.topic_pauses
             self._lane_finder.forget()
         # If other processes have recently been quicker, asking first is cheaper than a claim in vain.
-        if self._misses <= 1 and (announced := self._lane_finder.announced(names)):
-            [lane] = self._in_turn([announced])
+        if self._futile_wake_ups <= 1 and (announced := self._lane_finder.announced(names)):
+            [lane] = self._in_fair_order([announced])
             if claim := self._claim_from(lane, limit, is_only=True):
                 return claim
             is_moving |= self.gate.has_parked
         lanes = self._lane_finder.lanes(names)
         due = [each for each in lanes if each.due_in <= 0]
-        for lane in self._in_turn(due):
+        for lane in self._in_fair_order(due):
             if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
                 return claim
             is_moving |= self.gate.has_parked
-        self._dozes_until = monotonic() + _DOZES[min(self._misses, len(_DOZES) - 1)]
+        self._ignores_until = monotonic() + _DOZES[min(self._futile_wake_ups, len(_DOZES) - 1)]
         self.store.database.require_primary()
         self._is_moving = is_moving
         seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
         # Neither the end of a pause nor the end of a lock wakes anybody.
         if paused.consumers or paused.topic_pauses or self.gate.is_behind:
             seconds = min(seconds, INTERVAL)
-        self._look_at = monotonic() + seconds
+        self._query_at = monotonic() + seconds
         return None
 
     def _continue_backlog(self, limit: int, names: Sequence[str]) -> Claim | None:
@@ -338,7 +348,7 @@ class Claimer:
         get their turn.
         """
         lane, self._backlog = self._backlog, None
-        if lane is None or lane.name not in names or monotonic() > self._surveyed + SLICE:
+        if lane is None or lane.name not in names or monotonic() > self._surveyed_at + SLICE:
             return None
         return self._claim_from(lane, limit, is_only=True)
 
@@ -357,7 +367,7 @@ class Claimer:
         is_limited = self._task_queues and lane.name == TASK_CONSUMER
         return lane.name in self.consumers and (not is_limited or lane.queue in self._task_queues)
 
-    def _in_turn(self, lanes: list[Lane]) -> list[Lane]:
+    def _in_fair_order(self, lanes: list[Lane]) -> list[Lane]:
         """Sort the groups of due deliveries into the order in which to serve them.
 
         The consumer whose handler has had the least time comes first. Within a consumer, a higher
@@ -391,7 +401,7 @@ class Claimer:
         claimed = services.admit(self.gate, self.gate.admit(lane, claim(lane, rows, size, lease)))
         if not claimed:
             return None
-        self._interval, self._misses, self._dozes_until = self._shortest, 0, 0.0
+        self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
         if is_batch and is_only and len(claimed) == rows:
             self._backlog = lane
         self._served[lane.destination_id, lane.queue] = began

@@ -65,18 +65,18 @@ class DeliveryGate:
         topics = self._watch.paused.topics
         if topics.is_nothing:
             return claimed
-        held: list[ClaimedDelivery] = []
+        paused: list[ClaimedDelivery] = []
         blocked = set[int | None]()
         for each in sorted(claimed, key=lambda each: each.id):
             if each.ordering_key in blocked or (each.message and each.message.topic in topics):
-                held.append(each)
+                paused.append(each)
                 blocked |= {each.ordering_key} - {None}
-        if not held:
+        if not paused:
             return claimed
-        self.release(held)
+        self.release(paused)
         where = Q(destination_id=lane.destination_id, queue=lane.queue, niceness=lane.niceness)
         self.has_parked = self._store.park(where) > 0
-        return [each for each in claimed if each not in held]
+        return [each for each in claimed if each not in paused]
 
     def claim_unpaused(
         self, lane: Lane, rows: int, size: int, lease: Lease
@@ -108,15 +108,15 @@ class DeliveryGate:
         """
         self.give_up(deliveries)
         with self._lock:
-            wanted = left = list(self._unreleased.values())
+            wanted = unreleased = list(self._unreleased.values())
             self._unreleased = {}
         try:
             if wanted:
-                left = self._store.release(wanted)
+                unreleased = self._store.release(wanted)
         finally:
             with self._lock:
-                self._unreleased = {each.id: each for each in left} | self._unreleased
-        return len(left) < len(wanted)
+                self._unreleased = {each.id: each for each in unreleased} | self._unreleased
+        return len(unreleased) < len(wanted)
 
     def catch_up(self) -> bool:
         """Release what was given up, and restore some deliveries whose pause has ended.

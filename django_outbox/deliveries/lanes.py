@@ -79,7 +79,7 @@ class LaneFinder:
         self.was_partial = False
         """Whether the last call of ``lanes()`` read only the lanes that are known to have work."""
 
-    def hear(self, payloads: Iterable[str]) -> bool:
+    def note_notifications(self, payloads: Iterable[str]) -> bool:
         """Note the texts of notifications, and return whether any may concern this process."""
         is_relevant = False
         for payload in payloads:
@@ -174,16 +174,16 @@ class LaneFinder:
         asked = [each for each in lanes if each.due_in <= 0 or not self.is_listening]
         if not asked:
             return later
-        found, database_now = self._store.survey_from(asked)
+        with_work, database_now = self._store.survey_from(asked)
         for lane in asked:
             each = self._watched[_key(lane)]
             since = max(lane.due_since, database_now - _LATE_COMMIT)
             each.lane = lane._replace(due_since=since)
             if not self._is_kept(each):
                 del self._watched[_key(lane)]
-        for lane in found:
+        for lane in with_work:
             self._note(lane)
-        return [*found, *later]
+        return [*with_work, *later]
 
     def _unblock(
         self, destination_id: int, first_id: int, then: Callable[[list[int]], None] | None = None

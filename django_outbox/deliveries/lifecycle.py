@@ -596,7 +596,7 @@ class Lifecycle(DeliveryTable):
                 reached = self._change_unlocked(_RELEASE, chunk, *params)
                 released |= reached
                 if skipped := [each for each in chunk if each.id not in reached]:
-                    held = self.held(skipped)
+                    held = self.still_leased(skipped)
                     locked += [each for each in skipped if each.id in held]
         if released:
             self.wake(released)
@@ -617,7 +617,9 @@ class Lifecycle(DeliveryTable):
         rows = self._rows.filter(pk__in=[each.id for each in deliveries])
         return {pk for pk, _ in reasons.intersection(rows.values_list("pk", "last_error"))}
 
-    def held(self, deliveries: Sequence[ClaimedDelivery], *, lock: bool = False) -> set[int]:
+    def still_leased(
+        self, deliveries: Sequence[ClaimedDelivery], *, lock: bool = False
+    ) -> set[int]:
         """Return the ids of the deliveries that still belong to the claim which leased them.
 
         An expired lease counts until another claim takes the delivery. With ``lock``, the rows are

@@ -16,14 +16,14 @@ from django_outbox.causes import Cause
 from django_outbox.consumers.attempt import Attempt, Effect, apply_once
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer
-from django_outbox.deliveries.source import HeldDelivery
+from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.messages import Message
 
 
 class ReactionAttempt(Attempt):
     """An attempt to make the calls of ``on_give_up`` that a delivery owes, which is usually one."""
 
-    lease: HeldDelivery | None
+    lease: LeasedDelivery | None
 
     def apply(self, message: Message) -> Processed:
         """Make each call in a transaction, which records the call's own id in the inbox."""

@@ -46,7 +46,7 @@ from django_outbox.transports import Incoming, Source, SourceMisconfigured, Sour
 from django_outbox.transports.handling import TAKEN_OVER
 from django_outbox.transports.turns import Turns
 
-__all__ = ["DatabaseSource", "HeldDelivery"]
+__all__ = ["DatabaseSource", "LeasedDelivery"]
 
 logger = get_logger("django_outbox.consumers")
 
@@ -74,7 +74,7 @@ class _State(Enum):
 
 
 @dataclass(slots=True, eq=False)
-class HeldDelivery:
+class LeasedDelivery:
     """A delivery that this worker has claimed, and how far the worker has got with it.
 
     It is the ``Lease`` of the delivery's attempt.
@@ -103,7 +103,7 @@ class HeldDelivery:
         """Lock the delivery during the block, or raise ``LeaseLost`` if it was taken over."""
         with self.store.database.transaction():
             is_finished = self.state is _State.DONE  # By this attempt, so nobody else can have it.
-            if not is_finished and not self.store.held([self.delivery], lock=True):
+            if not is_finished and not self.store.still_leased([self.delivery], lock=True):
                 raise LeaseLost
             yield
 
@@ -166,22 +166,24 @@ class DatabaseSource(Source):
         No query runs while it is held.
         """
         self._claim: Claim | None = None
-        self._held: dict[HeldDelivery, None] = {}
+        self._leased: dict[LeasedDelivery, None] = {}
         """The claimed deliveries that this worker has neither finished nor given up, in order."""
-        self._extended = 0.0
-        self._called = 0.0
+        self._extended_at = 0.0
+        self._called_at = 0.0
         """The monotonic time at which the latest handler was called."""
         self._thread = 0
         """The identifier of the thread that calls the handlers."""
         self._overdue: Call | None = None
-        self._watched = 0.0
+        self._stop_checked_at = 0.0
         """The monotonic time of the last look for a request to stop."""
         self._has_worked = False
         self._is_session_used = False
         """Whether a handler has run since the last error, and may have changed the session's settings."""
-        self._has_suspect_turn = False
+        self._has_crash_retry_lock = False
         self._settles_with_effect = False
-        self._keeper = Ticker("outbox lease", self._tend, min(_KEEPER_INTERVAL, self._lease / 6))
+        self._keeper = Ticker(
+            "outbox lease", self._keep_lease_safely, min(_KEEPER_INTERVAL, self._lease / 6)
+        )
 
     @property
     def busy_with(self) -> tuple[str, float] | None:
@@ -190,9 +192,9 @@ class DatabaseSource(Source):
         Return None if no handler is running. Any thread may read this property.
         """
         claim = self._claim
-        if claim is None or not self._held or self._called < claim.began:
+        if claim is None or not self._leased or self._called_at < claim.began:
             return None
-        return claim.consumer.name, monotonic() - self._called
+        return claim.consumer.name, monotonic() - self._called_at
 
     def fetch(self, limit: int, timeout: float) -> Sequence[Incoming]:
         """Claim up to ``limit`` due deliveries of one consumer, waiting up to ``timeout`` seconds
@@ -207,7 +209,7 @@ class DatabaseSource(Source):
             return []
         with self._errors_as_outages():
             self._release_lost()
-            if self._held:  # Their results could not be written. The worker is repeating that.
+            if self._leased:  # Their results could not be written. The worker is repeating that.
                 sleep(timeout)
                 return []
             if self._has_worked:
@@ -223,8 +225,8 @@ class DatabaseSource(Source):
             interrupted = [each for each in claim.deliveries if each.was_interrupted]
             overdue = self._store.overdue(interrupted) if interrupted else ()
         self._database.prepare_inbox(is_on=True)
-        held = [
-            HeldDelivery(
+        leased = [
+            LeasedDelivery(
                 each,
                 self._store,
                 claim.services,
@@ -233,13 +235,13 @@ class DatabaseSource(Source):
             for each in claim.deliveries
         ]
         with self._lock:
-            self._claim, self._held, self._extended = claim, dict.fromkeys(held), claim.began
+            self._claim, self._leased, self._extended_at = claim, dict.fromkeys(leased), claim.began
         self._has_worked = True
         self._start_keeper()
         if claim.is_full:
             with suppress(DatabaseError):  # The handler's own statements report the outage.
                 self._claimer.on_surplus()
-        for each in held:
+        for each in leased:
             if each.delivery.is_stopped:
                 self._end_stopped(each)
         keys = [each.ordering_key for each in claim.deliveries if each.ordering_key is not None]
@@ -257,18 +259,18 @@ class DatabaseSource(Source):
                 ordering_key=each.delivery.ordering_key if has_successors else None,
                 retries_durably=True,
             )
-            for each in held
+            for each in leased
         ]
 
-    def _end_stopped(self, held: HeldDelivery) -> None:
+    def _end_stopped(self, leased: LeasedDelivery) -> None:
         """Discard a claimed delivery whose earlier attempt an operator has asked to stop."""
-        delivery, is_stored = held.delivery, False
+        delivery, is_stored = leased.delivery, False
         with suppress(DatabaseError):  # It is then released, and the next claim tries again.
             is_stored = self._store.end(
                 delivery, DeliveryStatus.DISCARDED, delivery.failures, STOPPED, Cause.STOPPED
             )
-        held.state = _State.LOST
-        self._settled(held, is_stored=is_stored, blocks=False, has_failed=False)
+        leased.state = _State.LOST
+        self._settled(leased, is_stored=is_stored, blocks=False, has_failed=False)
 
     def decode(self, item: Incoming) -> Message:
         """Return the delivery's message, which was loaded from the outbox when it was claimed.
@@ -302,30 +304,30 @@ class DatabaseSource(Source):
         already marked. If a delivery cannot be started, for example because it was cancelled,
         ``is_lost()`` returns True for it afterwards.
         """
-        held: list[HeldDelivery] = [each.handle for each in items]
+        leased: list[LeasedDelivery] = [each.handle for each in items]
         self._thread = threading.get_ident()
         if self._turns:
             self._turns.end()
-        if items[0].crashed and not self._has_suspect_turn:
-            self._has_suspect_turn = self._claimer.suspect_turn.acquire(timeout=self._lease)
+        if items[0].crashed and not self._has_crash_retry_lock:
+            self._has_crash_retry_lock = self._claimer.crash_retry_lock.acquire(timeout=self._lease)
         now = monotonic()
         with self._lock:
             claim = self._claim
             # More urgent deliveries or other consumers may be waiting. So if the claim has taken
             # too long, release its deliveries that have not started.
-            if claim and claim.began < self._called and now > claim.began + LONGEST_HOLD:
-                self._lose([each for each in self._held if each.state is _State.CLAIMED])
-            new = [each for each in held if each.state in (_State.CLAIMED, _State.STARTING)]
+            if claim and claim.began < self._called_at and now > claim.began + LONGEST_HOLD:
+                self._lose([each for each in self._leased if each.state is _State.CLAIMED])
+            new = [each for each in leased if each.state in (_State.CLAIMED, _State.STARTING)]
             for each in new:
                 each.state = _State.STARTING
         is_counted = True
-        remaining = [each for each in held if each.state is not _State.LOST]
+        remaining = [each for each in leased if each.state is not _State.LOST]
         if self._turns and claim and remaining:
             # A crash in the last attempt counts only if no other handler could have caused it.
             policy = retry_policy(claim.consumer, remaining[0].delivery.message)
             is_last = items[0].failures + 1 >= policy.max_attempts
             is_counted = not is_last or items[0].crashed
-            self._called = now  # The lease is extended during the wait.
+            self._called_at = now  # The lease is extended during the wait.
             self._turns.begin(claim.consumer.name, alone=is_last and items[0].crashed)
             now = monotonic()
         if new:
@@ -336,8 +338,8 @@ class DatabaseSource(Source):
                 )
             with self._lock:
                 self._lose([each for each in new if each.delivery not in started])
-        self._called, self._is_session_used = now, True
-        for each in held:
+        self._called_at, self._is_session_used = now, True
+        for each in leased:
             if each.state is not _State.LOST:
                 each.state, each.delivery.may_have_run = _State.RUNNING, True
 
@@ -346,7 +348,7 @@ class DatabaseSource(Source):
 
         The claimer uses this to choose the next consumer and the size of the next claim.
         """
-        self._end_suspect_turn()
+        self._release_crash_retry_lock()
         if self._claim:
             self._claimer.paces[self._claim.consumer.name].record(seconds, messages)
 
@@ -361,19 +363,19 @@ class DatabaseSource(Source):
         """
         if using != self._database.alias:
             return True
-        held: list[HeldDelivery] = [each.handle for each in items]
+        leased: list[LeasedDelivery] = [each.handle for each in items]
         connection = self._database.connection
-        result, held[0].result = held[0].result, None
+        result, leased[0].result = leased[0].result, None
         # A nested transaction is that of a test, which never commits.
         if not self._settles_with_effect or compat.in_nested_block(connection):
             if result:
-                self._store.execute(result, held[0].delivery)
+                self._store.execute(result, leased[0].delivery)
             return True
         # An on_commit callback of the handler could kill the process, and the next delivery would be blamed.
         following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
         try:
-            is_held, is_started = self._store.finish(
-                [each.delivery for each in held],
+            has_lease, is_started = self._store.finish(
+                [each.delivery for each in leased],
                 following.delivery if following else None,
                 result=result,
             )
@@ -381,15 +383,15 @@ class DatabaseSource(Source):
             if is_void_plan(error):
                 raise SourceUnavailable("a prepared statement was lost") from error
             raise
-        if is_held:
+        if has_lease:
             started = following if is_started else None
-            connection.on_commit(partial(self._note_commit, held, started))
-        elif len(held) == 1:
+            connection.on_commit(partial(self._note_commit, leased, started))
+        elif len(leased) == 1:
             with self._lock:
-                self._lose(held)
-        return is_held
+                self._lose(leased)
+        return has_lease
 
-    def _take_following(self) -> HeldDelivery | None:
+    def _take_following(self) -> LeasedDelivery | None:
         """Reserve and return the claimed delivery that comes after the one being handled.
 
         The caller marks it as started in the current handler's transaction, which saves one commit.
@@ -399,9 +401,9 @@ class DatabaseSource(Source):
         if claim is None or claim.consumer.batch or monotonic() > claim.began + LONGEST_HOLD:
             return None
         with self._lock:
-            held = iter(self._held)
-            next(held, None)
-            following = next(held, None)
+            leased = iter(self._leased)
+            next(leased, None)
+            following = next(leased, None)
             if following is None or following.state is not _State.CLAIMED:
                 return None
             if following.delivery.was_attempted:
@@ -412,7 +414,7 @@ class DatabaseSource(Source):
             following.state = _State.STARTING
             return following
 
-    def _note_commit(self, done: Sequence[HeldDelivery], started: HeldDelivery | None) -> None:
+    def _note_commit(self, done: Sequence[LeasedDelivery], started: LeasedDelivery | None) -> None:
         for each in done:
             each.state = _State.DONE
         if started and started.state is _State.STARTING:
@@ -420,12 +422,14 @@ class DatabaseSource(Source):
 
     def ack(self, item: Incoming) -> None:
         """Mark the delivery as done, unless its handler's transaction has done so."""
-        held: HeldDelivery = item.handle
-        is_held = True
-        if held.state is not _State.DONE:
+        leased: LeasedDelivery = item.handle
+        has_lease = True
+        if leased.state is not _State.DONE:
             with self._errors_as_outages():
-                is_held, _ = self._database.retrying(lambda: self._store.finish([held.delivery]))
-        self._settled(held, is_stored=is_held, blocks=False, has_failed=False)
+                has_lease, _ = self._database.retrying(
+                    lambda: self._store.finish([leased.delivery])
+                )
+        self._settled(leased, is_stored=has_lease, blocks=False, has_failed=False)
 
     def retry(self, item: Incoming, delay: timedelta, *, failures: int) -> None:
         """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
@@ -470,7 +474,7 @@ class DatabaseSource(Source):
         consumer, message = self._claimer.consumers[item.queue], item.message
         if not consumer.on_give_up or message is None or item.cause in _WITHOUT_REACTION:
             return None
-        if not consumer.takes(message.topic) or not new_attempt(consumer, message).has_reaction:
+        if not consumer.handles(message.topic) or not new_attempt(consumer, message).has_reaction:
             return None
         name, alias = consumer.name + REACTION_SUFFIX, self._database.alias
         return store_destinations(DestinationKind.CONSUMER, {name: ()}, using=alias)[0].id
@@ -485,7 +489,7 @@ class DatabaseSource(Source):
     def forsake(self, item: Incoming) -> None:
         """Let the lease of a started delivery run out, as it would after a crash."""
         with self._lock:
-            self._held.pop(item.handle, None)
+            self._leased.pop(item.handle, None)
 
     def close(self) -> None:
         """Release all unfinished deliveries, and stop the thread that extends their leases.
@@ -495,57 +499,57 @@ class DatabaseSource(Source):
         self._end_turns()
         self._database.prepare_inbox(is_on=False)
         self._keeper.stop()
-        self._lose(list(self._held))
+        self._lose(list(self._leased))
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
 
     def _end_turns(self) -> None:
-        self._end_suspect_turn()
+        self._release_crash_retry_lock()
         if self._turns:
             self._turns.end(self._thread)
 
-    def _end_suspect_turn(self) -> None:
-        if self._has_suspect_turn:
-            self._has_suspect_turn = False
-            self._claimer.suspect_turn.release()
+    def _release_crash_retry_lock(self) -> None:
+        if self._has_crash_retry_lock:
+            self._has_crash_retry_lock = False
+            self._claimer.crash_retry_lock.release()
 
     def _settled(
-        self, held: HeldDelivery, *, is_stored: bool, blocks: bool, has_failed: bool = True
+        self, leased: LeasedDelivery, *, is_stored: bool, blocks: bool, has_failed: bool = True
     ) -> None:
         with self._lock:
-            self._held.pop(held, None)
+            self._leased.pop(leased, None)
             if not is_stored:  # It may have been locked.
-                self._gate.give_up([held.delivery])
+                self._gate.give_up([leased.delivery])
             if blocks or not is_stored:
-                self._lose(self._successors([held]))
+                self._lose(self._successors([leased]))
         try:
-            is_down = held.services.settled(held.delivery, has_failed=has_failed)
+            is_down = leased.services.settled(leased.delivery, has_failed=has_failed)
         except DatabaseError:  # The next claim reports it, and a later probe makes up for this.
             return
         if is_down:  # The next claim holds them back.
             with self._lock:
-                self._lose([each for each in self._held if each.state is _State.CLAIMED])
+                self._lose([each for each in self._leased if each.state is _State.CLAIMED])
 
-    def _successors(self, held: Sequence[HeldDelivery]) -> list[HeldDelivery]:
+    def _successors(self, leased: Sequence[LeasedDelivery]) -> list[LeasedDelivery]:
         first: dict[int | None, int] = {}
-        for each in reversed(held):
+        for each in reversed(leased):
             first[each.delivery.ordering_key] = each.delivery.id
         first.pop(None, None)
         return [
             each
-            for each in (self._held if first else ())
+            for each in (self._leased if first else ())
             if each.delivery.id > first.get(each.delivery.ordering_key, each.delivery.id)
         ]
 
-    def _lose(self, held: Sequence[HeldDelivery]) -> None:
+    def _lose(self, leased: Sequence[LeasedDelivery]) -> None:
         """Give up these deliveries and the later claimed deliveries of the same aggregates.
 
         They are not handled, and ``_release_lost()`` ends their leases later. The caller must hold
         ``_lock``.
         """
-        for each in (*held, *self._successors(held)):
-            if each in self._held and each.state is not _State.DONE:
-                del self._held[each]
+        for each in (*leased, *self._successors(leased)):
+            if each in self._leased and each.state is not _State.DONE:
+                del self._leased[each]
                 each.state = _State.LOST
                 self._gate.give_up([each.delivery])
 
@@ -556,7 +560,7 @@ class DatabaseSource(Source):
         If a delivery is locked or a database error occurs, the next call tries again.
         """
         if has_released := self._gate.release():
-            self._claimer.ring()
+            self._claimer.wake_up()
         return has_released
 
     def _start_keeper(self) -> None:
@@ -565,7 +569,7 @@ class DatabaseSource(Source):
             # Many runs end sooner, and then need not activate the tenant in another thread.
             self._keeper.start(partial(start_thread, after=min(0.05, self._lease / 20)))
 
-    def _tend(self) -> None:
+    def _keep_lease_safely(self) -> None:
         try:
             self._keep_lease()
         except DatabaseError:  # The worker's own statements report the outage.
@@ -581,36 +585,38 @@ class DatabaseSource(Source):
         now = monotonic()
         with self._lock:
             claim = self._claim
-            if claim and now > claim.began + LONGEST_HOLD and claim.began < self._called:
-                self._lose([each for each in self._held if each.state is _State.CLAIMED])
-            held = [each.delivery for each in self._held]
-            is_due = now > self._extended + self._lease / 3
+            if claim and now > claim.began + LONGEST_HOLD and claim.began < self._called_at:
+                self._lose([each for each in self._leased if each.state is _State.CLAIMED])
+            deliveries = [each.delivery for each in self._leased]
+            is_due = now > self._extended_at + self._lease / 3
         call = running_in(self._thread)
-        is_in_time = claim and now < max(claim.began, self._called) + self._longest_call
+        is_in_time = claim and now < max(claim.began, self._called_at) + self._longest_call
         is_overdue = call is not None and call.is_overdue(self._longest_call)
         may_go_on = call and (not is_overdue or process.has(Flag.KEEPS_LEASES))
-        if held and is_due and (is_in_time or may_go_on):
-            self._store.extend(held, self._lease)
+        if deliveries and is_due and (is_in_time or may_go_on):
+            self._store.extend(deliveries, self._lease)
             with self._lock:
-                self._extended = max(self._extended, now)
+                self._extended_at = max(self._extended_at, now)
         if is_due and call and is_overdue:
             self._watch_overdue(call)
         if self._release_lost():
             self._claimer.on_surplus()
-        if call and now > max(call.began, self._watched) + _STOP_INTERVAL:
-            self._watched = now
+        if call and now > max(call.began, self._stop_checked_at) + _STOP_INTERVAL:
+            self._stop_checked_at = now
             self._watch_for_stop(call)
-        if not held:
+        if not deliveries:
             connections.close_all()
 
     def _watch_for_stop(self, call: Call) -> None:
         """Interrupt a handler that an operator has asked to stop."""
         with self._lock:
-            running = [each.delivery for each in self._held if each.state is _State.RUNNING]
+            running = [each.delivery for each in self._leased if each.state is _State.RUNNING]
         if not running or call.is_committed or call.error:
             return
         asked = self._store.to_stop(running)
-        messages = [it.message.identified() for it in running if it.id in asked and it.message]
+        messages = [
+            each.message.identified() for each in running if each.id in asked and each.message
+        ]
         keys = {(tenant_of(each), unscoped(each).id) for each in messages}
         error = HandlerStopped()
         error.message_ids = frozenset(
@@ -622,7 +628,7 @@ class DatabaseSource(Source):
     def _watch_overdue(self, call: Call) -> None:
         """Interrupt a handler whose lease is no longer extended, once another worker has its delivery."""
         with self._lock:
-            running = [each for each in self._held if each.state is _State.RUNNING]
+            running = [each for each in self._leased if each.state is _State.RUNNING]
         deliveries = [each.delivery for each in running]
         if not running or call.is_committed:
             return
@@ -638,7 +644,7 @@ class DatabaseSource(Source):
                 self._longest_call,
                 extra={"event": "handler_overdue", "consumer": call.consumer},
             )
-        if not self._store.held(deliveries) and running_in(self._thread) is call:
+        if not self._store.still_leased(deliveries) and running_in(self._thread) is call:
             with self._lock:
                 self._lose(running)
             call.time_out(TAKEN_OVER)

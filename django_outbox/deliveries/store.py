@@ -139,9 +139,9 @@ class DeliveryStore(Lifecycle):
         """
         with self.database.connection.cursor() as cursor:
             cursor.execute(self._sql(_DESTINATIONS), [kind])
-            found = {row[0]: row for row in cursor.fetchall() if row[1] in names}
+            destinations = {row[0]: row for row in cursor.fetchall() if row[1] in names}
             lanes: list[Lane] = []
-            parts = [(self._sql(_FIRST_OF_LANE, after="TRUE"), [each]) for each in found]
+            parts = [(self._sql(_FIRST_OF_LANE, after="TRUE"), [each]) for each in destinations]
             # If one condition covered both the next priority and the next queue, the databases
             # would read all deliveries of a group to find its end.
             next_priority = self._sql(_FIRST_OF_LANE, after="queue = %s AND niceness > %s")
@@ -150,14 +150,16 @@ class DeliveryStore(Lifecycle):
             while parts:
                 rows, parts = _union(cursor, parts), []
                 for destination_id, queue, niceness, due_in in rows:
-                    _, name, waits, _ = found[destination_id]
+                    _, name, waits, _ = destinations[destination_id]
                     seconds = float(due_in if waits is None else max(due_in, waits))
                     lanes.append(Lane(destination_id, name, queue, niceness, seconds))
                     parts.append((next_priority, [destination_id, queue, niceness]))
                     if (destination_id, queue) not in queues:
                         queues.add((destination_id, queue))
                         parts.append((next_queue, [destination_id, queue]))
-        return Survey(sorted(lanes), [each for each, row in found.items() if row[3] is not None])
+        return Survey(
+            sorted(lanes), [each for each, row in destinations.items() if row[3] is not None]
+        )
 
     def lanes_of(self, ids: Collection[int], name: str) -> list[Lane]:
         """Return a lane for each of these deliveries, which begins at its due time."""
@@ -225,11 +227,11 @@ class DeliveryStore(Lifecycle):
                 cursor.execute(self._sql(_BLOCKERS), [json.dumps(keys)])
                 blocked = {key for key, dead_id in cursor.fetchall() if dead_id is not None}
                 parts = [(sql, [lane.queue, *key]) for key in keys if key[1] not in blocked]
-                found = sorted(_union(cursor, parts))
-                free = first_within([row for row in found if row[3]], size)
+                successors = sorted(_union(cursor, parts))
+                free = first_within([row for row in successors if row[3]], size)
                 locked = self._on(cursor, _LOCK_FREE, free).fetchall() if free else []
                 return self._lease(
-                    cursor, _without_gaps(found, {each for (each,) in locked}), lease
+                    cursor, _without_gaps(successors, {each for (each,) in locked}), lease
                 )
 
         return self.database.retrying(claim)
@@ -248,8 +250,10 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     """
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
-    found = [(row[0], row[2] + 1, 0, None, "", *row[11:]) for row in by_id.values() if row[11]]
-    messages = {each.row_id: each.message for each in claimed_rows(found)}
+    message_rows = [
+        (row[0], row[2] + 1, 0, None, "", *row[11:]) for row in by_id.values() if row[11]
+    ]
+    messages = {each.row_id: each.message for each in claimed_rows(message_rows)}
     return [
         ClaimedDelivery(
             id=row_id,

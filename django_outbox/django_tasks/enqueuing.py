@@ -12,7 +12,7 @@ from django_outbox.django_tasks.compat import (
 )
 from django_outbox.django_tasks.locks import lock_aggregate
 from django_outbox.django_tasks.options import options_for, start_options
-from django_outbox.django_tasks.results import build_result, import_task, sealed
+from django_outbox.django_tasks.results import build_result, encrypt_value, import_task
 from django_outbox.exceptions import (
     InvalidKey,
 )
@@ -65,7 +65,7 @@ def enqueue_task(
     database = database_to_write()
     with nullcontext() if database.is_in_transaction else database.atomic():
         if seal:
-            arguments = sealed(arguments, topic, message_id, "arguments", database.alias)
+            arguments = encrypt_value(arguments, topic, message_id, "arguments", database.alias)
         payload = {
             "task": task.module_path,
             "backend": backend.alias,

@@ -71,9 +71,9 @@ def _find_result(message_id: UUID, result_id: str, framework: Framework) -> Task
     status = _status(message, run, getattr(delivery, "task_status", None))
     run = run or first_run(delivery, message_id)
     errors = run.errors if run else []
-    has_said_why = run is not None and run.status != RUNNING
+    has_own_errors = run is not None and run.status != RUNNING
     reason = (delivery and delivery.last_error) or message.last_error
-    if status == FAILED and reason and not has_said_why:
+    if status == FAILED and reason and not has_own_errors:
         errors = [*errors, error_entry(reason)]
     return build_result(
         message_id, message.topic, message.payload, message.created_at, run, status, errors
@@ -82,7 +82,9 @@ def _find_result(message_id: UUID, result_id: str, framework: Framework) -> Task
 
 def arguments_of(message: OutboxMessage) -> Any:
     """Return the ``args`` and ``kwargs`` of a task message in a dict, decrypted if necessary."""
-    return opened(message.payload["arguments"], message.topic, message.message_id, "arguments")
+    return decrypt_value(
+        message.payload["arguments"], message.topic, message.message_id, "arguments"
+    )
 
 
 def runs_alias() -> str:
@@ -118,7 +120,7 @@ def build_result(
     errors: list[dict[str, str]] | None = None,
 ) -> TaskResult[Any, Any]:
     __traceback_hide__ = True
-    arguments = opened(payload["arguments"], topic, message_id, "arguments")
+    arguments = decrypt_value(payload["arguments"], topic, message_id, "arguments")
     task = import_task(payload)
     framework = framework_of(task)
     attempted = None if run and run.expired_at and run.status == FAILED else run
@@ -137,7 +139,7 @@ def build_result(
         worker_ids=list(run.worker_ids) if run else [],
     )
     if run is not None and run.return_value is not None:
-        value = opened(run.return_value, topic, message_id, "return_value")
+        value = decrypt_value(run.return_value, topic, message_id, "return_value")
         framework.update(result, _return_value=value["return_value"])
     return result
 
@@ -162,21 +164,25 @@ def import_task(payload: Any) -> Task[..., Any]:
     )
 
 
-def sealed(value: Any, topic: str, message_id: UUID, name: str, using: str) -> dict[str, str]:
+def encrypt_value(
+    value: Any, topic: str, message_id: UUID, name: str, using: str
+) -> dict[str, str]:
     """Encrypt the value so that it can only be decrypted as the field ``name`` of this message.
 
     The keyring is first checked against the key fingerprints in the database ``using``.
     """
     __traceback_hide__ = True
-    ring = keyring()
-    verify_for_writing(ring, using)
+    default_keyring = keyring()
+    verify_for_writing(default_keyring, using)
     text = json_text(topic, value)
     return wrap(
-        seal_member(text, keyring=ring, topic=topic, message_id=message_id, pointer=f"/{name}")
+        seal_member(
+            text, keyring=default_keyring, topic=topic, message_id=message_id, pointer=f"/{name}"
+        )
     )
 
 
-def opened(value: Any, topic: str, message_id: UUID, name: str) -> Any:
+def decrypt_value(value: Any, topic: str, message_id: UUID, name: str) -> Any:
     __traceback_hide__ = True
     if not is_wrapper(value):
         return value

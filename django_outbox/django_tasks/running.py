@@ -46,7 +46,7 @@ from django_outbox.databases.clock import DatabaseNow, as_model_value
 from django_outbox.databases.mysql_json import json_value
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
-from django_outbox.deliveries.source import HeldDelivery
+from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.django_tasks.compat import (
     FAILED,
     READY,
@@ -64,7 +64,7 @@ from django_outbox.django_tasks.deliveries import (
 )
 from django_outbox.django_tasks.expiring import expire_if_late
 from django_outbox.django_tasks.options import options_of_message
-from django_outbox.django_tasks.results import build_result, error_entry, runs_alias, sealed
+from django_outbox.django_tasks.results import build_result, encrypt_value, error_entry, runs_alias
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import (
     EncryptionError,
@@ -146,7 +146,7 @@ def _react(message: Message, cause: Cause) -> None:
 class TaskAttempt(Attempt):
     """An attempt to run a Django task. It changes the ``TaskRun`` only while it holds its lease."""
 
-    lease: HeldDelivery | None
+    lease: LeasedDelivery | None
     is_called = False
     """Whether the task's function has been called."""
 
@@ -183,7 +183,9 @@ class TaskAttempt(Attempt):
             _require_key_provider(message)
         with caused_by(CONSUMER, message):
             run, inbox, error = None, None, None
-            if not (_may_record_attempt(self.lease, message) and (call or is_atomic(message))):
+            if not (
+                _delivery_records_attempt(self.lease, message) and (call or is_atomic(message))
+            ):
                 name, inbox = inbox_name(_EFFECTS), inbox_for(runs_alias(), Mode.SEEN)
                 if inbox.contains(name, message):
                     return Processed.DUPLICATE
@@ -268,7 +270,9 @@ class TaskAttempt(Attempt):
     ) -> TaskRun | None:
         """Store the error of an attempt. Return the task's ``TaskRun`` if there will be no retry."""
         failed = self._classify(error)
-        is_final = is_about_erased(error) or (not self.lease and _is_given_up(message, failed))
+        is_final = is_about_erased(error) or (
+            not self.lease and _is_final_in_relay(message, failed)
+        )
         with suppress(DatabaseError):  # Do not hide the attempt's own error.
             run = self._note_error(message, run, error, is_final=is_final)
         return run if is_final else None
@@ -376,7 +380,7 @@ def _missing_from_code(message: Message) -> str:
     return ""
 
 
-def _may_record_attempt(lease: HeldDelivery | None, message: Message) -> bool:
+def _delivery_records_attempt(lease: LeasedDelivery | None, message: Message) -> bool:
     """Return whether an atomic task can run without first committing a ``TaskRun`` with the status
     ``RUNNING``.
 
@@ -491,7 +495,7 @@ def _begin(message: Message, delivery: ClaimedDelivery | None) -> TaskRun | None
 
 
 def _succeed(
-    message: Message, run: TaskRun | None, lease: HeldDelivery | None, returned: Any
+    message: Message, run: TaskRun | None, lease: LeasedDelivery | None, returned: Any
 ) -> Any:
     """Store that the task has succeeded, and return its return value in the form that was stored."""
     __traceback_hide__ = True
@@ -503,7 +507,7 @@ def _succeed(
             text = json_text(message.topic, {"return_value": returned})
     value: Any = {"return_value": returned}
     if is_wrapper(message.payload["arguments"]):
-        value = sealed(value, message.topic, message.id, "return_value", runs_alias())
+        value = encrypt_value(value, message.topic, message.id, "return_value", runs_alias())
         text = json.dumps(value)
     with _refusing_return_value():
         refuse_unstorable(database, message.topic, text)
@@ -562,7 +566,7 @@ def _add_error(
     run.refresh_from_db(using=runs.db)
 
 
-def _is_given_up(message: Message, failed: Failed) -> bool:
+def _is_final_in_relay(message: Message, failed: Failed) -> bool:
     """Return whether a relay ran the task and will not retry it.
 
     For tasks that come from a broker or a delivery, the worker calls ``announce_dead()`` instead.

@@ -431,7 +431,7 @@ class BlindExact(Lookup):
     def as_sql(self, compiler: Any, connection: Any) -> Any:
         """Return SQL that matches the value's tag under any active index key."""
         __traceback_hide__ = True
-        index, tags, clear = self._search_terms(connection.alias)
+        index, tags, plaintexts = self._search_terms(connection.alias)
         name, name_params = compiler.compile(index.get_col(self.lhs.alias))
         sql = f"{name} IN ({_placeholders(tags)})"
         params = [*name_params, *tags]
@@ -440,18 +440,18 @@ class BlindExact(Lookup):
         # The tag is NULL if a value is plaintext or lacks the part. The negated condition must be
         # true for such a row.
         sql, params = f"({name} IS NOT NULL AND {sql})", [*name_params, *params]
-        if clear:
+        if plaintexts:
             raw, raw_params = compiler.compile(self.lhs)
-            sql = f"({sql} OR {raw} IN ({_placeholders(clear)}))"
-            params += [*raw_params, *clear]
+            sql = f"({sql} OR {raw} IN ({_placeholders(plaintexts)}))"
+            params += [*raw_params, *plaintexts]
         return sql, params
 
     def as_mql(self, compiler: Any, connection: Any, as_expr: bool = False) -> Any:
         """Return the MongoDB query that matches the value's tag under any active index key."""
         __traceback_hide__ = True
-        index, tags, clear = self._search_terms(connection.alias)
+        index, tags, plaintexts = self._search_terms(connection.alias)
         either: list[dict[str, Any]] = []
-        for column, texts in ((index.get_col(self.lhs.alias), tags), (self.lhs, clear)):
+        for column, texts in ((index.get_col(self.lhs.alias), tags), (self.lhs, plaintexts)):
             if not texts:
                 continue
             name = column.as_mql(compiler, connection, as_expr=as_expr)
@@ -490,8 +490,8 @@ class BlindExact(Lookup):
             if not parts:
                 raise EmptyResultSet
             tags = list(chain.from_iterable(map(index.tags_of_part, sorted(parts), repeat(using))))
-            placeholders, clear = untagged.matching(index, parts, using)
-            return index, [*tags, *placeholders], clear
+            placeholders, plaintexts = untagged.matching(index, parts, using)
+            return index, [*tags, *placeholders], plaintexts
         texts = list(map(field.index_text, self.values()))
         if not texts:
             raise EmptyResultSet
@@ -598,21 +598,21 @@ class _NamedIndex(Transform):
 
 def _lookups(field: Any) -> dict[str, type[Lookup[Any]] | None]:
     """Return the field's lookups. For the name of an index, None makes Django ask for a transform."""
-    answered: dict[str, type[Lookup[Any]] | None] = {"isnull": IsNull}
+    lookups: dict[str, type[Lookup[Any]] | None] = {"isnull": IsNull}
     if field.blind_index is not None:
-        answered |= {"exact": BlindExact, "in": BlindIn}
+        lookups |= {"exact": BlindExact, "in": BlindIn}
         if folds_case(field.blind_index.normalisers):
-            answered["iexact"] = BlindIExact
-    return answered | {name: None for name, index in field.blind_indexes.items() if index.is_named}
+            lookups["iexact"] = BlindIExact
+    return lookups | {name: None for name, index in field.blind_indexes.items() if index.is_named}
 
 
 def lookup_for(field: Any, name: str) -> type[Lookup[Any]] | None:
     """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
     limited = {"exact": _ExactNone, "iexact": _IExactNone, "df": _Changed, "ndf": _Unchanged}
-    answered = {**limited, **_lookups(field)}
-    if name not in answered:
+    lookups = {**limited, **_lookups(field)}
+    if name not in lookups:
         raise _unsupported(field, name)
-    return answered[name]
+    return lookups[name]
 
 
 def transform_for(field: Any, name: str) -> Any:

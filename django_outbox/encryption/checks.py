@@ -655,7 +655,7 @@ def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) ->
     is tried on a sample of the values in the database ``alias``.
     """
     ring, own = conf.keyring(), source.field.seal_context
-    for raw in filter(crypto.looks_sealed, source.stored(alias, sample=True)):
+    for raw in filter(crypto.looks_encrypted, source.stored(alias, sample=True)):
         for context in (own, *known):
             with suppress(EncryptionError):
                 if key_id := crypto.subject_key_id(raw):

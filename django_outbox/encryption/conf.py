@@ -58,7 +58,7 @@ _KEYS = (
 _SEARCH_MAX_ROWS, _SEARCH_MAX_MATCHES = 50_000, 1000
 _RELOAD_INTERVAL = 30.0
 
-_rings: dict[str, LoadedKeys[Keyring]] = {}
+_keyrings: dict[str, LoadedKeys[Keyring]] = {}
 _topic_keys: dict[str, LoadedKeys[tuple[Key, ...]]] = {}
 #: Callbacks that run whenever the keyrings are replaced. ``fingerprints`` registers one.
 on_change: list[Callable[[], None]] = []
@@ -123,9 +123,9 @@ def keyring(name: str = DEFAULT) -> Keyring:
         loaded.
     :raises EncryptionSettingsError: If ``OUTBOX_ENCRYPTION`` is invalid.
     """
-    loaded = _rings.get(name)
+    loaded = _keyrings.get(name)
     if loaded is None:
-        loaded = _rings.setdefault(name, _unloaded(name, _provider(name), _next_keyring))
+        loaded = _keyrings.setdefault(name, _unloaded(name, _provider(name), _next_keyring))
     return loaded.current()
 
 
@@ -164,9 +164,9 @@ def topic_keys(topic: str, kid: str | None = None) -> tuple[Key, ...]:
 
 def load_keyring(name: str) -> Keyring:
     """Load and validate a keyring from its provider, without replacing the cached keyring."""
-    ring = load_ring(_provider(name), name)
-    _refuse_weak_keys(ring)
-    return ring
+    loaded = load_ring(_provider(name), name)
+    _refuse_weak_keys(loaded)
+    return loaded
 
 
 def load_keyrings() -> None:
@@ -193,16 +193,16 @@ def reload_keyrings() -> None:
 
     :raises KeyringError: If a keyring or topic key is invalid or cannot be loaded.
     """
-    rings = {name: load_keyring(name) for name, each in list(_rings.items()) if each.keys}
-    for ring in rings.values():
-        refuse_shared_keys(ring, rings.values())
+    keyrings = {name: load_keyring(name) for name, each in list(_keyrings.items()) if each.keys}
+    for loaded in keyrings.values():
+        refuse_shared_keys(loaded, keyrings.values())
     topics = {
         topic: _next_topic_keys(topic, None)
         for topic, each in list(_topic_keys.items())
         if each.keys is not None
     }
-    for name, ring in rings.items():
-        _rings[name].replace(_following(name, ring))
+    for name, loaded in keyrings.items():
+        _keyrings[name].replace(_with_reloading(name, loaded))
     for topic, keys in topics.items():
         _topic_keys[topic].replace(keys)
     _forget_keys()
@@ -238,27 +238,27 @@ def _next_keyring(name: str, old: Keyring | None) -> Keyring:
 
     Raise ``KeyringError`` if a key id of ``old`` now has a different key.
     """
-    ring = load_keyring(name)
-    refuse_shared_keys(ring, [each.keys for each in list(_rings.values()) if each.keys])
+    loaded = load_keyring(name)
+    refuse_shared_keys(loaded, [each.keys for each in list(_keyrings.values()) if each.keys])
     for key in old or ():
-        if ring.keys.get(key.kid, key).fingerprint != key.fingerprint:
+        if loaded.keys.get(key.kid, key).fingerprint != key.fingerprint:
             raise KeyringError(
                 "differs from the key that this process has under the same id. Put the old key"
                 " back, and give the new key a different id.",
                 kid=key.kid,
                 place=name,
             )
-    return old if old is not None and old.keys == ring.keys else _following(name, ring)
+    return old if old is not None and old.keys == loaded.keys else _with_reloading(name, loaded)
 
 
-def _following(name: str, ring: Keyring) -> Keyring:
+def _with_reloading(name: str, original: Keyring) -> Keyring:
     """Return a copy of the keyring that reloads its keys when asked for an unknown key id."""
-    return replace(ring, latest=partial(_latest, name))
+    return replace(original, latest=partial(_latest, name))
 
 
 def _latest(name: str, kid: str) -> Keyring:
-    ring = keyring(name)
-    return ring if kid in ring.keys else _rings[name].looking_for(kid)
+    current = keyring(name)
+    return current if kid in current.keys else _keyrings[name].looking_for(kid)
 
 
 def _next_topic_keys(topic: str, old: tuple[Key, ...] | None) -> tuple[Key, ...]:
@@ -273,34 +273,34 @@ def _forget_keys() -> None:
         forget()
 
 
-def _refuse_weak_keys(ring: Keyring) -> None:
+def _refuse_weak_keys(candidate: Keyring) -> None:
     __traceback_hide__ = True
     settings = (django_settings.SECRET_KEY, *django_settings.SECRET_KEY_FALLBACKS)
     secret_keys = [text for text in settings if isinstance(text, str) and text]
-    for key in ring:
+    for key in candidate:
         reason = None if key.state is KeyState.DESTROYED else weakness(key.secret, secret_keys)
         if reason is not None:
             raise KeyringError(
                 f"{reason}. Make a key with: manage.py outbox_keys generate",
                 cause="secret-key" if "SECRET_KEY" in reason else "weak",
                 kid=key.kid,
-                place=ring.name,
+                place=candidate.name,
             )
 
 
-def refuse_shared_keys(ring: Keyring, others: Collection[Keyring]) -> None:
+def refuse_shared_keys(candidate: Keyring, others: Collection[Keyring]) -> None:
     """Raise ``KeyringError`` if a key of this keyring is also in one of the other keyrings."""
     for other in others:
-        if other.name == ring.name:
+        if other.name == candidate.name:
             continue
-        shared = {key.fingerprint for key in ring} & {key.fingerprint for key in other}
+        shared = {key.fingerprint for key in candidate} & {key.fingerprint for key in other}
         if shared:
-            kid = next(key.kid for key in ring if key.fingerprint in shared)
+            kid = next(key.kid for key in candidate if key.fingerprint in shared)
             raise KeyringError(
                 f"is in the keyring {other.name!r} too. Use different keys for each keyring.",
                 cause="shared",
                 kid=kid,
-                place=ring.name,
+                place=candidate.name,
             )
 
 
@@ -375,30 +375,34 @@ def _providers(
         names = ", ".join(RINGS) if setting == "KEYRINGS" else "topics of other services"
         problems.append((f"{container} must be a dict.", f"Its keys: {names}."))
         return {}
-    made: dict[str, Any] = {}
+    providers: dict[str, Any] = {}
     for name, entry in entries.items():
         where = f"{container}[{name!r}]"
         if setting == "KEYRINGS" and name not in RINGS:
             problems.append(_unknown(container, name, RINGS))
         elif isinstance(entry, Mapping) and "BACKEND" in entry:
             try:
-                made[name] = _backend(entry)
+                providers[name] = _backend(entry)
             except (ImportError, TypeError, AttributeError) as error:
                 # The text of a TypeError names arguments, not their values.
                 hint = "BACKEND must be the dotted path of a key provider class."
                 problems.append((f"{where}: {error}.", hint))
-            if setting == "TOPIC_KEYS" and name in made and not hasattr(made[name], "load_topic"):
+            if (
+                setting == "TOPIC_KEYS"
+                and name in providers
+                and not hasattr(providers[name], "load_topic")
+            ):
                 hint = "See TopicKeyProvider in django_outbox.encryption.providers."
                 problems.append((f"{where}: {entry['BACKEND']} has no load_topic().", hint))
         elif isinstance(entry, (str, Mapping)):
-            made[name] = SettingsKeys(entry)
+            providers[name] = SettingsKeys(entry)
         elif entry is not None:
             problem = f"{where} must be a string or a dict, not {type(entry).__name__}."
             hint = (
                 "Use a string of kid:state:key entries, a dict of states, or a dict with a BACKEND."
             )
             problems.append((problem, hint))
-    return made
+    return providers
 
 
 def _key_services(
@@ -416,7 +420,7 @@ def _key_services(
     ):
         problems.append((f"{container} must be a dict of dicts, each with a BACKEND.", hint))
         return {}
-    made: dict[str, KeyService] = {}
+    services: dict[str, KeyService] = {}
     for name, entry in entries.items():
         try:
             service = _backend(entry)
@@ -424,18 +428,18 @@ def _key_services(
             problems.append((f"{container}[{name!r}]: {error}.", hint))
             continue
         if isinstance(service, KeyService):
-            made[name] = service
+            services[name] = service
         else:
             problems.append((f"{container}[{name!r}] has no wrap() and unwrap().", hint))
     for name, provider in providers.items():
         if not isinstance(provider, WrappedKeys):
             continue
-        if provider.kms in made:
-            provider.service = made[provider.kms]
+        if provider.kms in services:
+            provider.service = services[provider.kms]
         elif provider.kms not in entries:
             problem = f"The keyring {name!r} needs {container}[{provider.kms!r}], which is not set."
             problems.append((problem, hint))
-    return made
+    return services
 
 
 def _backend(entry: Mapping[str, Any]) -> Any:
@@ -453,7 +457,7 @@ def _unknown(container: str, key: object, known: Collection[str]) -> tuple[str, 
 def _reset(*, setting: str, **kwargs: Any) -> None:
     if setting in {"OUTBOX_ENCRYPTION", "SECRET_KEY"}:
         _read.cache_clear()
-        _rings.clear()
+        _keyrings.clear()
         _topic_keys.clear()
         _forget_keys()
 

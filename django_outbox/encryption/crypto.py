@@ -138,7 +138,7 @@ def subject_key_id(stored: str) -> str | None:
     return None if match is None else match[1]
 
 
-def looks_sealed(stored: str) -> bool:
+def looks_encrypted(stored: str) -> bool:
     """Return whether the text starts like an encrypted value. It may still be damaged or forged."""
     return _SEALED.match(stored) is not None
 
@@ -166,8 +166,8 @@ def _data_with_named(header: str, context: str, tag: str | None, named: str) -> 
 
 
 def _split_named(encoded: str) -> tuple[str, str]:
-    body, mark, rest = encoded.partition(BEFORE_NAMED)
-    return body, mark + rest
+    body, separator, rest = encoded.partition(BEFORE_NAMED)
+    return body, separator + rest
 
 
 class ContextCipher:

@@ -232,17 +232,19 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
     def to_plaintext(self, value: Any) -> str:
         """Return the datetime in ISO 8601, converted to UTC if it is aware or ``USE_TZ`` is on."""
         try:
-            moment: datetime = models.DateTimeField.to_python(self, value)
+            timestamp: datetime = models.DateTimeField.to_python(self, value)
         except (ValidationError, TypeError):
             raise _type_error(self, "a date and time", value) from None
-        if timezone.is_naive(moment) and settings.USE_TZ:
+        if timezone.is_naive(timestamp) and settings.USE_TZ:
             warnings.warn(
                 f"{self.seal_context} received a naive datetime while time zone support is active.",
                 RuntimeWarning,
                 stacklevel=2,
             )
-            moment = timezone.make_aware(moment, timezone.get_default_timezone())
-        return (moment if timezone.is_naive(moment) else moment.astimezone(UTC)).isoformat()
+            timestamp = timezone.make_aware(timestamp, timezone.get_default_timezone())
+        return (
+            timestamp if timezone.is_naive(timestamp) else timestamp.astimezone(UTC)
+        ).isoformat()
 
     def from_plaintext(self, plaintext: bytes) -> datetime:
         """Parse the decrypted bytes as a datetime, which is aware if ``USE_TZ`` is on."""
@@ -255,12 +257,12 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
         return self._match_use_tz(super().from_clear(text), UTC)
 
     @staticmethod
-    def _match_use_tz(moment: datetime, zone_of_naive: Any) -> datetime:
-        if settings.USE_TZ and timezone.is_naive(moment):
-            return timezone.make_aware(moment, zone_of_naive)
-        if not settings.USE_TZ and timezone.is_aware(moment):
-            return timezone.make_naive(moment, timezone.get_default_timezone())
-        return moment
+    def _match_use_tz(timestamp: datetime, zone_of_naive: Any) -> datetime:
+        if settings.USE_TZ and timezone.is_naive(timestamp):
+            return timezone.make_aware(timestamp, zone_of_naive)
+        if not settings.USE_TZ and timezone.is_aware(timestamp):
+            return timezone.make_naive(timestamp, timezone.get_default_timezone())
+        return timestamp
 
 
 class EncryptedJSONField(EncryptedField, models.JSONField):

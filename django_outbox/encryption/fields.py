@@ -135,12 +135,12 @@ class EncryptedField(models.Field):
         self._given_context = context
         self._set_context(context if isinstance(context, str) else None, "")
 
-    def _set_context(self, given: str | None, own: str) -> None:
+    def _set_context(self, given: str | None, default: str) -> None:
         #: Whether the model or a migration passes the context explicitly.
         self.has_given_context = bool(given) and not isinstance(given, OwnContext)
         #: The column name that values are encrypted for, usually ``app.model.field``. It is a plain
         #: ``str``, never an ``OwnContext``.
-        self.seal_context = str(given or own)
+        self.seal_context = str(given or default)
 
     def deconstruct(self) -> Any:
         """Return the field's permanent import path and its arguments, including ``context``."""
@@ -190,11 +190,11 @@ class EncryptedField(models.Field):
     @cached_property
     def blind_indexes(self) -> dict[str, BlindIndexField]:
         """Every ``BlindIndexField`` of this field, sorted by its ``index_name``."""
-        found: dict[str, BlindIndexField] = {}
+        by_name: dict[str, BlindIndexField] = {}
         for field in self.model._meta.local_fields:
             if isinstance(field, BlindIndexField) and field.source_name == self.name:
-                found.setdefault(field.index_name, field)
-        return dict(sorted(found.items()))
+                by_name.setdefault(field.index_name, field)
+        return dict(sorted(by_name.items()))
 
     @cached_property
     def blind_index(self) -> BlindIndexField | None:
@@ -272,7 +272,7 @@ class EncryptedField(models.Field):
         return None if is_allowed else foreign_format(raw)
 
     def decrypt(
-        self, raw: str, ring: Keyring, using: str | None = None, wrapped: str | None = None
+        self, raw: str, field_keyring: Keyring, using: str | None = None, wrapped: str | None = None
     ) -> bytes:
         """Decrypt the stored text and return its plaintext, or raise ``EncryptionError``.
 
@@ -284,20 +284,20 @@ class EncryptedField(models.Field):
         value that was unreadable when the row was copied is stored unchanged.
         """
         __traceback_hide__ = True
-        opener: Any = open_stored
-        key: Any = ring
+        decrypt_token: Any = open_stored
+        key: Any = field_keyring
         if wrapped is not None:
-            opener, key = crypto.open_for_subject, subject_keys.unwrap(wrapped)
+            decrypt_token, key = crypto.open_for_subject, subject_keys.unwrap(wrapped)
         elif crypto.SUBJECT_PREFIX in raw and (key_id := crypto.subject_key_id(raw)):
-            opener, key = crypto.open_for_subject, subject_keys.secret_by_id(key_id, using)
+            decrypt_token, key = crypto.open_for_subject, subject_keys.secret_by_id(key_id, using)
         elif raw == crypto.ERASED:
             raise SubjectErased("the value has been erased.")
         try:
-            plaintext: bytes = opener(raw, key, self.seal_context)
+            plaintext: bytes = decrypt_token(raw, key, self.seal_context)
         except DecryptionFailed:
             if self.original_context is None:
                 raise
-            plaintext = opener(raw, key, self.original_context)
+            plaintext = decrypt_token(raw, key, self.original_context)
         return plaintext
 
     # Writing to the database.
@@ -494,18 +494,18 @@ class EncryptedField(models.Field):
         """
         __traceback_hide__ = True
         if not allows_plaintext(self.seal_context):
-            return bool(self.previously) and not crypto.looks_sealed(raw)
+            return bool(self.previously) and not crypto.looks_encrypted(raw)
         if self._is_per_subject(raw):
             return False
         if not crypto.is_well_formed(raw):
             return True
-        ring = keyring()
+        default_keyring = keyring()
         try:
-            self.decrypt(raw, ring)
+            self.decrypt(raw, default_keyring)
         except EncryptionError:
             kid, known = crypto.parse(raw).kid, known_fingerprints(using)
-            is_known = kid in ring.keys or (ring.name, kid) in known
-            return not is_known or key_problem(ring, kid, known) is None
+            is_known = kid in default_keyring.keys or (default_keyring.name, kid) in known
+            return not is_known or key_problem(default_keyring, kid, known) is None
         return False
 
     # Reading from the database.
@@ -526,11 +526,11 @@ class EncryptedField(models.Field):
         if self.subject is not None:
             value, wrapped = subject_fields.split_selected(value)
         if carries_stored():
-            return self._unopened(value)
+            return self._without_decrypting(value)
         # Outside of the try: a missing keyring is a configuration error, not an unreadable row.
-        ring = keyring()
+        default_keyring = keyring()
         try:
-            plaintext = self.decrypt(value, ring, connection.alias, wrapped)
+            plaintext = self.decrypt(value, default_keyring, connection.alias, wrapped)
         except SubjectErased:
             return Erased()
         except (KeyringError, EncryptionSettingsError):
@@ -538,13 +538,17 @@ class EncryptedField(models.Field):
         except EncryptionError as error:
             return self._unreadable(value, error, connection)
         try:
-            opened = self.from_plaintext(plaintext)
-            return SavedMask(opened) if opened == MASK or overwrites.has_mask(opened) else opened
+            decrypted = self.from_plaintext(plaintext)
+            return (
+                SavedMask(decrypted)
+                if decrypted == MASK or overwrites.has_mask(decrypted)
+                else decrypted
+            )
         except ValueError:
             reason = f"the value was decrypted, but is not valid for {type(self).__name__}."
             return self._unreadable(value, DecryptionFailed(reason), connection)
 
-    def _unopened(self, raw: str) -> Any:
+    def _without_decrypting(self, raw: str) -> Any:
         """Return the stored text without decrypting it, wrapped in a ``StoredValue``.
 
         Plaintext in a column that ``ALLOW_PLAINTEXT`` lists is converted to its Python value
@@ -570,7 +574,7 @@ class EncryptedField(models.Field):
                 error = PlaintextFound(
                     f"the column contains plaintext that is not valid for {type(self).__name__}."
                 )
-        elif not crypto.looks_sealed(raw):
+        elif not crypto.looks_encrypted(raw):
             error = PlaintextFound(
                 "the encrypted column contains plaintext. Until all of its values are"
                 ' encrypted, list the field in OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
@@ -734,8 +738,8 @@ def _pk_of_row_with(field: Any, raw: str, connection: Any) -> object:
     """
     __traceback_hide__ = True
     rows = field.model._base_manager.using(connection.alias).order_by()
-    found = rows.filter(Exact(stored_text(field), models.Value(raw))).values_list("pk", flat=True)
+    pks = rows.filter(Exact(stored_text(field), models.Value(raw))).values_list("pk", flat=True)
     try:
-        return next(iter(found[:1]), None)
+        return next(iter(pks[:1]), None)
     except DatabaseError:
         return None

@@ -294,7 +294,7 @@ def is_erased_member(token: str) -> bool:
     return False
 
 
-def member_place(token: str) -> dict[str, Any] | None:
+def member_binding(token: str) -> dict[str, Any] | None:
     """Return the topic, message id and JSON pointer that an encrypted field's header names.
 
     Return None if one of them is missing, and raise ``EncryptionError`` if the token is malformed.

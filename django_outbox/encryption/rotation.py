@@ -531,7 +531,7 @@ class FieldSource:
         Return an empty list for plaintext and unreadable values, which are reported elsewhere.
         """
         __traceback_hide__ = True
-        if not crypto.looks_sealed(raw):
+        if not crypto.looks_encrypted(raw):
             return []
         try:
             if crypto.subject_key_id(raw) is None:
@@ -589,7 +589,7 @@ class FieldSource:
         __traceback_hide__ = True
         if self.field.is_clear(raw, using):
             return self.field.plaintext_of(self.field.read_plaintext(raw))
-        if not crypto.looks_sealed(raw):
+        if not crypto.looks_encrypted(raw):
             raise PlaintextFound(
                 "the value is plaintext. To encrypt it, list the field in"
                 ' OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'

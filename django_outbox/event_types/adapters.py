@@ -174,8 +174,8 @@ def _classes_within(kind: Any, seen: set[Any]) -> Iterator[type[Any]]:
         if isinstance(part, type) and part not in seen:
             seen.add(part)
             yield part
-            for _, declared, _ in _members(part):
-                yield from _classes_within(declared, seen)
+            for _, field_type, _ in _class_fields(part):
+                yield from _classes_within(field_type, seen)
 
 
 @cache
@@ -185,14 +185,14 @@ def field_values(root: Any) -> Callable[[Any], list[Any]]:
     ``root`` is the payload's class, and the object is the payload or one nested in it. Values that
     serialisation might omit or change are left out, so that the estimate is never too high.
     """
-    declared: set[type[Any]] = set()
+    known_classes: set[type[Any]] = set()
     with suppress(NameError, TypeError):  # A class with a schema may have unresolvable type hints.
-        declared.update(_classes_within(root, set()))
+        known_classes.update(_classes_within(root, set()))
 
     @cache
     def names_of(kind: Any) -> tuple[str, ...]:
         # For an instance of a subclass, pydantic writes only the fields of the declared class.
-        known = (base for base in kind.__mro__ if base in declared and _plain_fields(base))
+        known = (base for base in kind.__mro__ if base in known_classes and _plain_fields(base))
         return _plain_fields(next(known, kind))
 
     return lambda value: [getattr(value, name, None) for name in names_of(value.__class__)]
@@ -211,9 +211,12 @@ def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
     names = ["__pydantic_extra__"] if _is_pydantic(kind) else []
     custom.update(decorators.computed_fields if decorators else ())
     with suppress(NameError, TypeError):
-        for name, declared, extras in _members(kind):
-            is_field = name[0] != "_" and ClassVar not in (declared, typing.get_origin(declared))
-            notes = [*extras, *_parts(declared, set())]
+        for name, field_type, extras in _class_fields(kind):
+            is_field = name[0] != "_" and ClassVar not in (
+                field_type,
+                typing.get_origin(field_type),
+            )
+            notes = [*extras, *_parts(field_type, set())]
             if is_field and name not in custom and not any(map(_changes_writing, notes)):
                 names.append(name)
     return tuple(names)
@@ -260,7 +263,7 @@ def _read(definition: Any) -> tuple[_Library, Schema]:
             schema = library.schema(definition)
             if library.name == "pydantic" or hasattr(definition, "__pydantic_fields__"):
                 _check_round_trip(definition)
-            _refuse_lost_marks(definition, library)
+            _refuse_lost_annotations(definition, library)
         except ValueError as error:
             reasons.append(str(error))
         except Exception as error:
@@ -309,23 +312,23 @@ def _is_msgspec(kind: type[Any]) -> bool:
 
 class _Msgspec:
     name = "msgspec"
-    how_to_mark = 'Annotated[…, msgspec.Meta(extra_json_schema={"x-gdpr-sensitive": True})]'
+    how_to_annotate = 'Annotated[…, msgspec.Meta(extra_json_schema={"x-gdpr-sensitive": True})]'
 
     def schema(self, kind: Any) -> Schema:
         import msgspec
 
         document: dict[str, Any] = msgspec.json.schema(kind)
-        for found in _types_within(msgspec.inspect.type_info(kind), set()):
-            name = type(found).__name__
+        for type_info in _types_within(msgspec.inspect.type_info(kind), set()):
+            name = type(type_info).__name__
             if name == "BytesType" and hasattr(kind, "__pydantic_fields__"):
                 raise TypeError("pydantic would read the base64 form of a bytes field as text")
-            if name == "DictType" and type(found.key_type).__name__ not in _MSGSPEC_KEY_TYPES:
-                unfit = type(found.key_type).__name__.removesuffix("Type")
+            if name == "DictType" and type(type_info.key_type).__name__ not in _MSGSPEC_KEY_TYPES:
+                unfit = type(type_info.key_type).__name__.removesuffix("Type")
                 raise TypeError(f"a dictionary key cannot be of type {unfit}")
-            if name == "EnumType" and issubclass(found.cls, enum.Flag):
+            if name == "EnumType" and issubclass(type_info.cls, enum.Flag):
                 # A Flag value may combine several enum members, so allow any integer.
                 for each in document["$defs"].values():
-                    if each.get("title") == found.cls.__name__ and each.pop("enum", None):
+                    if each.get("title") == type_info.cls.__name__ and each.pop("enum", None):
                         each["type"] = "integer"
         return document
 
@@ -361,16 +364,16 @@ _MSGSPEC_KEY_TYPES = frozenset(
 )
 
 
-def _types_within(found: Any, seen: set[int]) -> Iterator[Any]:
+def _types_within(type_info: Any, seen: set[int]) -> Iterator[Any]:
     """Yield this ``msgspec.inspect`` type and every type nested in it."""
-    if isinstance(found, tuple):
-        for each in found:
+    if isinstance(type_info, tuple):
+        for each in type_info:
             yield from _types_within(each, seen)
-    elif type(found).__module__ == "msgspec.inspect" and id(found) not in seen:
-        seen.add(id(found))
-        yield found
+    elif type(type_info).__module__ == "msgspec.inspect" and id(type_info) not in seen:
+        seen.add(id(type_info))
+        yield type_info
         yield from _types_within(
-            tuple(getattr(found, name) for name in found.__struct_fields__), seen
+            tuple(getattr(type_info, name) for name in type_info.__struct_fields__), seen
         )
 
 
@@ -382,18 +385,18 @@ def _as_django_writes(value: Any) -> Any:
 
 class _Pydantic:
     name = "pydantic"
-    how_to_mark = 'pydantic.Field(json_schema_extra={"x-gdpr-sensitive": True})'
+    how_to_annotate = 'pydantic.Field(json_schema_extra={"x-gdpr-sensitive": True})'
 
     def schema(self, kind: Any) -> Schema:
         """Return the JSON Schema, with ``SecretStr`` and similar fields annotated as personal."""
         from pydantic import TypeAdapter
 
         make = kind.model_json_schema if _is_pydantic(kind) else TypeAdapter(kind).json_schema
-        made: dict[str, Any] = make(
+        document: dict[str, Any] = make(
             by_alias=True, mode="serialization", schema_generator=_secret_finder()
         )
-        _mark_secrets(made, "")
-        return made
+        _annotate_secrets(document, "")
+        return document
 
     def write(self, payload: Any, is_protected: _IsProtected) -> Any:
         """Serialise the instance, writing each secret's real value instead of pydantic's asterisks.
@@ -444,8 +447,8 @@ def _secret_finder() -> type[Any]:
 
     class SecretFinder(GenerateJsonSchema):
         def generate_inner(self, schema: Any) -> Any:
-            made = super().generate_inner(schema)
-            return {**made, _MARKER: True} if writer(schema) in writers else made
+            generated = super().generate_inner(schema)
+            return {**generated, _MARKER: True} if writer(schema) in writers else generated
 
         def enum_schema(self, schema: Any) -> Any:
             """Describe a ``Flag`` enum as an integer, because its members can be combined."""
@@ -454,33 +457,33 @@ def _secret_finder() -> type[Any]:
 
         def dict_schema(self, schema: Any) -> Any:
             """Return the schema of a dictionary, with numeric enum keys listed as JSON strings."""
-            made = super().dict_schema(schema)
-            names = made.get("propertyNames", {})
+            generated = super().dict_schema(schema)
+            names = generated.get("propertyNames", {})
             if "$ref" in names:
                 names = self.get_schema_from_definitions(names["$ref"]) or {}
                 if names.get("type") in ("integer", "number"):
-                    made["propertyNames"] = {"enum": [str(each) for each in names["enum"]]}
-            return made
+                    generated["propertyNames"] = {"enum": [str(each) for each in names["enum"]]}
+            return generated
 
     return SecretFinder
 
 
-def _mark_secrets(schema: Any, pointer: str) -> None:
+def _annotate_secrets(schema: Any, pointer: str) -> None:
     if isinstance(schema, list):
         for index, below in enumerate(schema):
-            _mark_secrets(below, f"{pointer}/{index}")
+            _annotate_secrets(below, f"{pointer}/{index}")
     elif isinstance(schema, dict):
         if schema.pop(_MARKER, False) and schema.get(Mark.FORBIDDEN) is not True:
-            marked = schema.get(Mark.SENSITIVE)
-            if marked is False:
+            is_sensitive = schema.get(Mark.SENSITIVE)
+            if is_sensitive is False:
                 raise ValueError(
                     f"at '#{pointer}': a pydantic secret is marked as not personal. Remove"
                     " the annotation, or declare the field with a type that is not a secret."
                 )
-            if marked is None:
+            if is_sensitive is None:
                 schema.update({Mark.SENSITIVE.value: True, "writeOnly": True})
         for key, below in schema.items():
-            _mark_secrets(below, f"{pointer}/{escape_step(key)}")
+            _annotate_secrets(below, f"{pointer}/{escape_step(key)}")
 
 
 class _SecretWriter:
@@ -502,46 +505,50 @@ class _SecretWriter:
         # Turn off warnings because they would include the value. Schema validation reports the same
         # problems.
         options = {"by_alias": True, "warnings": False}
-        shown = adapter.dump_python(value, mode="json", **options)
+        json_dump = adapter.dump_python(value, mode="json", **options)
         try:
-            clear = adapter.dump_python(value, **options)
+            python_dump = adapter.dump_python(value, **options)
         except TypeError:
             # This happens for a set of models: pydantic converts them to dicts, which a set cannot
             # contain.
-            if _MASK in str(shown) or _has_secrets(kind):
+            if _MASK in str(json_dump) or _has_secrets(kind):
                 raise
-            return shown
-        return self._reveal(shown, clear, pointer)
+            return json_dump
+        return self._reveal(json_dump, python_dump, pointer)
 
-    def _reveal(self, shown: Any, clear: Any, pointer: str) -> Any:
+    def _reveal(self, json_dump: Any, python_dump: Any, pointer: str) -> Any:
         """Put the real values of secrets into pydantic's JSON output, and return that output.
 
-        ``shown`` is the value dumped in JSON mode, in which secrets are asterisks. ``clear`` is the
+        ``json_dump`` is the value dumped in JSON mode, in which secrets are asterisks. ``python_dump`` is the
         same value dumped in Python mode, which still has the secret objects.
         """
         __traceback_hide__ = True
-        if _is_secret(clear):
-            value = clear.get_secret_value()
-            if shown not in (_MASK if value else "", str(clear)):
-                return shown  # A custom serializer produced this value.
+        if _is_secret(python_dump):
+            value = python_dump.get_secret_value()
+            if json_dump not in (_MASK if value else "", str(python_dump)):
+                return json_dump  # A custom serializer produced this value.
             if not self._is_protected(pointer):
                 raise _UnprotectedSecret(_UNPROTECTED)
             return self.written(value, pointer)
-        if isinstance(shown, dict | list) and _has_length(clear) and len(shown) == len(clear):
-            steps = shown.items() if isinstance(shown, dict) else enumerate(shown)
-            members = clear.values() if isinstance(clear, dict) else clear
-            if isinstance(clear, dict) and any(map(_is_secret, clear)):
+        if (
+            isinstance(json_dump, dict | list)
+            and _has_length(python_dump)
+            and len(json_dump) == len(python_dump)
+        ):
+            steps = json_dump.items() if isinstance(json_dump, dict) else enumerate(json_dump)
+            items = python_dump.values() if isinstance(python_dump, dict) else python_dump
+            if isinstance(python_dump, dict) and any(map(_is_secret, python_dump)):
                 raise _UnprotectedSecret(
                     "a pydantic secret is used as a dictionary key, but keys are not"
                     " encrypted. Store the secret as a value instead."
                 )
-            for (step, below), member in zip(list(steps), members, strict=True):
-                if type(member) not in _PLAIN:
+            for (step, below), item in zip(list(steps), items, strict=True):
+                if type(item) not in _PLAIN:
                     where = f"{pointer}/{escape_step(str(step))}"
-                    shown[step] = self._reveal(below, member, where)
-        elif _MASK in str(shown) and _holds_secret(clear):
+                    json_dump[step] = self._reveal(below, item, where)
+        elif _MASK in str(json_dump) and _holds_secret(python_dump):
             raise _UnprotectedSecret(_UNPROTECTED)
-        return shown
+        return json_dump
 
 
 #: The mask that pydantic writes for a non-empty secret.
@@ -602,57 +609,57 @@ def _check_round_trip(definition: Any) -> None:
     definitions: dict[str, Any] = {}
     seen: set[tuple[str, bool]] = set()
 
-    def refuse(node: Any, member: str, *, is_name: bool = False) -> None:
+    def refuse(node: Any, field_path: str, *, is_key: bool = False) -> None:
         if isinstance(node, list | tuple):
             for below in node:
-                refuse(below, member, is_name=is_name)
+                refuse(below, field_path, is_key=is_key)
         if not isinstance(node, dict) or "serialization" in node:
             return
         kind, name = node.get("type"), node.get("name")
         if isinstance(name, str):
-            refuse(node.get("schema"), f"{member}.{name}")
+            refuse(node.get("schema"), f"{field_path}.{name}")
         elif not isinstance(kind, str):
             for key, below in node.items():
-                refuse(below, f"{member}.{key}")
-        elif is_name and kind in _NOT_KEY_TYPES:
+                refuse(below, f"{field_path}.{key}")
+        elif is_key and kind in _NOT_KEY_TYPES:
             raise ValueError(
-                f"{member}: a {kind} cannot be a dictionary key in JSON. Use a string as the key."
+                f"{field_path}: a {kind} cannot be a dictionary key in JSON. Use a string as the key."
             )
         elif kind in ("enum", "literal"):
-            for value in _lost_values(node, is_name=is_name):
-                where = "a dictionary key" if is_name else "JSON"
+            for value in _lost_values(node, is_key=is_key):
+                where = "a dictionary key" if is_key else "JSON"
                 raise ValueError(
-                    f"{member}: pydantic cannot read the value {value!r} back from {where}."
+                    f"{field_path}: pydantic cannot read the value {value!r} back from {where}."
                     " Use a string instead, or add a pydantic.BeforeValidator that converts"
                     " it."
                 )
         elif kind == "definition-ref":
-            reference = node["schema_ref"], is_name
+            reference = node["schema_ref"], is_key
             if reference not in seen:
                 seen.add(reference)
-                refuse(definitions.get(reference[0]), member, is_name=is_name)
+                refuse(definitions.get(reference[0]), field_path, is_key=is_key)
         elif kind not in _READ_BY_FUNCTION:
             definitions.update({each["ref"]: each for each in node.get("definitions", ())})
-            member = getattr(node.get("cls"), "__name__", member)
+            field_path = getattr(node.get("cls"), "__name__", field_path)
             for key, below in node.items():
                 if key.endswith("schema") or key in ("fields", "choices", "steps"):
-                    refuse(below, member, is_name=is_name or key == "keys_schema")
+                    refuse(below, field_path, is_key=is_key or key == "keys_schema")
 
     refuse(_type_adapter(definition).core_schema, definition.__name__)
 
 
-def _lost_values(node: dict[str, Any], *, is_name: bool) -> Iterator[Any]:
+def _lost_values(node: dict[str, Any], *, is_key: bool) -> Iterator[Any]:
     """Yield the values of an enum or literal that pydantic cannot read back from JSON.
 
-    ``node`` is the type's pydantic core schema. With ``is_name``, the values are tested as
+    ``node`` is the type's pydantic core schema. With ``is_key``, the values are tested as
     dictionary keys.
     """
     from pydantic_core import SchemaSerializer, SchemaValidator
 
-    schema: Any = {"type": "dict", "keys_schema": node} if is_name else node
+    schema: Any = {"type": "dict", "keys_schema": node} if is_key else node
     write, read = SchemaSerializer(schema).to_python, SchemaValidator(schema).validate_python
     for value in node.get("members", node.get("expected", ())):
-        given = {value: None} if is_name else value
+        given = {value: None} if is_key else value
         with suppress(ValueError):
             if read(write(given, mode="json", warnings=False)) == given:
                 continue
@@ -662,31 +669,33 @@ def _lost_values(node: dict[str, Any], *, is_name: bool) -> Iterator[Any]:
 # Detection of x-gdpr annotations that the library does not copy into the generated schema.
 
 
-def _refuse_lost_marks(definition: type[Any], library: _Library) -> None:
-    for member, annotation in _annotations(definition, "", set()):
-        if any(is_on and carrier != library.name for carrier, is_on in _marks_in([annotation])):
+def _refuse_lost_annotations(definition: type[Any], library: _Library) -> None:
+    for field_path, annotation in _annotations(definition, "", set()):
+        if any(
+            is_on and carrier != library.name for carrier, is_on in _gdpr_keywords_in([annotation])
+        ):
             raise ValueError(
-                f"the x-gdpr annotation of {member} is missing from the schema that"
-                f" {library.name} generates. Write it as {library.how_to_mark}."
+                f"the x-gdpr annotation of {field_path} is missing from the schema that"
+                f" {library.name} generates. Write it as {library.how_to_annotate}."
             )
     if library.name == "pydantic":
-        _refuse_replaced_marks(definition, set())
+        _refuse_replaced_annotations(definition, set())
 
 
-def refuse_marks_beside_schema(definition: type[Any], fields: SensitiveFields) -> None:
+def refuse_annotations_beside_schema(definition: type[Any], fields: SensitiveFields) -> None:
     """Raise ``ValueError`` if a field has an x-gdpr annotation that the class's ``schema`` lacks.
 
     ``fields`` describes the annotations in that ``schema`` attribute.
     """
     with suppress(NameError):  # A class with a schema may have unresolvable type hints.
-        for member in _unmarked_members(definition, fields):
+        for field_path in _fields_missing_from_schema(definition, fields):
             raise ValueError(
-                f"the x-gdpr annotation of {member} is missing from the class's 'schema'"
+                f"the x-gdpr annotation of {field_path} is missing from the class's 'schema'"
                 " attribute. Add the annotation to the schema."
             )
 
 
-def unprotected_member(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
+def unprotected_field(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
     """Return the path of a field that the payload's class marks but the topic does not protect.
 
     ``kind`` is the class, and ``tree`` is the serialised payload. Such a field has an x-gdpr
@@ -695,8 +704,8 @@ def unprotected_member(kind: Any, tree: Any, is_protected: _IsProtected) -> str:
     """
     __traceback_hide__ = True
     fields = _fields_of(kind)
-    marked = (member for mark in Mark for member in fields.members(tree, mark)) if fields else ()
-    return next((member.shown for member in marked if not is_protected(member.pointer)), "")
+    annotated = (field for mark in Mark for field in fields.members(tree, mark)) if fields else ()
+    return next((field.shown for field in annotated if not is_protected(field.pointer)), "")
 
 
 @cache
@@ -707,14 +716,14 @@ def _fields_of(kind: Any) -> SensitiveFields | None:
         return None  # The class cannot be an event type, so only the topic's schema applies.
 
 
-def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
+def _refuse_replaced_annotations(kind: Any, seen: set[Any]) -> None:
     """Raise ``ValueError`` if pydantic drops an x-gdpr annotation from the schema.
 
     Pydantic does so when a serializer or another annotation replaces the schema of the type that
     contains the annotation.
     """
     seen.add(kind)
-    if not (marked := _marked_members(kind)):
+    if not (annotated := _annotated_fields(kind)):
         return
     try:
         schema = _type_adapter(kind).json_schema(by_alias=False, mode="serialization")
@@ -723,49 +732,49 @@ def _refuse_replaced_marks(kind: Any, seen: set[Any]) -> None:
         # The type is marked as a whole or has no schema of its own, so the payload's schema
         # applies.
         return
-    for member in _unmarked_members(kind, fields):
+    for field_path in _fields_missing_from_schema(kind, fields):
         raise ValueError(
-            f"the x-gdpr annotation of {member} is missing from the schema, because a"
+            f"the x-gdpr annotation of {field_path} is missing from the schema, because a"
             " serializer, WithJsonSchema or SkipJsonSchema replaces the field's type."
-            f" Annotate the serialised field with {_Pydantic.how_to_mark}. Use False instead"
+            f" Annotate the serialised field with {_Pydantic.how_to_annotate}. Use False instead"
             " of True if its serialised form contains no personal data."
         )
-    for name, declared in marked.items():
+    for name, field_type in annotated.items():
         if not fields.protect(f"/{name}"):
-            for part in _parts(declared, set()):
+            for part in _parts(field_type, set()):
                 if isinstance(part, type) and part not in seen:
-                    _refuse_replaced_marks(part, seen)
+                    _refuse_replaced_annotations(part, seen)
 
 
-def _unmarked_members(kind: type[Any], fields: SensitiveFields) -> list[str]:
+def _fields_missing_from_schema(kind: type[Any], fields: SensitiveFields) -> list[str]:
     """Return ``Class.field`` for each field with an x-gdpr annotation that the schema lacks.
 
     ``fields`` describes the schema's annotations. The result is empty if the schema marks a name
     that is not a field of the class, because the two then cannot be compared.
     """
     in_schema = fields.marked_steps()
-    if in_schema - {name for name, _, _ in _members(kind)}:
+    if in_schema - {name for name, _, _ in _class_fields(kind)}:
         return []  # The marked fields are serialised under other names, or by position.
-    return [f"{kind.__name__}.{name}" for name in _marked_members(kind) if name not in in_schema]
+    return [f"{kind.__name__}.{name}" for name in _annotated_fields(kind) if name not in in_schema]
 
 
-def _marked_members(kind: type[Any]) -> dict[str, Any]:
+def _annotated_fields(kind: type[Any]) -> dict[str, Any]:
     """Return the type of each serialised field that has an x-gdpr annotation, by field name.
 
     An annotation on the field itself takes precedence over annotations inside its type.
     """
-    found = {}
-    for name, declared, extras in _members(kind):
-        own = [*extras, *getattr(declared, "__metadata__", ())]
-        within = [annotation for _, annotation in _annotations(declared, "", set())]
-        is_excluded = any(getattr(annotation, "exclude", None) is True for annotation in own)
-        marks = [*_marks_in(own)] or [*_marks_in(within)]
-        if not is_excluded and any(is_on for _, is_on in marks):
-            found[name] = declared
-    return found
+    types_by_name = {}
+    for name, field_type, extras in _class_fields(kind):
+        on_field = [*extras, *getattr(field_type, "__metadata__", ())]
+        within_type = [annotation for _, annotation in _annotations(field_type, "", set())]
+        is_excluded = any(getattr(annotation, "exclude", None) is True for annotation in on_field)
+        keywords = [*_gdpr_keywords_in(on_field)] or [*_gdpr_keywords_in(within_type)]
+        if not is_excluded and any(is_on for _, is_on in keywords):
+            types_by_name[name] = field_type
+    return types_by_name
 
 
-def _marks_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
+def _gdpr_keywords_in(annotations: Iterable[Any]) -> Iterator[tuple[str, bool]]:
     """Yield ``(library, is_enabled)`` for each x-gdpr keyword in these type annotations.
 
     ``library`` names the library that would copy the keyword into a JSON Schema, and is empty if
@@ -794,10 +803,10 @@ def _keywords_of(annotation: Any) -> Iterator[tuple[str, Mapping[Any, Any]]]:
     for name, carrier in _CARRIERS.items():
         keywords = getattr(annotation, name, None)
         if callable(keywords):
-            made: dict[str, Any] = {}
+            generated: dict[str, Any] = {}
             with suppress(Exception):  # The function may fail on an empty schema.
-                keywords(made)
-            keywords = made
+                keywords(generated)
+            keywords = generated
         if isinstance(keywords, Mapping):
             yield carrier, keywords
 
@@ -812,22 +821,22 @@ _CARRIERS = {
 }
 
 
-def _annotations(kind: Any, member: str, seen: set[Any]) -> Iterator[tuple[str, Any]]:
+def _annotations(kind: Any, field_path: str, seen: set[Any]) -> Iterator[tuple[str, Any]]:
     """Yield a (``Class.field``, annotation) pair for each annotation on a type or nested in it.
 
-    ``member`` names the field whose type is ``kind``, and is empty for the outermost type.
+    ``field_path`` names the field whose type is ``kind``, and is empty for the outermost type.
     ``seen`` collects the classes that were already inspected, which are skipped.
     """
     for part in _parts(kind, set()):
         if not isinstance(part, type):
-            yield member, part
+            yield field_path, part
         elif part not in seen:
             seen.add(part)
-            yield member or part.__name__, getattr(part, "__pydantic_config__", None)
-            for name, declared, extras in _members(part):
+            yield field_path or part.__name__, getattr(part, "__pydantic_config__", None)
+            for name, field_type, extras in _class_fields(part):
                 where = f"{part.__name__}.{name}"
                 yield from ((where, extra) for extra in extras)
-                yield from _annotations(declared, where, seen)
+                yield from _annotations(field_type, where, seen)
 
 
 def _parts(kind: Any, aliases: set[int]) -> Iterator[Any]:
@@ -856,7 +865,7 @@ def _parts(kind: Any, aliases: set[int]) -> Iterator[Any]:
 _TRAITS = ("__total__", "_field_defaults", "__attrs_attrs__")
 
 
-def _members(kind: type[Any]) -> Iterator[tuple[str, Any, Iterable[Any]]]:
+def _class_fields(kind: type[Any]) -> Iterator[tuple[str, Any, Iterable[Any]]]:
     """Yield the name, type and metadata of each field that a class declares."""
     fields = getattr(kind, "__pydantic_fields__", None)
     if fields is not None:
@@ -865,14 +874,14 @@ def _members(kind: type[Any]) -> Iterator[tuple[str, Any, Iterable[Any]]]:
         for name, field in getattr(kind, "__pydantic_computed_fields__", {}).items():
             yield name, field.return_type, [field]
     elif dataclasses.is_dataclass(kind):
-        declared = _hints(kind)
+        hints = _hints(kind)
         for each in dataclasses.fields(kind):
             default = [each.default] if hasattr(each.default, "json_schema_extra") else []
-            yield each.name, declared[each.name], [*default, each.metadata]
+            yield each.name, hints[each.name], [*default, each.metadata]
     elif _is_msgspec(kind) or any(hasattr(kind, trait) for trait in _TRAITS):
         metadata = {each.name: each.metadata for each in getattr(kind, "__attrs_attrs__", ())}
-        for name, declared in _hints(kind).items():
-            yield name, declared, [metadata.get(name)]
+        for name, field_type in _hints(kind).items():
+            yield name, field_type, [metadata.get(name)]
 
 
 def _hints(kind: type[Any]) -> dict[str, Any]:
@@ -896,9 +905,9 @@ def _summary(error: Exception) -> str:
 def _unreadable(library: _Library, definition: type[Any]) -> str:
     """Return the name of the field whose type the library rejects, or else the class name."""
     with suppress(Exception):
-        for name, declared, _ in _members(definition):
+        for name, field_type, _ in _class_fields(definition):
             try:
-                library.schema(declared)
+                library.schema(field_type)
             except Exception:
                 return f"{definition.__name__}.{name}"
     return definition.__name__
@@ -911,7 +920,7 @@ def _unwritable(write: Callable[[Any, _IsProtected], Any], payload: Any) -> str:
     """
     __traceback_hide__ = True
     with suppress(Exception):
-        for name, _, _ in _members(type(payload)):
+        for name, _, _ in _class_fields(type(payload)):
             try:
                 write(getattr(payload, name), lambda _: True)
             except Exception:

@@ -39,7 +39,7 @@ from django_outbox.messages import Message, json_fault, read_json
 #: be added or enabled later.
 _PERMANENT_ERRORS = (DecryptionFailed, KeyDestroyed, PlaintextFound)
 #: A dummy value that has the form of an encrypted field.
-_ANY_SEALED = wrap("x.x.x.x.x")
+_ANY_ENCRYPTED = wrap("x.x.x.x.x")
 #: Functions that decrypt messages which have no event type, such as incoming webhooks. The key is
 #: the part of the topic before the first dot.
 _readers: dict[str, Callable[[Message], Message]] = {}
@@ -54,10 +54,10 @@ def register_reader(first_word: str, reader: Callable[[Message], Message]) -> No
     _readers[first_word] = reader
 
 
-def read_message(message: Message, *, open_sealed: bool = True) -> Message:
+def read_message(message: Message, *, may_decrypt: bool = True) -> Message:
     """Return the message with its payload validated, decrypted and upcast.
 
-    If ``open_sealed`` is false, encrypted fields stay encrypted. An incoming webhook is only
+    If ``may_decrypt`` is false, encrypted fields stay encrypted. An incoming webhook is only
     decrypted. For any other topic without an event type, the payload is unchanged, except that
     fields encrypted by another service are decrypted if possible.
 
@@ -69,34 +69,34 @@ def read_message(message: Message, *, open_sealed: bool = True) -> Message:
     """
     __traceback_hide__ = True
     if _readers and (reader := _readers.get(message.topic.partition(".")[0])):
-        return reader(message) if open_sealed else message
+        return reader(message) if may_decrypt else message
     newest = latest_version(message.topic)
     if newest is None:
-        return _read_undescribed(message) if open_sealed else message
+        return _read_undescribed(message) if may_decrypt else message
     if message.schema_version > newest:
         raise UnknownSchemaVersion(message.topic, message.schema_version, newest)
     payload = _parsed(message)
     received = find_event_type(message.topic, message.schema_version)
-    opened = received is None
+    is_decrypted = received is None
     if received is not None:
-        opened = _check_and_open(received, message, payload, open_sealed)
+        is_decrypted = _validate_and_decrypt(received, message, payload, may_decrypt)
     is_erased = False
-    if open_sealed and not opened:
-        from django_outbox.event_types.sealing import erased_members
+    if may_decrypt and not is_decrypted:
+        from django_outbox.event_types.sealing import find_erased_fields
 
-        is_erased = any(erased_members(payload))
+        is_erased = any(find_erased_fields(payload))
     version, payload = upcast(message.topic, message.schema_version, payload)
     if version != message.schema_version:
-        _check(message, version, payload, opened=opened)
+        _check(message, version, payload, is_decrypted=is_decrypted)
     elif received is None or not received.has_personal:
         return message
     if is_erased:
         # Converting an upcaster's result to JSON has turned the markers into empty strings.
         _mark_erased(find_event_type(message.topic, version), payload)
         return _erased_message(message, payload, version)
-    stays_sealed = not opened and open_sealed and _other_source(message) != ""
+    stays_encrypted = not is_decrypted and may_decrypt and _other_source(message) != ""
     text = json.dumps(payload, ensure_ascii=False)
-    return _with_body(message, text, version, stays_sealed=stays_sealed)
+    return _with_body(message, text, version, stays_encrypted=stays_encrypted)
 
 
 def _read_undescribed(message: Message) -> Message:
@@ -111,25 +111,31 @@ def _read_undescribed(message: Message) -> Message:
     other_source = _other_source(message)
     if not other_source or f'"{WRAPPER}"' not in message.body:
         return message
-    from django_outbox.event_types.sealing import erased_members, open_members, sealed_members
+    from django_outbox.event_types.sealing import (
+        decrypt_fields,
+        find_encrypted_fields,
+        find_erased_fields,
+    )
 
     payload = _parsed(message)
     topic, event_id = message.topic, message.canonical_event_id
     try:
-        is_open = open_members(sealed_members(payload), None, topic, event_id, other_source)
+        is_open = decrypt_fields(
+            find_encrypted_fields(payload), None, topic, event_id, other_source
+        )
     except DecryptionFailed:
         return message  # Without a schema, nothing says that this field must be decryptable.
-    if any(erased_members(payload)):
+    if any(find_erased_fields(payload)):
         return _erased_message(message, payload, message.schema_version)
     from django_outbox.encryption.conf import topic_keys
 
     text = json.dumps(payload, ensure_ascii=False) if topic_keys(topic) else message.body
-    return _with_body(message, text, message.schema_version, stays_sealed=not is_open)
+    return _with_body(message, text, message.schema_version, stays_encrypted=not is_open)
 
 
-def _with_body(message: Message, text: str, version: int, *, stays_sealed: bool) -> Message:
+def _with_body(message: Message, text: str, version: int, *, stays_encrypted: bool) -> Message:
     __traceback_hide__ = True
-    if not stays_sealed:
+    if not stays_encrypted:
         return replace(message, body=text, schema_version=version)
     given = {each.name: getattr(message, each.name) for each in fields(message)}
     return PartlySealedMessage(**{**given, "body": text, "schema_version": version})
@@ -141,11 +147,11 @@ class PartlySealedMessage(Message):
     @cached_property
     def payload(self) -> Any:
         """The payload, with a ``SealedMember`` for each field that could not be decrypted."""
-        from django_outbox.event_types.sealing import sealed_members
+        from django_outbox.event_types.sealing import find_encrypted_fields
 
         payload = read_json(self.body)
-        for member in sealed_members(payload):
-            member.replace(SealedMember(member.value[WRAPPER], self.topic, self.source))
+        for field in find_encrypted_fields(payload):
+            field.replace(SealedMember(field.value[WRAPPER], self.topic, self.source))
         return payload
 
 
@@ -162,11 +168,11 @@ def _erased_message(message: Message, payload: Any, version: int) -> ErasedMessa
 def _mark_erased(event_type: EventType | None, payload: Any) -> None:
     __traceback_hide__ = True
     if event_type is not None:
-        for member in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
-            member.replace(Erased(is_from_message=True))
+        for field in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
+            field.replace(Erased(is_from_message=True))
 
 
-def _outlived_its_subject(received: EventType, payload: Any) -> bool:
+def _is_about_erased_person(received: EventType, payload: Any) -> bool:
     """Return whether the payload is about an erased person, although it can still be decrypted.
 
     This happens if the event is encrypted with the topic's key instead of the person's own key,
@@ -180,9 +186,9 @@ def _outlived_its_subject(received: EventType, payload: Any) -> bool:
     if subject is None or not subject_keys.is_configured():
         return False
     from django_outbox.encryption.jwe import member_subject_key
-    from django_outbox.event_types.sealing import sealed_members
+    from django_outbox.event_types.sealing import find_encrypted_fields
 
-    tokens = [member.value[WRAPPER] for member in sealed_members(payload)]
+    tokens = [field.value[WRAPPER] for field in find_encrypted_fields(payload)]
     return not all(map(member_subject_key, tokens)) and subject_keys.is_erased(subject)
 
 
@@ -199,7 +205,9 @@ def _parsed(message: Message) -> Any:
         raise MalformedMessage("body", json_fault(error)) from None
 
 
-def _check_and_open(received: EventType, message: Message, payload: Any, open_sealed: bool) -> bool:
+def _validate_and_decrypt(
+    received: EventType, message: Message, payload: Any, may_decrypt: bool
+) -> bool:
     __traceback_hide__ = True
     _refuse(message, received.version, received.wire.violations(payload))
     _refuse_forbidden(message, received, payload)
@@ -209,52 +217,54 @@ def _check_and_open(received: EventType, message: Message, payload: Any, open_se
 
     other_source = _other_source(message)
     settings = encryption_settings()
-    has_ring = DEFAULT in settings.providers
-    has_keys = has_ring or message.topic in settings.topic_providers
-    if not open_sealed or not (has_keys or other_source):
+    has_keyring = DEFAULT in settings.providers
+    has_keys = has_keyring or message.topic in settings.topic_providers
+    if not may_decrypt or not (has_keys or other_source):
         return False
-    if _outlived_its_subject(received, payload):
+    if _is_about_erased_person(received, payload):
         _mark_erased(received, payload)
         return False
     from django_outbox.encryption.conf import keyring
-    from django_outbox.event_types.sealing import open_members
+    from django_outbox.event_types.sealing import decrypt_fields
 
-    ring = keyring() if has_ring else None
-    members = list(received.sensitive_fields.members(payload, Mark.SENSITIVE))
+    own_keyring = keyring() if has_keyring else None
+    personal_fields = list(received.sensitive_fields.members(payload, Mark.SENSITIVE))
     try:
-        if not open_members(members, ring, message.topic, message.canonical_event_id, other_source):
+        if not decrypt_fields(
+            personal_fields, own_keyring, message.topic, message.canonical_event_id, other_source
+        ):
             return False
     except _PERMANENT_ERRORS as error:
         # The error's text contains only field paths and key ids, never values.
         reason = f"{type(error).__name__}: {error}"
         raise InvalidReceivedPayload(message.topic, received.version, reason) from None
-    if any(isinstance(member.value, Erased) for member in members):
+    if any(isinstance(field.value, Erased) for field in personal_fields):
         return False
     _refuse(message, received.version, received.clear.violations(payload))
     _refuse_forbidden(message, received, payload)
     return True
 
 
-def _check(message: Message, version: int, payload: Any, *, opened: bool) -> None:
+def _check(message: Message, version: int, payload: Any, *, is_decrypted: bool) -> None:
     __traceback_hide__ = True
     reached = find_event_type(message.topic, version)
     if reached is None:
         return
-    if opened:
+    if is_decrypted:
         _refuse(message, version, reached.clear.violations(payload))
         return
     # An upcaster may have added plaintext personal fields next to the encrypted ones. Replace all
     # of them with a dummy encrypted value before validating.
     payload = deepcopy(payload)
-    for member in reached.sensitive_fields.members(payload, Mark.SENSITIVE):
-        member.replace(_ANY_SEALED)
+    for field in reached.sensitive_fields.members(payload, Mark.SENSITIVE):
+        field.replace(_ANY_ENCRYPTED)
     _refuse(message, version, reached.wire.violations(payload))
 
 
 def _refuse_forbidden(message: Message, received: EventType, payload: Any) -> None:
     __traceback_hide__ = True
-    for member in received.sensitive_fields.members(payload, Mark.FORBIDDEN):
-        reason = f"{member.shown} must not be sent, because the schema marks it as forbidden"
+    for field in received.sensitive_fields.members(payload, Mark.FORBIDDEN):
+        reason = f"{field.shown} must not be sent, because the schema marks it as forbidden"
         raise InvalidReceivedPayload(message.topic, received.version, reason)
 
 

@@ -19,7 +19,7 @@ from django_outbox.encryption.subjects import TopicSubject, declaration, topic_s
 from django_outbox.event_types.adapters import (
     has_schema,
     plain_payload,
-    refuse_marks_beside_schema,
+    refuse_annotations_beside_schema,
     schema_of,
 )
 from django_outbox.event_types.schemas import FORMATS_OF_MODELS, CompiledSchema, Schema
@@ -208,7 +208,7 @@ def _make(topic: str, version: int, definition: type[Any]) -> EventType:
     clear = CompiledSchema(schema, formats)
     fields = SensitiveFields(schema)
     if has_schema(definition):
-        refuse_marks_beside_schema(definition, fields)
+        refuse_annotations_beside_schema(definition, fields)
     wire = CompiledSchema(fields.wire_schema(SEALED_MEMBER, sealed_secret), formats)
     return EventType(topic, version, definition, schema, fields, clear, wire)
 

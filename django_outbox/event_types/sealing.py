@@ -33,7 +33,7 @@ from django_outbox.encryption.exceptions import (
 from django_outbox.encryption.jwe import (
     WRAPPER,
     is_wrapper,
-    member_place,
+    member_binding,
     open_member,
     seal_member,
     seal_member_for_subject,
@@ -83,7 +83,7 @@ def encrypt_payload(
         else:
             key = SubjectSecret("0" * KEY_ID_LENGTH, os.urandom(32))
     if event_type.has_personal:
-        seal_members(event_type, payload, message_id, using, key)
+        encrypt_fields(event_type, payload, message_id, using, key)
     return index_tag, subject
 
 
@@ -100,7 +100,7 @@ def keys_for(events: Sequence[tuple[Subject, str]], using: str) -> Iterator[Subj
         yield key
 
 
-def seal_members(
+def encrypt_fields(
     event_type: EventType,
     payload: Any,
     message_id: UUID,
@@ -116,14 +116,14 @@ def seal_members(
     """
     __traceback_hide__ = True
     if key is not None and event_type.subject is not None and event_type.subject.has_own_key:
-        seal = partial(seal_member_for_subject, key_id=key.key_id, secret=key.secret)
+        encrypt = partial(seal_member_for_subject, key_id=key.key_id, secret=key.secret)
     else:
-        ring = keyring()
-        verify_for_writing(ring, using)
-        seal = partial(seal_member, keyring=ring)
-    for member in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
-        token = seal(_compact_json(member.value), **member.place(event_type.topic, message_id))
-        member.replace(wrap(token))
+        default_keyring = keyring()
+        verify_for_writing(default_keyring, using)
+        encrypt = partial(seal_member, keyring=default_keyring)
+    for field in event_type.sensitive_fields.members(payload, Mark.SENSITIVE):
+        token = encrypt(_compact_json(field.value), **field.binding(event_type.topic, message_id))
+        field.replace(wrap(token))
 
 
 def subject_in(event_type: EventType, payload: Any) -> Subject | None:
@@ -132,20 +132,22 @@ def subject_in(event_type: EventType, payload: Any) -> Subject | None:
     Return None if the event type declares no subject, or if the field holds no valid id.
     """
     __traceback_hide__ = True
-    declared = event_type.subject
-    return None if declared is None else declared.named(member_at(payload, declared.pointer))
+    declaration = event_type.subject
+    return (
+        None if declaration is None else declaration.named(member_at(payload, declaration.pointer))
+    )
 
 
-def open_members(
-    members: Iterable[Member],
-    ring: Keyring | None,
+def decrypt_fields(
+    fields: Iterable[Member],
+    own_keyring: Keyring | None,
     topic: str,
     message_id: UUID | str,
     other_source: str = "",
 ) -> bool:
     """Decrypt these fields in place. Return False if one stays encrypted because of its key.
 
-    The keys come from ``ring`` and from the keys that another service exported for the topic. If
+    The keys come from ``own_keyring`` and from the keys that another service exported for the topic. If
     another service sent the event, pass its name as ``other_source``. A field whose key is missing,
     disabled or destroyed is then replaced with a ``SealedMember`` instead of causing an error. A
     field of an erased person is replaced with ``Erased``, and does not make the result False.
@@ -157,43 +159,43 @@ def open_members(
     :raises KeyDestroyed: If a field's key was destroyed.
     """
     __traceback_hide__ = True
-    secrets = None if ring is None else subject_keys.secret_reader()
-    are_open = True
-    for member in members:
-        sealed = member.value
-        if member.is_secret and sealed in UNSEALED_SECRETS:
+    secrets = None if own_keyring is None else subject_keys.secret_reader()
+    are_decrypted = True
+    for field in fields:
+        encrypted = field.value
+        if field.is_secret and encrypted in UNSEALED_SECRETS:
             continue
-        if not is_wrapper(sealed):
+        if not is_wrapper(encrypted):
             raise PlaintextFound(
-                "a field that must be encrypted is in plaintext.", place=member.shown
+                "a field that must be encrypted is in plaintext.", place=field.shown
             )
         try:
-            place = member.place(topic, message_id)
-            clear = _open_with_topic_keys(
-                sealed[WRAPPER], keyring=ring, subject_secrets=secrets, **place
+            binding = field.binding(topic, message_id)
+            plaintext = _decrypt_with_topic_keys(
+                encrypted[WRAPPER], keyring=own_keyring, subject_secrets=secrets, **binding
             )
         except SubjectErased:
-            member.replace(Erased(is_from_message=True))
+            field.replace(Erased(is_from_message=True))
             continue
         except EncryptionError as error:
             # Only the id of the other service's key is known. A local key that was disabled or
             # destroyed may have the same id by coincidence.
             if other_source and isinstance(error, UnknownKey | KeyDisabled | KeyDestroyed):
-                member.replace(SealedMember(sealed[WRAPPER], topic, other_source))
-                are_open = False
+                field.replace(SealedMember(encrypted[WRAPPER], topic, other_source))
+                are_decrypted = False
                 continue
-            error.place = member.shown
+            error.place = field.shown
             raise
         try:
-            member.replace(json.loads(clear))
+            field.replace(json.loads(plaintext))
         except (ValueError, RecursionError):
             raise DecryptionFailed(
-                "the decrypted field is not valid JSON.", place=member.shown
+                "the decrypted field is not valid JSON.", place=field.shown
             ) from None
-    return are_open
+    return are_decrypted
 
 
-def _open_with_topic_keys(token: str, *, topic: str, **options: Any) -> str:
+def _decrypt_with_topic_keys(token: str, *, topic: str, **options: Any) -> str:
     """Decrypt one field, using also the keys that another service exported for the topic.
 
     If the field's key is unknown, those keys are reloaded, and decryption is tried once more.
@@ -209,32 +211,34 @@ def _open_with_topic_keys(token: str, *, topic: str, **options: Any) -> str:
     return open_member(token, topic=topic, topic_keys=latest, **options)
 
 
-def sealed_members(payload: Any, pointer: str = "") -> Iterator[Member]:
+def find_encrypted_fields(payload: Any, pointer: str = "") -> Iterator[Member]:
     """Yield every encrypted field in the payload.
 
     This does not use a schema, so it also works after the event type has been removed. ``pointer``
     is the JSON pointer of ``payload`` itself.
     """
     __traceback_hide__ = True
-    return _members_that(is_wrapper, payload, pointer)
+    return _fields_matching(is_wrapper, payload, pointer)
 
 
-def erased_members(payload: Any) -> Iterator[Member]:
+def find_erased_fields(payload: Any) -> Iterator[Member]:
     """Yield every field of a decrypted payload whose value is ``Erased``."""
     __traceback_hide__ = True
-    return _members_that(lambda value: isinstance(value, Erased), payload, "")
+    return _fields_matching(lambda value: isinstance(value, Erased), payload, "")
 
 
 def null_erased(payload: Any) -> tuple[str, ...]:
     """Replace each ``Erased`` in the payload with None, and return the fields' JSON pointers."""
     __traceback_hide__ = True
-    members = list(erased_members(payload))
-    for member in members:
-        member.replace(None)
-    return tuple(member.pointer for member in members)
+    fields = list(find_erased_fields(payload))
+    for field in fields:
+        field.replace(None)
+    return tuple(field.pointer for field in fields)
 
 
-def _members_that(matches: Callable[[Any], bool], payload: Any, pointer: str) -> Iterator[Member]:
+def _fields_matching(
+    matches: Callable[[Any], bool], payload: Any, pointer: str
+) -> Iterator[Member]:
     __traceback_hide__ = True
     steps: Iterable[tuple[Any, Any]] = ()
     if isinstance(payload, dict):
@@ -246,10 +250,10 @@ def _members_that(matches: Callable[[Any], bool], payload: Any, pointer: str) ->
         if matches(value):
             yield Member(below, payload, key)
         else:
-            yield from _members_that(matches, value, below)
+            yield from _fields_matching(matches, value, below)
 
 
-def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
+def is_foreign(field: Member, topic: str, message_id: UUID | str) -> bool:
     """Return whether an encrypted field was copied from another event and its key is unavailable.
 
     ``topic`` and ``message_id`` identify the message that contains the field now. The result is
@@ -257,14 +261,16 @@ def is_foreign(member: Member, topic: str, message_id: UUID | str) -> bool:
     its own payload.
     """
     __traceback_hide__ = True
-    token = member.value[WRAPPER]
+    token = field.value[WRAPPER]
     try:
-        place = member_place(token)
-        if place is None or place == member.place(topic, message_id):
+        binding = member_binding(token)
+        if binding is None or binding == field.binding(topic, message_id):
             return False
-        ring = keyring_if_configured()
-        exported, secrets = topic_keys(place["topic"]), subject_keys.secret_reader()
-        open_member(token, keyring=ring, topic_keys=exported, subject_secrets=secrets, **place)
+        own_keyring = keyring_if_configured()
+        exported, secrets = topic_keys(binding["topic"]), subject_keys.secret_reader()
+        open_member(
+            token, keyring=own_keyring, topic_keys=exported, subject_secrets=secrets, **binding
+        )
     except (UnknownKey, KeyDisabled, KeyDestroyed):
         return True  # A disabled or destroyed local key may have the same id.
     except EncryptionError:
@@ -322,8 +328,8 @@ def masked_payload(topic: str, payload: Any) -> Any:
     """
     __traceback_hide__ = True
     holder = [deepcopy(payload)]
-    for member in personal_members(topic, holder):
-        member.replace(MASK)
+    for field in find_personal_fields(topic, holder):
+        field.replace(MASK)
     return holder[0]
 
 
@@ -336,7 +342,7 @@ def hide_arguments(topic: str, payload: Any) -> None:
         payload.pop("arguments", None)
 
 
-def personal_members(topic: str, holder: list[Any]) -> list[Member]:
+def find_personal_fields(topic: str, holder: list[Any]) -> list[Member]:
     """Return the fields of the payload ``holder[0]`` that must not be displayed.
 
     These are the fields that are encrypted, or that any version of the topic marks as personal or
@@ -349,16 +355,16 @@ def personal_members(topic: str, holder: list[Any]) -> list[Member]:
         return [Member("", holder, 0)]
     if topic.startswith(DOCUMENT_PREFIXES) and isinstance(holder[0], dict) and CONTENT in holder[0]:
         return [Member(f"/{CONTENT}", holder[0], CONTENT)]
-    found = {
-        member.pointer: member
+    by_pointer = {
+        field.pointer: field
         for each in all_event_types()
         if each.topic == topic
         for mark in Mark
-        for member in each.sensitive_fields.members(holder[0], mark)
+        for field in each.sensitive_fields.members(holder[0], mark)
     }
-    found |= {member.pointer: member for member in sealed_members(holder[0])}
+    by_pointer |= {field.pointer: field for field in find_encrypted_fields(holder[0])}
     outermost: list[Member] = []
-    for pointer in sorted(found, key=lambda pointer: pointer.split("/")):
+    for pointer in sorted(by_pointer, key=lambda pointer: pointer.split("/")):
         if not outermost or not pointer.startswith(f"{outermost[-1].pointer}/"):
-            outermost.append(found[pointer])
+            outermost.append(by_pointer[pointer])
     return outermost

@@ -59,7 +59,7 @@ class Member:
         """The field's value."""
         return self.container[self.key]
 
-    def place(self, topic: str, message_id: UUID | str) -> dict[str, Any]:
+    def binding(self, topic: str, message_id: UUID | str) -> dict[str, Any]:
         """Return the topic, message id and path to which this field's ciphertext is bound."""
         return {"topic": topic, "message_id": str(message_id), "pointer": self.pointer}
 

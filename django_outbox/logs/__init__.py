@@ -64,7 +64,7 @@ def package_loggers() -> list[logging.Logger]:
     ]
 
 
-def messages_in_words(count: int) -> str:
+def message_count_text(count: int) -> str:
     """Return a count as text, such as ``1 message`` or ``41,200 messages``."""
     return "1 message" if count == 1 else f"{count:,} messages"
 

@@ -21,7 +21,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_denied, is_transient, is_unmigrated
 from django_outbox.exceptions import OutboxError
-from django_outbox.logs import messages_in_words
+from django_outbox.logs import message_count_text
 from django_outbox.logs.times import moment_or_age
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
@@ -326,11 +326,11 @@ class ActionCommand(OutboxCommand):
             self._say_nothing_matches(selection, options)
             return
         self.stdout.write(
-            f"{self.done} {messages_in_words(done.changed)} ({selection.describe()})."
+            f"{self.done} {message_count_text(done.changed)} ({selection.describe()})."
         )
         if done.in_flight:
             raise CommandError(
-                f"Skipped {messages_in_words(done.in_flight)} that a relay is publishing. Run"
+                f"Skipped {message_count_text(done.in_flight)} that a relay is publishing. Run"
                 " this command again in a moment.",
                 returncode=LEFT_ALONE,
             )
@@ -371,13 +371,13 @@ class ActionCommand(OutboxCommand):
             self._say_nothing_matches(selection, options)
             return
         groups = self.groups(found, options)
-        number = messages_in_words(groups.total())
+        number = message_count_text(groups.total())
         self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
         for line in largest_groups(groups):
             self.stdout.write(line)
         if in_flight:
             self.stdout.write(
-                f"Would skip {messages_in_words(in_flight)} that a relay is publishing."
+                f"Would skip {message_count_text(in_flight)} that a relay is publishing."
             )
 
     def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
@@ -415,7 +415,7 @@ class ProgressLine(AbstractContextManager["ProgressLine"]):
 
     def __call__(self, seen: int) -> None:
         """Report the number of messages processed so far."""
-        self._write(messages_in_words(seen))
+        self._write(message_count_text(seen))
 
     def counting_in(self, entry: AuditEntry) -> Progress:
         """Return a callback that also counts in the audit entry, in case the command is interrupted."""

@@ -122,8 +122,10 @@ def to_amqp(message: Message) -> AmqpProperties:
         f"ce-{name}": value for name, value in attributes_of(message).items()
     }
     if message.headers:
-        own = {n: value for n, value in message.headers.items() if not n.startswith("ce-")}
-        headers = own | headers
+        custom_headers = {
+            n: value for n, value in message.headers.items() if not n.startswith("ce-")
+        }
+        headers = custom_headers | headers
     if message.is_ordered:
         headers[bucket_of(message.aggregate_id)] = True
     return AmqpProperties(
@@ -204,7 +206,7 @@ def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
     reserved name are dropped, and so are those whose values are tables, lists or bytes that are not
     UTF-8. If the rest exceed the size limit, the largest ones are dropped too.
     """
-    own: dict[str, HeaderValue] = {}
+    custom_headers: dict[str, HeaderValue] = {}
     sizes: dict[str, int] = {}
     for name, received in others.items():
         if name.startswith(OWN_PREFIX):  # usually the bucket header, which is the only one here
@@ -213,19 +215,19 @@ def received_headers(others: Mapping[str, object]) -> dict[str, HeaderValue]:
             value = header_value(received)
             problem = None if isinstance(value, float) else value_problem(value)
             if (problem or _name_problem(name)) is None:
-                own[name], sizes[name] = value, _header_size(name, value)
+                custom_headers[name], sizes[name] = value, _header_size(name, value)
     while sum(sizes.values()) > HEADERS_BYTES:
         largest = max(sizes, key=sizes.__getitem__)
-        del own[largest], sizes[largest]
-    return own
+        del custom_headers[largest], sizes[largest]
+    return custom_headers
 
 
 def is_reserved(name: str) -> bool:
     """Return whether the header name is reserved by the wire format or by the broker."""
-    return name.lower().startswith(_OWN_PREFIXES) or is_brokers(name)
+    return name.lower().startswith(_OWN_PREFIXES) or is_broker_header(name)
 
 
-def is_brokers(name: str) -> bool:
+def is_broker_header(name: str) -> bool:
     """Return whether RabbitMQ writes this header or routes by it.
 
     Such headers are removed when a message is republished.

@@ -162,11 +162,11 @@ class Retry:
     is_charged: bool = True
     """False if the message is unroutable, in which case the attempt does not count.
 
-    For a postponed message it is True, and ``refund`` or ``holds_place`` is set instead.
+    For a postponed message it is True, and ``refund`` or ``keeps_position`` is set instead.
     """
     refund: int = 0
     """The number of attempts that must not count, and are subtracted from the row's ``attempts``."""
-    holds_place: bool = False
+    keeps_position: bool = False
     """Whether the row keeps one attempt that does not count towards ``MAX_ATTEMPTS``.
 
     A row with an attempt blocks the later messages of its aggregate, so they cannot overtake it.
@@ -199,15 +199,15 @@ Settlement: TypeAlias = Published | Released | Expired | Retry | Dead
 """The outcome that the relay records for a claimed row."""
 
 
-def parts_by_size(sizes: Iterable[Sequence[int]], most: int) -> Iterator[list[int]]:
-    """Split rows that begin with an id and a size into lists of ids of at most ``most`` bytes each.
+def parts_by_size(sizes: Iterable[Sequence[int]], max_bytes: int) -> Iterator[list[int]]:
+    """Split rows that begin with an id and a size into lists of ids of at most ``max_bytes`` bytes each.
 
-    A message that is larger than ``most`` gets a list of its own.
+    A message that is larger than ``max_bytes`` gets a list of its own.
     """
     part: list[int] = []
     total = 0
     for row_id, size, *_ in sizes:
-        if part and total + size > most:
+        if part and total + size > max_bytes:
             yield part
             part, total = [], 0
         part.append(row_id)
@@ -216,6 +216,6 @@ def parts_by_size(sizes: Iterable[Sequence[int]], most: int) -> Iterator[list[in
         yield part
 
 
-def first_within(sizes: Iterable[Sequence[int]], most: int) -> list[int]:
-    """Return the ids of the first rows that fit into ``most`` bytes, and at least the first one."""
-    return next(parts_by_size(sizes, most), [])
+def first_within(sizes: Iterable[Sequence[int]], max_bytes: int) -> list[int]:
+    """Return the ids of the first rows that fit into ``max_bytes`` bytes, and at least the first one."""
+    return next(parts_by_size(sizes, max_bytes), [])

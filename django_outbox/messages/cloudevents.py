@@ -73,7 +73,7 @@ PACKED_HEADERS: Final = "headers"
 _LONGEST_TYPE: Final = 255
 #: The attributes that a handler may copy into the events it enqueues, with the maximum length that
 #: the tables can store. Unsuitable values are adjusted by ``context.fitted``, not refused.
-_TAKEN_OVER: Final = {
+_FORWARDABLE: Final = {
     "subject": 255,
     "aggregatetype": 100,
     "correlationid": 255,
@@ -179,13 +179,13 @@ def message_from(
     version = texts.get("specversion", SPECVERSION)
     if version.partition(".")[0] != "1":
         raise MalformedMessage("specversion", "is not 1.x")
-    own = dict(headers or {})
+    all_headers = dict(headers or {})
     for name in TRACE_HEADERS:
         trace = attributes.get(name)
         # A valid trace header is printable. An invalid one is ignored instead of failing the
         # message.
         if trace and isinstance(trace, str) and trace.isprintable():
-            own.setdefault(name, trace)
+            all_headers.setdefault(name, trace)
     source, event_id = texts.get("source", ""), texts.get("id", "")
     if not event_id:
         raise MalformedMessage("id", "is missing")
@@ -196,13 +196,13 @@ def message_from(
         id=message_id,
         topic=_topic(texts),
         body=body,
-        headers=own,
+        headers=all_headers,
         schema_version=_schema_version(texts.get("schemaversion")),
-        aggregate_type=_taken_over(texts, "aggregatetype"),
-        aggregate_id=_taken_over(texts, "subject"),
+        aggregate_type=_fitted_attribute(texts, "aggregatetype"),
+        aggregate_id=_fitted_attribute(texts, "subject"),
         sequence=_sequence(texts.get("sequence")),
-        correlation_id=_taken_over(texts, "correlationid"),
-        causation_id=_taken_over(texts, "causationid"),
+        correlation_id=_fitted_attribute(texts, "correlationid"),
+        causation_id=_fitted_attribute(texts, "causationid"),
         source=source,
         created_at=_time(texts.get("time")),
         attempt=attempt,
@@ -229,12 +229,12 @@ def read_event(
     """
     text = _body_text(body, content_encoding)
     if content_type != JSON_CONTENT_TYPE:
-        found = media_type(str(content_type or ""))
-        if found.startswith(BATCH_CONTENT_TYPE):
+        bare_type = media_type(str(content_type or ""))
+        if bare_type.startswith(BATCH_CONTENT_TYPE):
             raise MalformedMessage(
                 "content_type", "is a batch of CloudEvents; send each event separately"
             )
-        if found in STRUCTURED_CONTENT_TYPES:
+        if bare_type in STRUCTURED_CONTENT_TYPES:
             return parse_structured(text, headers, attempt=attempt)
         if text and not is_json(content_type):
             raise MalformedMessage("content_type", "is not JSON")
@@ -281,10 +281,10 @@ def _unpacked(headers: object) -> dict[str, object]:
     if not isinstance(headers, str | bytes):
         return {}
     try:
-        found = json.loads(headers)
+        unpacked = json.loads(headers)
     except (ValueError, RecursionError):
         return {}  # another producer uses this attribute name for something else
-    return found if isinstance(found, dict) else {}
+    return unpacked if isinstance(unpacked, dict) else {}
 
 
 def header_value(value: object) -> HeaderValue:
@@ -313,8 +313,8 @@ def structured_text(message: Message) -> str:
     """
     event: dict[str, HeaderValue] = {**attributes_of(message), "datacontenttype": JSON_CONTENT_TYPE}
     event |= {name: message.headers[name] for name in TRACE_HEADERS if message.headers.get(name)}
-    opened = json.dumps(event, ensure_ascii=False, separators=(",", ":"))[:-1]
-    return f'{opened},"data":{message.body}}}'
+    unclosed = json.dumps(event, ensure_ascii=False, separators=(",", ":"))[:-1]
+    return f'{unclosed},"data":{message.body}}}'
 
 
 def message_from_structured(
@@ -345,15 +345,15 @@ def parse_structured(
     The text of ``data`` becomes the body unchanged.
     """
     try:
-        members = _members(text)
+        fields = _parse_fields(text)
     except (ValueError, RecursionError) as error:
         raise MalformedMessage("body", json_fault(error)) from None
-    event = {name: value for name, (value, _) in members.items()}
-    data = _data(event) if event.get("data") is None else members["data"][1]
+    event = {name: value for name, (value, _) in fields.items()}
+    data = _data(event) if event.get("data") is None else fields["data"][1]
     return _from_event(event, data, headers, attempt)
 
 
-def _members(text: str) -> dict[str, tuple[Any, str]]:
+def _parse_fields(text: str) -> dict[str, tuple[Any, str]]:
     """Parse a JSON object, and return both the value and the original text of each field.
 
     The text is needed because a JSON number can have more digits than a float.
@@ -365,16 +365,16 @@ def _members(text: str) -> dict[str, tuple[Any, str]]:
     if text[at : at + 1] != "{":
         JSON_DECODER.decode(text)
         raise MalformedMessage("event", "is not a JSON object")
-    found: dict[str, tuple[Any, str]] = {}
+    fields: dict[str, tuple[Any, str]] = {}
     at = _after_space(text, at + 1)
-    while text[at : at + 1] != "}" or found:
+    while text[at : at + 1] != "}" or fields:
         name, at = JSON_DECODER.raw_decode(text, at)
         at = _after_space(text, at)
         if not isinstance(name, str) or text[at : at + 1] != ":":
             raise ValueError("no name and colon")
         start = _after_space(text, at + 1)
         value, end = JSON_DECODER.raw_decode(text, start)
-        found[name] = value, text[start:end]
+        fields[name] = value, text[start:end]
         at = _after_space(text, end)
         if text[at : at + 1] == "}":
             break
@@ -383,12 +383,12 @@ def _members(text: str) -> dict[str, tuple[Any, str]]:
         at = _after_space(text, at + 1)
     if _after_space(text, at + 1) != len(text):
         raise ValueError("more than one value")
-    return found
+    return fields
 
 
 def _after_space(text: str, at: int) -> int:
-    found = _SPACE.match(text, at)
-    return found.end() if found else at
+    match = _SPACE.match(text, at)
+    return match.end() if match else at
 
 
 def is_json(content_type: object) -> bool:
@@ -397,8 +397,8 @@ def is_json(content_type: object) -> bool:
         return True
     if not isinstance(content_type, str):
         return False
-    found = media_type(content_type)
-    return found in {JSON_CONTENT_TYPE, "text/json"} or found.endswith("+json")
+    bare_type = media_type(content_type)
+    return bare_type in {JSON_CONTENT_TYPE, "text/json"} or bare_type.endswith("+json")
 
 
 def media_type(content_type: str) -> str:
@@ -450,13 +450,13 @@ def payload_text(part: str, payload: object) -> str:
 
 
 def _text(name: str, value: object) -> str:
-    if name in _TAKEN_OVER and isinstance(value, (bytes, bytearray)):
+    if name in _FORWARDABLE and isinstance(value, (bytes, bytearray)):
         return value.decode(errors="backslashreplace")  # some clients send binary ids
     try:
         text = _plain_text(value)
     except TypeError as error:
         raise MalformedMessage(name, f"is of type {error}") from None
-    if name in _TAKEN_OVER:
+    if name in _FORWARDABLE:
         return text
     if "\0" in text:
         raise MalformedMessage(name, "contains a NUL character")
@@ -501,9 +501,9 @@ def _topic(texts: Mapping[str, str]) -> str:
     return text
 
 
-def _taken_over(texts: Mapping[str, str], name: str) -> str:
+def _fitted_attribute(texts: Mapping[str, str], name: str) -> str:
     text = texts.get(name, "")
-    return fitted(text, _TAKEN_OVER[name]) if text else ""
+    return fitted(text, _FORWARDABLE[name]) if text else ""
 
 
 @lru_cache(maxsize=64)

@@ -472,7 +472,7 @@ class MongoDB(Database):
         return found[0]["number"] if found else 0
 
     def grouped(
-        self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, most: int
+        self, rows: QuerySet[Any, Any], by: Sequence[str], oldest: str, limit: int
     ) -> list[Group]:
         groups = self._aggregate(
             [rows],
@@ -485,7 +485,7 @@ class MongoDB(Database):
             },
             {"$setWindowFields": {"output": {"total": {"$sum": "$number"}}}},
             {"$sort": {"number": -1, "_id": 1}},
-            {"$limit": most},
+            {"$limit": limit},
         )
         return [
             Group(tuple(each["_id"].values()), each["number"], each["oldest"], each["total"])
@@ -499,14 +499,14 @@ class MongoDB(Database):
         head: int,
         *,
         newest_first: bool,
-        most: int | None,
+        limit: int | None,
     ) -> list[tuple[Any, ...]]:
         is_in_flight = {"$gt": ["$lease_expires_at", "$$NOW"]}
         found = self._aggregate(
             parts,
             *compat.match_of(wanted),
             {"$sort": {"id": -1 if newest_first else 1}},
-            *([] if most is None else [{"$limit": most}]),
+            *([] if limit is None else [{"$limit": limit}]),
             {
                 "$project": {
                     **dict.fromkeys(("id", "status", "topic"), 1),

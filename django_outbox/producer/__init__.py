@@ -232,15 +232,15 @@ def enqueue_many(
     with named(using):
         database = require_transaction(first.topic)
         batches = _batches(chain([first], checked), database.alias)
-        begun = list(islice(batches, 2))
+        first_batches = list(islice(batches, 2))
         # A savepoint is needed if an error can be raised after some rows were written. That can happen
         # if there are several statements, or if one of the caller's message ids already exists.
-        brings_ids = any(not row.is_fresh for row, _ in begun[0])
-        needs_savepoint = len(begun) > 1 or (brings_ids and on_conflict == "raise")
+        has_given_ids = any(not row.is_fresh for row, _ in first_batches[0])
+        needs_savepoint = len(first_batches) > 1 or (has_given_ids and on_conflict == "raise")
         kept: list[OutboxMessage] = []
         count = 0
         with database.savepoint() if needs_savepoint else nullcontext():
-            for batch in chain(begun, batches):
+            for batch in chain(first_batches, batches):
                 written = store_many(database, batch, on_conflict)
                 count += len(written)
                 if keeps_rows:

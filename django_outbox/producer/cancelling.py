@@ -388,7 +388,7 @@ def _lock_if_waiting(database: Database, message_id: UUID) -> tuple[_State, Outb
     # If a claim came first after all, the rollback releases our locks on PostgreSQL.
     with suppress(_NoLongerWaiting), database.savepoint():
         if seen is not None and _is_ordered_by_relays(seen):
-            database.announce_held_rows()
+            database.announce_locked_rows()
         state, message = _read_state(database, rows, lock=True)
         if state is _State.WAITING:
             return state, message

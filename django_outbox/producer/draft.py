@@ -38,10 +38,10 @@ from django_outbox.producer.validation import (
     Aggregate,
     aggregate_of,
     byte_length,
+    check_annotations,
     check_class,
-    check_marks,
+    check_encrypted_fields,
     check_payload,
-    check_sealed,
     due_of,
     event_type_of,
     headers_of,
@@ -75,7 +75,7 @@ _PUBLISHED_AT_ONCE = (
 )
 
 #: The JSON text of a payload contains this string if the payload has an encrypted field.
-_SEALED = f'"{WRAPPER}"'
+_ENCRYPTED_FIELD = f'"{WRAPPER}"'
 
 
 class Draft:
@@ -168,22 +168,22 @@ class Draft:
     def validate(self) -> None:
         """Validate the payload against its event type, and refuse fields that cannot be sent again."""
         __traceback_hide__ = True
-        event_type, has_encrypted = self.event_type, _SEALED in self.text
+        event_type, has_encrypted = self.event_type, _ENCRYPTED_FIELD in self.text
         if event_type is None and not has_encrypted:
             return
         if event_type is not None and event_type.subject is not None:
-            from django_outbox.event_types.sealing import erased_members
+            from django_outbox.event_types.sealing import find_erased_fields
 
-            if any(erased_members(self.payload)):
+            if any(find_erased_fields(self.payload)):
                 reason = "the payload has a value of an erased person."
                 raise SubjectErased(reason, place=self.topic)
         self.tree, is_copy = json.loads(self.text), self.payload is not self.given
         if has_encrypted:
-            check_sealed(self.topic, self.message_id, self.tree, is_copy=is_copy)
+            check_encrypted_fields(self.topic, self.message_id, self.tree, is_copy=is_copy)
         if event_type is not None:
             check_payload(event_type, self.tree, self.aggregate_id, self.sequence)
             if is_copy and type(self.given) is not event_type.definition:
-                check_marks(event_type, type(self.given), self.tree)
+                check_annotations(event_type, type(self.given), self.tree)
 
     def encrypt(self, *, fetches_key: bool = True) -> None:
         """Compute the blind index tag, and encrypt the personal fields.
@@ -192,15 +192,17 @@ class Draft:
         instead. That gives the row its final size. The caller must then call ``encrypt_again()``.
         """
         __traceback_hide__ = True
-        kind = self.event_type
-        if kind is None or not (kind.has_personal or kind.index_by or kind.subject):
+        event_type = self.event_type
+        if event_type is None or not (
+            event_type.has_personal or event_type.index_by or event_type.subject
+        ):
             return
         from django_outbox.event_types.sealing import encrypt_payload
 
         self.index_tag, self.subject = encrypt_payload(
-            kind, self.tree, self.message_id, self.alias, fetches_key=fetches_key
+            event_type, self.tree, self.message_id, self.alias, fetches_key=fetches_key
         )
-        if kind.has_personal:
+        if event_type.has_personal:
             # The plaintext is already validated. Encryption adds one level, and MAX_DEPTH leaves room for it.
             self.payload, self.encrypted_text = self.tree, write_json(self.tree)
 
@@ -240,13 +242,13 @@ def encrypt_again(batch: list[Prepared], drafts: Mapping[int, Draft], alias: str
     __traceback_hide__ = True
     if not drafts:
         return batch
-    from django_outbox.event_types.sealing import keys_for, seal_members
+    from django_outbox.event_types.sealing import encrypt_fields, keys_for
 
     wanted = [(each.subject, each.topic) for each in drafts.values() if each.subject is not None]
     for (position, draft), key in zip(drafts.items(), keys_for(wanted, alias), strict=True):
         row, message = batch[position]
         message.payload, event_type = json.loads(draft.text), cast("EventType", draft.event_type)
-        seal_members(event_type, message.payload, row.message_id, alias, key)
+        encrypt_fields(event_type, message.payload, row.message_id, alias, key)
         batch[position] = row._replace(payload=write_json(message.payload)), message
     return batch
 
@@ -259,7 +261,7 @@ def stored_aggregate_type(topic: str, given: str) -> str:
     """
     stored = scoped_name(given, sharing_tenant(OutboxMessage))
     if len(stored) > AGGREGATE_TYPE_LENGTH:
-        most = AGGREGATE_TYPE_LENGTH - len(stored) + len(given)
-        reason = f"may have at most {most} characters, because the tenant's name is appended."
+        max_length = AGGREGATE_TYPE_LENGTH - len(stored) + len(given)
+        reason = f"may have at most {max_length} characters, because the tenant's name is appended."
         raise InvalidIdentifier(topic, "aggregate type", reason)
     return stored

@@ -144,9 +144,9 @@ def store_many(
     captured = []
     for row, message in prepared:
         # If an id occurs twice, only its first event was written, so the id is removed here.
-        found = inserted.pop(row.message_id, None)
-        if found is not None:
-            message.id, message.available_at, message.created_at = found
+        generated = inserted.pop(row.message_id, None)
+        if generated is not None:
+            message.id, message.available_at, message.created_at = generated
             written.append(message)
             if row.kind == _DEBEZIUM:
                 message.published_at = message.created_at

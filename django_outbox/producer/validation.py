@@ -25,7 +25,7 @@ from django.utils import timezone
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.encryption.wrapper import WRAPPER
-from django_outbox.event_types.adapters import field_values, unprotected_member
+from django_outbox.event_types.adapters import field_values, unprotected_field
 from django_outbox.event_types.registry import (
     EventType,
     all_event_types,
@@ -73,7 +73,7 @@ _NIL = UUID(int=0)
 _CONTROL = re.compile(r"[\x00-\x1f\x7f-\x9f]")
 
 
-def _is_passed_on() -> bool:
+def _is_in_handler() -> bool:
     """Return whether a handler is running, which may be forwarding another service's values."""
     return current_context().consumer != ""
 
@@ -135,10 +135,12 @@ def check_class(topic: str, version: int, kind: type[Any]) -> None:
     Raise ``InvalidTopic`` or ``InvalidSchemaVersion`` if it is registered only for another topic or
     version. A class that is not registered as an event type at all is accepted.
     """
-    own = event_types_of(kind)
-    if not own or any(each.topic == topic and each.version == version for each in own):
+    event_types = event_types_of(kind)
+    if not event_types or any(
+        each.topic == topic and each.version == version for each in event_types
+    ):
         return
-    for each in own:
+    for each in event_types:
         if each.topic == topic:
             raise InvalidSchemaVersion(
                 topic,
@@ -149,14 +151,14 @@ def check_class(topic: str, version: int, kind: type[Any]) -> None:
     raise InvalidTopic(
         topic,
         "topic",
-        f"{kind.__name__} is the event type of {own[0].topic!r}. Leave the topic out, or register the"
+        f"{kind.__name__} is the event type of {event_types[0].topic!r}. Leave the topic out, or register the"
         " class for this topic as well.",
     )
 
 
 def schema_version_of(topic: str, version: int) -> int:
     """Return the version if it is an integer from 1 to 32,767, or raise ``InvalidSchemaVersion``."""
-    if not _is_whole(version) or not 1 <= version <= _LARGEST_VERSION:
+    if not _is_integer(version) or not 1 <= version <= _LARGEST_VERSION:
         raise InvalidSchemaVersion(
             topic, "schema_version", f"must be a whole number from 1 to {_LARGEST_VERSION:,}."
         )
@@ -169,18 +171,18 @@ def message_id_of(topic: str, message_id: UUID | str) -> UUID:
     Raise ``InvalidMessageId``, which names ``topic``, if the id is not a UUID or is the nil UUID.
     """
     try:
-        chosen = message_id if isinstance(message_id, UUID) else UUID(message_id)
+        parsed = message_id if isinstance(message_id, UUID) else UUID(message_id)
     except (ValueError, TypeError, AttributeError):
-        chosen = None
-    if chosen is None:
+        parsed = None
+    if parsed is None:
         raise InvalidMessageId(
             topic, "message_id", "must be a UUID, or a string that contains one."
         )
-    if chosen == _NIL:
+    if parsed == _NIL:
         raise InvalidMessageId(
             topic, "message_id", "must not be the nil UUID. Omit it to get a new id."
         )
-    return chosen
+    return parsed
 
 
 def aggregate_of(topic: str, aggregate: Aggregate) -> tuple[str, str]:
@@ -199,20 +201,20 @@ def aggregate_of(topic: str, aggregate: Aggregate) -> tuple[str, str]:
         raise InvalidIdentifier(
             topic, "aggregate", "must be a model instance or a pair: (type, id)."
         )
-    kind = identifier_of(topic, "aggregate type", aggregate_type)
-    if len(kind) > AGGREGATE_TYPE_LENGTH:
+    type_text = identifier_of(topic, "aggregate type", aggregate_type)
+    if len(type_text) > AGGREGATE_TYPE_LENGTH:
         raise InvalidIdentifier(
             topic, "aggregate type", f"may have at most {AGGREGATE_TYPE_LENGTH} characters."
         )
-    name = identifier_of(topic, "aggregate id", aggregate_id)
+    id_text = identifier_of(topic, "aggregate id", aggregate_id)
     # A handler may forward another service's event, which can have an id without a type, or neither.
-    if (not kind or not name) and (kind or not _is_passed_on()):
+    if (not type_text or not id_text) and (type_text or not _is_in_handler()):
         raise InvalidIdentifier(
             topic,
             "aggregate",
             "type and id must not be empty. Omit aggregate if order does not matter.",
         )
-    return kind, name
+    return type_text, id_text
 
 
 def _of_instance(topic: str, instance: Model) -> tuple[str, Any]:
@@ -245,7 +247,7 @@ def identifier_of(topic: str, field: str, value: str | int | UUID) -> str:
     """
     if isinstance(value, str):
         text = _exact_text(value)
-    elif _is_whole(value) or isinstance(value, UUID) or _is_object_id(value):
+    elif _is_integer(value) or isinstance(value, UUID) or _is_object_id(value):
         text = str(value)
     else:
         kind = type(value).__name__
@@ -272,8 +274,8 @@ def sequence_of(topic: str, sequence: int | None) -> int | None:
     """
     if sequence is None:
         return None
-    smallest = -_LARGEST_SEQUENCE if _is_passed_on() else 0
-    if not _is_whole(sequence) or not smallest <= sequence <= _LARGEST_SEQUENCE:
+    smallest = -_LARGEST_SEQUENCE if _is_in_handler() else 0
+    if not _is_integer(sequence) or not smallest <= sequence <= _LARGEST_SEQUENCE:
         raise InvalidSequence(topic, "sequence", "must be a whole number from 0 to 2^63 - 1.")
     return int(sequence)
 
@@ -361,7 +363,7 @@ def _exact_text(text: str) -> str:
     return text if type(text) is str else str.__str__(text)
 
 
-def _is_whole(value: object) -> bool:
+def _is_integer(value: object) -> bool:
     return isinstance(value, int) and not isinstance(value, bool)
 
 
@@ -403,9 +405,9 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
     ``REQUIRE_EVENT_TYPES``, raise ``UnknownTopic`` instead of returning None, except for Django
     tasks.
     """
-    found = find_event_type(topic, schema_version)
-    if found is not None:
-        return found
+    event_type = find_event_type(topic, schema_version)
+    if event_type is not None:
+        return event_type
     if (newest := latest_version(topic)) is not None:
         # Without an event type for this version, personal fields would be sent in plaintext.
         raise InvalidSchemaVersion(
@@ -426,18 +428,18 @@ def event_type_of(topic: str, schema_version: int) -> EventType | None:
     return None
 
 
-def check_marks(event_type: EventType, kind: type[Any], tree: Any) -> None:
+def check_annotations(event_type: EventType, kind: type[Any], tree: Any) -> None:
     """Raise ``InvalidPayload`` if the payload's class marks a field as personal but the event type does not.
 
     That field would otherwise be stored in plaintext. ``kind`` is the payload's class, and ``tree``
     is the payload, decoded from its JSON text.
     """
     __traceback_hide__ = True
-    if member := unprotected_member(kind, tree, event_type.sensitive_fields.protect):
+    if path := unprotected_field(kind, tree, event_type.sensitive_fields.protect):
         raise InvalidPayload(
             event_type.topic,
             "payload",
-            f"{kind.__name__} marks {member} as personal and the event type does not, so it would be"
+            f"{kind.__name__} marks {path} as personal and the event type does not, so it would be"
             f" sent in plaintext. Mark it in {event_type.definition.__name__}, or register {kind.__name__} as an"
             " event type of its own.",
         )
@@ -455,7 +457,7 @@ def check_payload(
     __traceback_hide__ = True
     topic, fields = event_type.topic, event_type.sensitive_fields
     problems = [
-        f"{member.shown} must not be sent at all" for member in fields.members(tree, Mark.FORBIDDEN)
+        f"{field.shown} must not be sent at all" for field in fields.members(tree, Mark.FORBIDDEN)
     ]
     problems += map(str, event_type.clear.violations(tree))
     if problems:
@@ -464,8 +466,8 @@ def check_payload(
     # Without an aggregate the event is unordered, and without a sequence consumers cannot tell
     # whether it is outdated.
     if pointer := event_type.aggregate_id:
-        named = member_at(tree, pointer)
-        if ("" if named is None else str(named)) != aggregate_id:
+        id_in_payload = member_at(tree, pointer)
+        if ("" if id_in_payload is None else str(id_in_payload)) != aggregate_id:
             reason = _differs("aggregate", pointer, is_given=bool(aggregate_id))
             raise InvalidIdentifier(topic, "aggregate id", reason)
     if (pointer := event_type.sequence) and member_at(tree, pointer) != sequence:
@@ -479,7 +481,9 @@ def _differs(argument: str, pointer: str, *, is_given: bool) -> str:
     return f"is missing, but the payload has it at {pointer}. Pass enqueue(…, {argument}=…)."
 
 
-def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = False) -> None:
+def check_encrypted_fields(
+    topic: str, message_id: UUID, tree: Any, *, is_copy: bool = False
+) -> None:
     """Refuse a payload with a field that another service has encrypted for a different event.
 
     Raise ``InvalidPayload`` for such a field. ``topic`` and ``message_id`` identify the new event,
@@ -496,19 +500,21 @@ def check_sealed(topic: str, message_id: UUID, tree: Any, *, is_copy: bool = Fal
     if not is_copy and DEFAULT not in encryption_settings().providers:
         return
     from django_outbox.encryption.jwe import member_kid
-    from django_outbox.event_types.sealing import is_foreign, sealed_members
+    from django_outbox.event_types.sealing import find_encrypted_fields, is_foreign
 
-    for member in sealed_members(tree):
-        if is_foreign(member, topic, message_id):
-            steps = map(unescape_step, member.pointer.split("/")[1:])
-            place = _place(tuple(_Position(each) if each.isdecimal() else each for each in steps))
-            kid = member_kid(member.value[WRAPPER])
+    for field in find_encrypted_fields(tree):
+        if is_foreign(field, topic, message_id):
+            steps = map(unescape_step, field.pointer.split("/")[1:])
+            location = _location(
+                tuple(_Position(each) if each.isdecimal() else each for each in steps)
+            )
+            kid = member_kid(field.value[WRAPPER])
             raise InvalidPayload(
-                topic, "payload", place + _sealed_elsewhere(kid, "another service")
+                topic, "payload", location + _encrypted_elsewhere(kid, "another service")
             )
 
 
-def _sealed_elsewhere(kid: str | None, owner: str) -> str:
+def _encrypted_elsewhere(kid: str | None, owner: str) -> str:
     return (
         f"is encrypted with the key {kid!r} of {owner}, which this project does not have. It can only"
         " be decrypted as part of its original event. Remove the field, or get the key: see"
@@ -516,7 +522,7 @@ def _sealed_elsewhere(kid: str | None, owner: str) -> str:
     )
 
 
-def _keeps_its_shape(topic: str, payload: Any, limit: int | None) -> bool:
+def _has_valid_structure(topic: str, payload: Any, limit: int | None) -> bool:
     """Return whether all dict keys in the payload are strings and it is at most ``MAX_DEPTH`` deep.
 
     Raise ``MessageTooLarge`` if the payload is far larger than ``limit`` bytes.
@@ -567,14 +573,14 @@ def json_text(topic: str, payload: Any, *, is_event: bool = False, limit: int | 
     """
     __traceback_hide__ = True
     try:
-        text = write_json(payload) if _keeps_its_shape(topic, payload, limit) else None
+        text = write_json(payload) if _has_valid_structure(topic, payload, limit) else None
     except (TypeError, ValueError, RecursionError, OverflowError):
         text = None
     # Raise outside the except block, because the original error may contain the value.
     if text is None:
         raise InvalidPayload(topic, "payload", next(_problems(payload), _TOO_DEEP))
     if _may_be_unstorable(text):
-        if is_event and _is_passed_on():
+        if is_event and _is_in_handler():
             return _ESCAPE.sub(_storable, _SURROGATE.sub(_REPLACEMENT, text))
         for problem in _problems(json.loads(text)):
             raise InvalidPayload(topic, "payload", problem)
@@ -625,12 +631,12 @@ _TOO_DEEP = (
 
 def _problems(payload: Any) -> Iterator[str]:
     """Yield each reason to refuse the payload, with its path. Stop if it is nested too deeply."""
-    for path, value in _members(payload):
+    for path, value in _values_with_paths(payload):
         if len(path) >= MAX_DEPTH and isinstance(value, _CONTAINERS):
             return
         reason = _reason(path, value)
         if reason is not None:
-            yield _place(path) + reason
+            yield _location(path) + reason
 
 
 def _reason(path: tuple[Any, ...], value: Any) -> str | None:
@@ -638,7 +644,7 @@ def _reason(path: tuple[Any, ...], value: Any) -> str | None:
         kind = type(path[-1]).__name__
         return f"a key is of type {kind}. JSON keys must be strings. Convert it with str(key)."
     if isinstance(value, SealedMember):
-        return _sealed_elsewhere(value.kid, repr(value.source))
+        return _encrypted_elsewhere(value.kid, repr(value.source))
     # Check the value and the key under which it is stored.
     for string in (path[-1] if path else "", value):
         if isinstance(string, str) and "\0" in string:
@@ -663,17 +669,19 @@ class _Position(int):
     """A list index in a path. The class distinguishes it from an int that is a dict key."""
 
 
-def _members(value: Any, path: tuple[Any, ...] = ()) -> Iterator[tuple[tuple[Any, ...], Any]]:
+def _values_with_paths(
+    value: Any, path: tuple[Any, ...] = ()
+) -> Iterator[tuple[tuple[Any, ...], Any]]:
     yield path, value
     if isinstance(value, dict):
-        for key, member in value.items():
-            yield from _members(member, (*path, key))
+        for key, item in value.items():
+            yield from _values_with_paths(item, (*path, key))
     elif isinstance(value, list | tuple):
-        for position, member in enumerate(value):
-            yield from _members(member, (*path, _Position(position)))
+        for position, item in enumerate(value):
+            yield from _values_with_paths(item, (*path, _Position(position)))
 
 
-def _place(path: tuple[Any, ...]) -> str:
+def _location(path: tuple[Any, ...]) -> str:
     """Return the start of an error message that names a path in the payload, such as ``at /items/0:``.
 
     The result is empty for an empty path. Unusual dict keys are masked, because they may contain

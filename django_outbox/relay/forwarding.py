@@ -48,7 +48,7 @@ from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries
 from django_outbox.relay.policy import BatchSize
 from django_outbox.relay.publish import InFlightBatch
-from django_outbox.relay.settle import Totals, report, write_patiently
+from django_outbox.relay.settle import Totals, report, write_through_outage
 from django_outbox.tenants import claiming
 
 _MESSAGE_GONE = "the message is no longer in the outbox"
@@ -311,11 +311,13 @@ class Forwarder:
 
         def write() -> set[int]:
             with self._database.transaction():
-                kept = decided.keys() & self._store.held(list(held.values()), lock=True)
+                kept = decided.keys() & self._store.still_leased(list(held.values()), lock=True)
                 self._write([(held[row_id], decided[row_id]) for row_id in sorted(kept)])
             return decided.keys() - kept
 
-        lost = write_patiently(self._database, batch, lambda: self._database.retrying(write), pause)
+        lost = write_through_outage(
+            self._database, batch, lambda: self._database.retrying(write), pause
+        )
         return report(batch, named, lost, is_forwarded=True)
 
     def _write(self, outcomes: Sequence[tuple[ClaimedDelivery, Settlement]]) -> None:
@@ -326,7 +328,7 @@ class Forwarder:
                 case Published():
                     done.append(delivery)
                 case Retry():
-                    is_free = settlement.refund or settlement.holds_place
+                    is_free = settlement.refund or settlement.keeps_position
                     attempts = delivery.failures + (settlement.is_charged and not is_free)
                     store.retry(
                         delivery,

@@ -135,17 +135,17 @@ class PauseGate:
                 reachable=_with(limits.reachable, paused.topics),
             )
             rows = rows_of(self._messages.filter(id__in=database.claimable_ids(wider)))
-            held = held_back(database.alias, rows, paused.topics)
-            if park(database, held):
+            paused_ids = held_back(database.alias, rows, paused.topics)
+            if park(database, paused_ids):
                 self.has_more = True
-                if len(held) >= limits.rows:  # The sweep is faster for a large backlog.
+                if len(paused_ids) >= limits.rows:  # The sweep is faster for a large backlog.
                     self._due = _Sweep()
-            return paused, tuple(sorted({row.id for row in rows} - held))
+            return paused, tuple(sorted({row.id for row in rows} - paused_ids))
 
     def _park(self, paused: Paused) -> None:
         rows = self._next_rows(self._due, parked=False)
-        held = held_back(self._database.alias, rows, paused.topics)
-        has_moved = park(self._database, held) > 0
+        paused_ids = held_back(self._database.alias, rows, paused.topics)
+        has_moved = park(self._database, paused_ids) > 0
         self._schedule(self._due, at_once=has_moved and len(rows) == CHUNK)
 
     def _restore(self, paused: Paused) -> None:
@@ -166,8 +166,10 @@ class PauseGate:
             return
         # Restoring a row can free rows that this pass has already left behind.
         self._schedule(sweep, at_once=sweep.has_moved)
-        is_left = sweep.has_moved or sweep.has_skipped or (rows and paused.topics.is_nothing)
-        if paused.ended and not is_left:
+        has_more_to_restore = (
+            sweep.has_moved or sweep.has_skipped or (rows and paused.topics.is_nothing)
+        )
+        if paused.ended and not has_more_to_restore:
             delete_pauses(database.alias, paused.ended)
         sweep.has_moved = sweep.has_skipped = False
 

@@ -22,7 +22,7 @@ from time import monotonic, sleep
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import OutboxSettings, outbox_settings, settings_error
-from django_outbox.databases import Database, database_for, database_in_words, outbox_alias, serving
+from django_outbox.databases import Database, database_for, describe_database, outbox_alias, serving
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
@@ -132,8 +132,8 @@ class Relay:
             raise settings_error(problems)
         for route in routes.routes:
             if route.other_publishers:
-                members = {alias: self._publishers[alias] for alias in route.publishers}
-                self._publishers[route.target] = combine(route.target, members)
+                route_publishers = {alias: self._publishers[alias] for alias in route.publishers}
+                self._publishers[route.target] = combine(route.target, route_publishers)
         self._name = f"{socket.gethostname()}:{os.getpid()} {label}".rstrip()
         self._for_label = f" for {label}" if label else ""
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
@@ -224,7 +224,7 @@ class Relay:
         self._postponed = postponed = Postponements()
         ends = inf if max_seconds is None else monotonic() + max_seconds
         try:
-            self._loop(lambda: self._turn() and not postponed.are_repeating, stop, ends)
+            self._loop(lambda: self._iterate() and not postponed.are_repeating, stop, ends)
         finally:
             self._postponed = None
         return self.totals.since(before)
@@ -248,7 +248,7 @@ class Relay:
             )
             self._breakers.probe_first(self._limits.topics)
             self._forget_pauses()
-            self._loop(lambda: self._turn_or_sleep(stop, wakeup), stop, is_daemon=True)
+            self._loop(lambda: self._iterate_or_sleep(stop, wakeup), stop, is_daemon=True)
         self._log_progress()
 
     @contextmanager
@@ -269,13 +269,13 @@ class Relay:
 
     def _loop(
         self,
-        turn: Callable[[], bool],
+        iterate: Callable[[], bool],
         stop: Stop | None,
         ends: float = inf,
         *,
         is_daemon: bool = False,
     ) -> None:
-        """Repeat ``turn``, which runs one loop iteration, until it returns False.
+        """Repeat ``iterate``, which runs one loop iteration, until it returns False.
 
         The loop also ends when a stop is requested or the monotonic time ``ends`` is reached.
 
@@ -289,7 +289,7 @@ class Relay:
             )
             self._forwarder.is_exact = not is_daemon
             self._heartbeat.beat(self.totals, self._breakers.outages)
-            while not self._is_stopping and monotonic() < ends and turn():
+            while not self._is_stopping and monotonic() < ends and iterate():
                 pass
             if stop is not None and stop.is_set:
                 logger.info(
@@ -301,7 +301,7 @@ class Relay:
             self._report_condition(is_stopping=True)
         self._heartbeat.beat(self.totals, self._breakers.outages, stopped=True)
 
-    def _turn(self) -> bool:
+    def _iterate(self) -> bool:
         """Run one loop iteration: claim and publish due messages, and settle a batch that has finished.
 
         Return False if there was nothing to claim and no batch was in flight.
@@ -323,14 +323,14 @@ class Relay:
         self._report_condition()
         return has_worked
 
-    def _turn_or_sleep(self, stop: Stop, wakeup: Wakeup) -> bool:
+    def _iterate_or_sleep(self, stop: Stop, wakeup: Wakeup) -> bool:
         """Run one loop iteration, and return True so that the loop continues.
 
         Sleep if nothing is due, and wait if the database is down.
         """
         try:
             self._breakers.probe()
-            if self._turn():
+            if self._iterate():
                 wakeup.had_work()
             else:
                 self._sleep(stop, wakeup)
@@ -444,7 +444,7 @@ class Relay:
         # A row that has crashed a relay by itself has more attempts. Publish it last, so that it
         # does not delay the others again.
         suspects.sort(key=attrgetter("attempts"))
-        with self._in_flight.holding(replace(batch, claimed=tuple(suspects))) as held:
+        with self._in_flight.keeping_unsent(replace(batch, claimed=tuple(suspects))) as unsent:
             self._publish(replace(batch, claimed=tuple(others)))
             for suspect in suspects:
                 self._settle_all()
@@ -453,11 +453,11 @@ class Relay:
                 if suspect.message.topic not in self._breakers.reachable():
                     continue
                 if alone := begin_alone(self.database, batch, suspect):
-                    rest = tuple(each for each in held.batch.claimed if each is not suspect)
-                    held.batch = replace(held.batch, claimed=rest)
+                    rest = tuple(each for each in unsent.batch.claimed if each is not suspect)
+                    unsent.batch = replace(unsent.batch, claimed=rest)
                     self._publish(alone)
             self._settle_all()
-        self._settle(held)
+        self._settle(unsent)
 
     def _settle_all(self) -> None:
         """Wait for all batches in flight and record their outcomes, unless a stop is requested
@@ -468,18 +468,18 @@ class Relay:
             self._heartbeat.beat(self.totals, self._breakers.outages)
             self._report_condition()
 
-    def _move_cursor(self, batch: Batch | None, began: float, most: int) -> None:
+    def _move_cursor(self, batch: Batch | None, began: float, row_limit: int) -> None:
         """If the last claim was slow, make the next claims skip the rows that it has already scanned.
 
         Once there is a cursor, it also follows every claim that has caught up with the producers.
         ``batch`` is what the last claim returned, ``began`` is the monotonic time at which it
-        started, and ``most`` is the number of rows that it asked for.
+        started, and ``row_limit`` is the number of rows that it asked for.
         """
         now, rows = monotonic(), len(batch or ())
         if not self._moves_cursor:
             return
         is_slow = self._cursor.record_claim(rows, began, now)
-        if not is_slow and (self._cursor.due_since is None or rows in (0, most)):
+        if not is_slow and (self._cursor.due_since is None or rows in (0, row_limit)):
             return
         if self._in_flight.full_publishers:
             return  # The claim skipped those publishers' rows, and they will be needed soon.
@@ -565,25 +565,25 @@ class Relay:
             self._breakers.record(part.publisher, receipts, began)
         claimed = part.batch.claimed
         publisher, retry = self._publishers.get(part.publisher or ""), self.settings.retry
-        own = own_retry_policies(publisher, (each.message for each in claimed), retry)
-        decided = settlements(
-            claimed, part.receipts, retry, self._unroutable_policy, own_policies=own
+        own_policies = own_retry_policies(publisher, (each.message for each in claimed), retry)
+        outcomes = settlements(
+            claimed, part.receipts, retry, self._unroutable_policy, own_policies=own_policies
         )
         if self._forwarder.holds(part.batch):
-            settled = self._forwarder.settle(part, decided, self._pause)
+            settled = self._forwarder.settle(part, outcomes, self._pause)
         else:
             if part.publisher is not None:
                 self._batch_size.record(part.publisher, receipts, began, monotonic())
             settled = settle(
                 self.database,
                 part.batch,
-                decided,
+                outcomes,
                 delete_published=self._deletes_published(part),
                 pause=self._pause,
                 before=partial(self._in_flight.confirm_deliveries, part),
             )
-            self._cursor.rewind(claimed, decided)
-            self._unroutable.record(claimed, decided)
+            self._cursor.rewind(claimed, outcomes)
+            self._unroutable.record(claimed, outcomes)
             self._forwarder.expect(part.publisher)
         self._forwarder.look_again()
         self.totals.add(settled)
@@ -639,7 +639,7 @@ class Relay:
         self._database_failures += 1
         logger.warning(
             "The %s is unavailable (%s). The relay will continue when it is back.",
-            database_in_words(self.database.alias),
+            describe_database(self.database.alias),
             type(error.__cause__ or error).__name__,
             extra={"event": "database_away", "database": self.database.alias},
         )

@@ -215,7 +215,7 @@ class ClaimCursor:
 class BatchSize:
     """Chooses the batch size, so that the slowest publisher finishes within half of the lease."""
 
-    most: int
+    max_rows: int
     lease: float
     """The duration of the lease in seconds."""
     _slow: dict[str, int] = field(default_factory=dict)
@@ -230,7 +230,7 @@ class BatchSize:
         The publishers in ``full_publishers`` are ignored, because they cannot take another batch.
         """
         sizes = (rows for alias, rows in self._slow.items() if alias not in full_publishers)
-        return min(sizes, default=self.most)
+        return min(sizes, default=self.max_rows)
 
     def grow(self, busy_publishers: Collection[str]) -> None:
         """Double the reduced batch size of each slow publisher that is not in ``busy_publishers``.
@@ -254,7 +254,7 @@ class BatchSize:
         self._fit(alias, max(int(len(receipts) * self.lease / 2 / seconds), 1))
 
     def _fit(self, alias: str, rows: int) -> None:
-        if rows >= self.most:
+        if rows >= self.max_rows:
             self._slow.pop(alias, None)
         else:
             self._slow[alias] = 2 ** (rows.bit_length() - 1)
@@ -346,20 +346,22 @@ def settlements(
     message is retried soon to detect when the topic is routable again. The topic's other messages
     wait increasingly long.
     """
-    found: dict[int, Settlement] = {}
+    by_row_id: dict[int, Settlement] = {}
     probing = set[str]()
     for each in claimed:
         receipt = receipts.get(each.row_id)
-        own = own_policies.get(each.message.id, policy) if own_policies else policy
+        own_policy = own_policies.get(each.message.id, policy) if own_policies else policy
         # A task's limit may turn out to be lower once it has run, and then its success still counts.
-        if is_exhausted(each.charged, own) and not (
+        if is_exhausted(each.charged, own_policy) and not (
             receipt and receipt.outcome is Outcome.CONFIRMED
         ):
-            found[each.row_id] = exhausted(each.attempts)
+            by_row_id[each.row_id] = exhausted(each.attempts)
         elif receipt is None:
-            found[each.row_id] = Released()
+            by_row_id[each.row_id] = Released()
         elif receipt.outcome is Outcome.POSTPONED:
-            found[each.row_id] = _postponed(each, receipt, policy, unroutable.probe_interval, rng)
+            by_row_id[each.row_id] = _postponed(
+                each, receipt, policy, unroutable.probe_interval, rng
+            )
         elif receipt.is_unroutable and receipt.outcome is Outcome.REJECTED:
             topic = each.message.topic
             cap = policy.cap if topic in probing else min(unroutable.probe_interval, policy.cap)
@@ -367,12 +369,12 @@ def settlements(
             decided = _unroutable(receipt, waited, policy.base, cap, unroutable.timeout, rng)
             if isinstance(decided, Retry):
                 probing.add(topic)
-            found[each.row_id] = decided
+            by_row_id[each.row_id] = decided
         else:
-            found[each.row_id] = settlement(receipt, each.charged, own, rng)
+            by_row_id[each.row_id] = settlement(receipt, each.charged, own_policy, rng)
         if each.uncounted or each.is_suspect:
-            found[each.row_id] = _allow_for_uncounted(each, found[each.row_id])
-    return found
+            by_row_id[each.row_id] = _allow_for_uncounted(each, by_row_id[each.row_id])
+    return by_row_id
 
 
 def _allow_for_uncounted(claimed: Claimed, decided: Settlement) -> Settlement:
@@ -430,13 +432,13 @@ def _postponed(
         delay = min(max(age, policy.base), policy.cap, longest) * rng.uniform(0.5, 1)
     # A message that some queues may have received stays attempted. It then cannot be cancelled, and
     # the status shows it as retrying instead of scheduled.
-    holds_place = message.is_ordered or receipt.cause in (Cause.NACKED, Cause.UNCONFIRMED)
+    keeps_position = message.is_ordered or receipt.cause in (Cause.NACKED, Cause.UNCONFIRMED)
     return Retry(
         delay,
         receipt.reason,
         receipt.kind,
-        refund=0 if holds_place else 1,
-        holds_place=holds_place,
+        refund=0 if keeps_position else 1,
+        keeps_position=keeps_position,
         last_cause=receipt.cause,
     )
 
@@ -454,11 +456,11 @@ def _unroutable(
     The retry delay is ``waited``, limited to the range from ``base`` to ``cap`` and then randomly
     reduced by up to half. The message is marked as dead once it has waited for ``timeout``.
     """
-    left = timeout - waited
-    if left <= timedelta(0):
+    remaining = timeout - waited
+    if remaining <= timedelta(0):
         return Dead(receipt.reason, receipt.kind, last_cause=receipt.cause)
     ceiling = min(max(waited, base), cap)
-    delay = min(ceiling * rng.uniform(0.5, 1), left)
+    delay = min(ceiling * rng.uniform(0.5, 1), remaining)
     return Retry(delay, receipt.reason, receipt.kind, is_charged=False, last_cause=receipt.cause)
 
 

@@ -109,7 +109,7 @@ class InFlightBatches:
         """The monotonic time by which the publisher that runs in this thread must return."""
         self._in_flight: list[InFlightBatch] = []
         self._inline: list[InFlightBatch] = []
-        self._held: list[InFlightBatch] = []
+        self._unsent: list[InFlightBatch] = []
         self._finished: SimpleQueue[InFlightBatch] = SimpleQueue()
         self._handed_over: SimpleQueue[InFlightBatch | None] = SimpleQueue()
         self._threads = 0
@@ -134,8 +134,10 @@ class InFlightBatches:
         message = claimed.message
         if publisher is None and (route := self._routes.route_for(message.topic)):
             publisher = route.target
-        own = own_retry_policies(self._publishers.get(publisher or ""), [message], self._retry)
-        return is_exhausted(claimed.charged, own.get(message.id, self._retry))
+        own_policies = own_retry_policies(
+            self._publishers.get(publisher or ""), [message], self._retry
+        )
+        return is_exhausted(claimed.charged, own_policies.get(message.id, self._retry))
 
     def send(self, batch: Batch, publisher: str | None = None) -> None:
         """Split the batch by publisher, and hand each part to a worker thread.
@@ -158,9 +160,13 @@ class InFlightBatches:
             )
             self._in_flight.append(part)
             for each in claimed if refused else ():
-                if why := refused.get(each.message.id):
+                if refusal := refused.get(each.message.id):
                     part.receipts[each.row_id] = Receipt(
-                        each.message.id, Outcome.REJECTED, str(why), why.cause, is_permanent=True
+                        each.message.id,
+                        Outcome.REJECTED,
+                        str(refusal),
+                        refusal.cause,
+                        is_permanent=True,
                     )
             if alias is None or not self._publishers[alias].supports_concurrent_publish:
                 # Releasing a suspect row could take back the only attempt that keeps it ahead of
@@ -179,19 +185,19 @@ class InFlightBatches:
                 threading.Thread(target=self._work, name="outbox publishing", daemon=True).start()
 
     @contextmanager
-    def holding(self, batch: Batch) -> Iterator[InFlightBatch]:
+    def keeping_unsent(self, batch: Batch) -> Iterator[InFlightBatch]:
         """Keep track of claimed rows that are not being published yet, while the ``with`` block runs.
 
         If a slow handler blocks the relay's thread for half of the lease, these rows are released
         to other relays. Yield an ``InFlightBatch`` whose ``batch`` has the rows that are still
         leased.
         """
-        held = InFlightBatch(None, batch, waiting={each.row_id for each in batch.claimed})
-        self._held.append(held)
+        unsent = InFlightBatch(None, batch, waiting={each.row_id for each in batch.claimed})
+        self._unsent.append(unsent)
         try:
-            yield held
+            yield unsent
         finally:
-            self._held.remove(held)
+            self._unsent.remove(unsent)
 
     @property
     def must_settle_first(self) -> bool:
@@ -309,21 +315,25 @@ class InFlightBatches:
         half_time = part.batch.half_time
         blocked: set[tuple[tuple[str, str], str]] = set()
         """Blocked (aggregate, topic) pairs; an empty topic blocks the whole aggregate."""
-        for whole in [claimed] if is_atomic and claimed else rounds(claimed, self._ordering_of):
-            for start in range(0, len(whole), size):
-                turn = whole[start : start + size]
+        for in_parallel in (
+            [claimed] if is_atomic and claimed else rounds(claimed, self._ordering_of)
+        ):
+            for start in range(0, len(in_parallel), size):
+                sub_batch = in_parallel[start : start + size]
                 if is_inline:
                     # Do this before checking the time, because rows that are still waiting after
                     # half of the lease are released.
-                    part.waiting.difference_update([each.row_id for each in turn])
+                    part.waiting.difference_update([each.row_id for each in sub_batch])
                     longest = (
-                        half_time if is_atomic else monotonic() + self._longest_call * len(turn)
+                        half_time
+                        if is_atomic
+                        else monotonic() + self._longest_call * len(sub_batch)
                     )
                     self._call_ends = longest
                 is_stopping = self._stop is not None and self._stop.is_set
                 if is_stopping or monotonic() > half_time:
                     return
-                sendable = [each for each in turn if not self._is_blocked(each, blocked)]
+                sendable = [each for each in sub_batch if not self._is_blocked(each, blocked)]
                 receipts = self._publish_round(alias, sendable) if sendable else {}
                 part.receipts.update(receipts)
                 if any(each.outcome is Outcome.BROKER_DOWN for each in receipts.values()):
@@ -355,7 +365,7 @@ class InFlightBatches:
             nonlocal due
             if monotonic() >= due:
                 due = monotonic() + batch.lease.total_seconds() / 3
-                parts = (*self._in_flight, *self._held) if monotonic() < self._call_ends else ()
+                parts = (*self._in_flight, *self._unsent) if monotonic() < self._call_ends else ()
                 for part in parts:
                     kept = self._prolong(part.batch, set(part.waiting))
                     part.released += len(part.batch) - len(kept)

@@ -104,7 +104,7 @@ def settle(
         before()
         return database.settle(batch.token, settlements, delete_published=delete_published)
 
-    return report(batch, settlements, write_patiently(database, batch, write, pause))
+    return report(batch, settlements, write_through_outage(database, batch, write, pause))
 
 
 def report(
@@ -129,7 +129,7 @@ def report(
     return replace(totals, published=0, forwarded=totals.published) if is_forwarded else totals
 
 
-def write_patiently(
+def write_through_outage(
     database: Database, batch: Batch, write: Callable[[], set[int]], pause: Callable[[float], bool]
 ) -> set[int]:
     """Call ``write`` to store a batch's outcomes, and repeat the call while the database is down.

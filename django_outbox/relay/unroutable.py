@@ -14,7 +14,7 @@ from time import monotonic
 
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.logs import messages_in_words
+from django_outbox.logs import message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import Claimed, Published, Retry, Settlement
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
@@ -115,7 +115,7 @@ class UnroutableMessages:
             logger.warning(
                 "The topic %r is routable again. Retrying %s now.",
                 topic,
-                messages_in_words(count),
+                message_count_text(count),
                 extra={"event": "topic_routable", "topic": topic, "count": count},
             )
 

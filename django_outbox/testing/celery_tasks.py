@@ -97,7 +97,7 @@ class PublisherWithTasks(LocalPublisher):
         return max(policies, key=lambda policy: policy.max_attempts, default=usual)
 
     def _attempt(self, consumer: Consumer, message: Message) -> Result:
-        if consumer.patterns and not consumer.takes(message.topic):
+        if consumer.patterns and not consumer.handles(message.topic):
             return Failed(Failure.REJECTED, "the task does not handle the message's topic")
         return super()._attempt(consumer, message)
 

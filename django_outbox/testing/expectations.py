@@ -19,7 +19,7 @@ from django_outbox.conf import TASK_BACKEND
 from django_outbox.encryption.conf import keyring
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import event_types_of
-from django_outbox.event_types.sealing import masked_payload, open_members, sealed_members
+from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fields, masked_payload
 from django_outbox.messages.routing import (
     CELERY_TASKS,
     DJANGO_TASKS,
@@ -184,8 +184,8 @@ def _as_json(topic: str, value: Any) -> Any:
 def _opened(message: OutboxMessage) -> Any:
     """Return a copy of the payload with its encrypted fields decrypted."""
     payload = deepcopy(message.payload)
-    if members := list(sealed_members(payload)):
-        open_members(members, keyring(), message.topic, message.message_id)
+    if members := list(find_encrypted_fields(payload)):
+        decrypt_fields(members, keyring(), message.topic, message.message_id)
     return payload
 
 

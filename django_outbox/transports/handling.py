@@ -114,7 +114,7 @@ class Received:
         is ordered and has several consumers.
         """
         item = self.item
-        if not _takes_lists(self.consumers) or item.redelivered or item.crashed:
+        if not _has_batch_consumer(self.consumers) or item.redelivered or item.crashed:
             return False
         # If order matters, all consumers finish a message before any of them gets the next one.
         return not (self.is_ordered and len(self.consumers) > 1)
@@ -326,15 +326,15 @@ class Handlers:
         if self._delivering is None or call.error is None:
             return []
         consumer, part = self._delivering
-        own = [each for each in part if len(part) == 1 or _is_in(call, each)]
+        affected = [each for each in part if len(part) == 1 or _is_in(call, each)]
         failed = failure_of(call.error, inbox_alias(consumer))
-        if call.is_committed or not own or failed.failure is Failure.POSTPONED:
-            for each in own:
+        if call.is_committed or not affected or failed.failure is Failure.POSTPONED:
+            for each in affected:
                 _record_of(each).leave(None)
             return []
-        if len(own) > 1:
-            return [(each, None) for each in own]
-        [received] = own
+        if len(affected) > 1:
+            return [(each, None) for each in affected]
+        [received] = affected
         report_failure(consumer, received.message, call.error, failed)
         disposition = received.attempt_of(consumer).conclude(failed)
         self.count(received.item, consumer.name, disposition, received.message)
@@ -396,13 +396,13 @@ class Handlers:
         dispositions: list[list[Disposition]] = [[] for _ in batch]
         decided, down = len(batch), ""
         for consumer in consumers if len(batch) == 1 else self._consumers:
-            own = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
-            if not own:
+            positions = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
+            if not positions:
                 continue
-            reached = self._deliver(consumer, [batch[n] for n in own], in_order)
-            for n, disposition in zip(own, reached, strict=not in_order):
+            reached = self._deliver(consumer, [batch[n] for n in positions], in_order)
+            for n, disposition in zip(positions, reached, strict=not in_order):
                 dispositions[n].append(disposition)
-            decided = min([decided, *own[len(reached) :]])
+            decided = min([decided, *positions[len(reached) :]])
             down = down or _unreachable_database(consumer, reached)
         return [combined(each) for each in dispositions[:decided]], down
 
@@ -449,12 +449,14 @@ class Handlers:
             return None
 
         def ack(messages: Sequence[Message], using: str) -> None:
-            own = [each for each in batch if len(each.consumers) == 1]
+            to_ack = [each for each in batch if len(each.consumers) == 1]
             if len(messages) < len(batch):  # The batch was split, by tenant or after a failure.
                 included = {(tenant_of(each), each.id) for each in messages}
-                own = [each for each in own if _inbox_key(each.message) in included]
+                to_ack = [each for each in to_ack if _inbox_key(each.message) in included]
             try:
-                is_acked = not own or source.ack_in_transaction([each.item for each in own], using)
+                is_acked = not to_ack or source.ack_in_transaction(
+                    [each.item for each in to_ack], using
+                )
             except SourceUnavailable as error:
                 raise PostponeMessage(_AFTER_VETO, "the source is unavailable") from error
             if not is_acked:
@@ -514,7 +516,7 @@ class Handlers:
         queue = self._source.queues.get(item.queue)
         # The queue's other consumers may run in another process.
         readers = queue.readers(all_consumers()) if queue else all_consumers()
-        if item.consumer is None and not any(each.takes(message.topic) for each in readers):
+        if item.consumer is None and not any(each.handles(message.topic) for each in readers):
             is_skipped = queue is not None and queue.acknowledges_unwanted
             self._warn_of_unhandled(item.queue, message.topic, is_skipped=is_skipped)
             if is_skipped:
@@ -595,11 +597,11 @@ def _inbox_key(message: Message) -> tuple[str | None, UUID] | None:
 
 @lru_cache(maxsize=4096)
 def _matching(consumers: tuple[Consumer, ...], topic: str) -> tuple[Consumer, ...]:
-    return tuple(each for each in consumers if each.takes(topic))
+    return tuple(each for each in consumers if each.handles(topic))
 
 
 @lru_cache(maxsize=4096)
-def _takes_lists(consumers: tuple[Consumer, ...]) -> bool:
+def _has_batch_consumer(consumers: tuple[Consumer, ...]) -> bool:
     return any(each.batch for each in consumers)
 
 

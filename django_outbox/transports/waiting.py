@@ -17,7 +17,7 @@ from typing import Final, TypeAlias
 from uuid import UUID
 
 from django_outbox.conf import outbox_settings
-from django_outbox.logs import messages_in_words
+from django_outbox.logs import message_count_text
 from django_outbox.messages.policies import retry_delay
 from django_outbox.transports.base import Incoming, Pausable, Source, SourceUnavailable
 from django_outbox.transports.handling import Fetched, Received
@@ -67,14 +67,14 @@ class Waiting:
 
     def __init__(self, source: Source) -> None:
         self.blocked: dict[Hashable, Blocked] = {}
-        self.held: deque[tuple[Incoming, Action]] = deque()
+        self.failed_calls: deque[tuple[Incoming, Action]] = deque()
         """The messages that could not be acknowledged, retried or dead-lettered, with the call to
         repeat.
         """
         self.last_error = ""
         self._source = source
         self._pausable = source if isinstance(source, Pausable) else None
-        self._held_until = 0.0
+        self._repeat_at = 0.0
         self._failures = 0
         self._interrupted: dict[tuple[str, UUID], tuple[float, int]] = {}
 
@@ -123,7 +123,7 @@ class Waiting:
         Return 0 if that time has passed, and infinity if nothing is waiting.
         """
         due = min((each.until for each in self.blocked.values()), default=inf)
-        return max(min(due, self._held_until if self.held else inf) - monotonic(), 0.0)
+        return max(min(due, self._repeat_at if self.failed_calls else inf) - monotonic(), 0.0)
 
     def forget_lost(self) -> None:
         """Drop the waiting messages that can no longer be acknowledged, for example after a
@@ -161,23 +161,23 @@ class Waiting:
     def settle(self, item: Incoming, call: Action) -> None:
         """Run ``call``, which acknowledges, retries or dead-letters the message at its ``Source``.
 
-        If it raises ``SourceUnavailable``, keep the call for ``settle_held()`` to repeat, and block
+        If it raises ``SourceUnavailable``, keep the call for ``repeat_failed_calls()`` to repeat, and block
         the later messages that must stay in order with this one.
         """
         if not self._try(item, call) and item.ordering_key is not None:
             self.block(Blocked(item, inf))
 
-    def settle_held(self, *, now: bool = False) -> None:
+    def repeat_failed_calls(self, *, now: bool = False) -> None:
         """Repeat the acknowledge, retry and dead-letter calls that failed because the source was
         down.
 
         Nothing happens before the backoff has passed, unless ``now`` is true. The method stops at
         the first call that fails again, because each failure may take as long as a timeout.
         """
-        if monotonic() < self._held_until and not now:
+        if monotonic() < self._repeat_at and not now:
             return
-        while self.held:
-            item, call = self.held.popleft()
+        while self.failed_calls:
+            item, call = self.failed_calls.popleft()
             if not self._source.is_lost(item) and not self._try(item, call):
                 return
             if (blocked := self.blocking(item)) and blocked.first is item:
@@ -188,19 +188,19 @@ class Waiting:
         try:
             call()
         except SourceUnavailable as error:
-            self.held.append((item, call))
+            self.failed_calls.append((item, call))
             self._failures += 1
             self.last_error = str(error).rstrip(".")
             delay = retry_delay(self._failures, outbox_settings().outage).total_seconds()
-            self._held_until = monotonic() + delay
+            self._repeat_at = monotonic() + delay
             self._source.logger.error(
                 "%s could not be settled and will stay unacknowledged: %s. Trying again in %.1f s.",
-                messages_in_words(len(self.held)),
+                message_count_text(len(self.failed_calls)),
                 self.last_error,
                 delay,
                 extra={
                     "event": "deliveries_held",
-                    "count": len(self.held),
+                    "count": len(self.failed_calls),
                     "reason": self.last_error,
                 },
             )

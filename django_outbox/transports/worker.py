@@ -165,8 +165,8 @@ class Worker:
                 if not until_empty:  # It holds the pauses and the deliveries.
                     database_for(outbox_alias()).notice_lost_server()
                 self._loop()
-                self._waiting.settle_held(now=True)
-                if until_empty and self._waiting.held:
+                self._waiting.repeat_failed_calls(now=True)
+                if until_empty and self._waiting.failed_calls:
                     raise SourceUnavailable(self._waiting.last_error)
             finally:
                 try:
@@ -188,7 +188,7 @@ class Worker:
                     self._unsettled.pop(received.item, None)
                     if forsake := getattr(self.source, "forsake", None):
                         forsake(received.item)
-            self._waiting.settle_held(now=True)
+            self._waiting.repeat_failed_calls(now=True)
             self._release(list(self._unsettled))
 
     def _loop(self) -> None:
@@ -270,8 +270,8 @@ class Worker:
         down.
         """
         waiting = self._waiting
-        if waiting.held:
-            waiting.settle_held()
+        if waiting.failed_calls:
+            waiting.repeat_failed_calls()
         if not waiting.blocked:
             return
         waiting.forget_lost()
@@ -293,18 +293,18 @@ class Worker:
         A message waits in memory instead if it must stay in order with an earlier message that is
         waiting. With ``catch_up``, messages in memory that become due meanwhile are handled too.
         """
-        left = deque(fetched)
+        remaining = deque(fetched)
         batch: list[Received] = []
         batch_consumers: dict[Hashable, tuple[Consumer, ...]] = {}  # by ordering key
-        while left or batch:
+        while remaining or batch:
             self._between_messages(idle=False)
             if not self._wait_while_paused() or not self._should_continue():
                 return
             if batch and self.source.is_lost(batch[0].item):  # A pause has ended its subscription.
                 batch = [each for each in batch if not self.source.is_lost(each.item)]
                 continue
-            if left and not self._ends_batch(left[0], batch, batch_consumers):
-                each = left.popleft()
+            if remaining and not self._ends_batch(remaining[0], batch, batch_consumers):
+                each = remaining.popleft()
                 if self.source.is_lost(each.item) or self._queue_if_blocked(each):
                     continue
                 if isinstance(each, Received) and self._defer(each):
@@ -315,7 +315,7 @@ class Worker:
                     continue
                 self._handle_alone(each)
             else:
-                left.extendleft(reversed(self._handle_batch(batch)))
+                remaining.extendleft(reversed(self._handle_batch(batch)))
                 batch, batch_consumers = [], {}
             if catch_up and not batch:
                 self._catch_up()
@@ -392,7 +392,9 @@ class Worker:
             self._handlers.count(fetched.item, "", disposition)
             self._carry_out(fetched, disposition)
         else:
-            for received, disposition in self._patiently(self._handlers.run_alone, fetched):
+            for received, disposition in self._repeating_in_outage(
+                self._handlers.run_alone, fetched
+            ):
                 self._carry_out(received, disposition)
 
     def _handle_batch(self, batch: Sequence[Received]) -> list[Received]:
@@ -402,13 +404,13 @@ class Worker:
         message and must stay in order.
         """
         decided = set()
-        for received, disposition in self._patiently(self._handlers.run, batch):
+        for received, disposition in self._repeating_in_outage(self._handlers.run, batch):
             decided.add(received.item)
             if not self._queue_if_blocked(received):
                 self._carry_out(received, disposition)
         return [each for each in batch if each.item not in decided]
 
-    def _patiently(
+    def _repeating_in_outage(
         self, run: Callable[[T], list[tuple[Received, Disposition]]], work: T
     ) -> list[tuple[Received, Disposition]]:
         """Return ``run(work)``, and repeat the call after a wait whenever it raises
@@ -540,10 +542,10 @@ class Worker:
         until = monotonic() + seconds
         while True:
             self._between_messages(idle=True)
-            left = until - monotonic()
-            if self._stop.wait(min(max(left, 0.0), _IDLE)):
+            seconds_left = until - monotonic()
+            if self._stop.wait(min(max(seconds_left, 0.0), _IDLE)):
                 return True
-            if left <= _IDLE:
+            if seconds_left <= _IDLE:
                 return False
 
 

@@ -20,7 +20,7 @@ from django_outbox.models import WakeUpCount
 
 #: How many wake-ups of one job may wait. With two, one that a busy worker has prefetched does not
 #: leave the other workers idle.
-MOST_WAITING: Final = 2
+MAX_WAITING: Final = 2
 #: The longest time after which wake-ups that have not arrived are taken for lost, in seconds.
 _LONGEST_PATIENCE: Final = 300.0
 
@@ -30,8 +30,8 @@ def may_send(waiting: int, since_last: timedelta) -> bool:
 
     They may be lost, or only wait in a long queue, so the patience doubles with each one.
     """
-    patience = (TICK - 1) * 2 ** min(waiting - MOST_WAITING, 10)
-    return waiting < MOST_WAITING or since_last.total_seconds() > min(patience, _LONGEST_PATIENCE)
+    patience = (TICK - 1) * 2 ** min(waiting - MAX_WAITING, 10)
+    return waiting < MAX_WAITING or since_last.total_seconds() > min(patience, _LONGEST_PATIENCE)
 
 
 def reserve(job: Job, *, is_forced: bool = False, unless_within: float = 0.0) -> int | None:
@@ -41,12 +41,14 @@ def reserve(job: Job, *, is_forced: bool = False, unless_within: float = 0.0) ->
     seconds since the last one.
     """
     row = _row_of(job)
-    found = row.annotate(now=DatabaseNow()).values_list("sent", "arrived", "sent_at", "now").first()
-    if found is None:
+    counts = (
+        row.annotate(now=DatabaseNow()).values_list("sent", "arrived", "sent_at", "now").first()
+    )
+    if counts is None:
         database_for(job.database).insert_missing([WakeUpCount(job=_key(job))])
         sent = 0
     else:
-        sent, arrived, *times = found
+        sent, arrived, *times = counts
         sent_at, now = (as_moment(each, connections[job.database]) for each in times)
         if unless_within and (now - sent_at).total_seconds() < unless_within:
             return None

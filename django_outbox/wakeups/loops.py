@@ -17,7 +17,7 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.jobs import Job, Work, task_of, travels_like_relay
+from django_outbox.brokers.celery.jobs import Job, Work, is_routed_like_relay, task_of
 from django_outbox.brokers.celery.presence import report_attempts
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.sender import wake_in_background
@@ -162,10 +162,10 @@ class _ConsumerLoop:
         self._worker = Worker(DatabaseSource(claimer), consumers)
         [self._reported] = self._worker.activity.reports()
         # Celery's rate limit counts calls.
-        self._most = 1 if getattr(task_of(job), "rate_limit", None) else None
+        self._max_messages = 1 if getattr(task_of(job), "rate_limit", None) else None
         self._pace, self._gate = claimer.paces[job.name], claimer.gate
         # One handler runs all Django tasks, so its pace says nothing about the next one.
-        self._suits_relay = not job.queue and travels_like_relay(project_app(), job)
+        self._suits_relay = not job.queue and is_routed_like_relay(project_app(), job)
 
     @property
     def is_quick(self) -> bool:
@@ -186,8 +186,8 @@ class _ConsumerLoop:
         consumer_failed.connect(note_failure)
         try:
             with closing(_Slice(seconds, lambda: worker.count)) as stop:
-                worker.run(stop, max_messages=self._most, until_empty=True)
-                is_cut_short = stop.is_set or worker.count == self._most
+                worker.run(stop, max_messages=self._max_messages, until_empty=True)
+                is_cut_short = stop.is_set or worker.count == self._max_messages
         finally:
             consumer_failed.disconnect(note_failure)
             if self._gate.has_unreleased:

@@ -212,10 +212,10 @@ _outboxes: dict[Job, OutboxLoops] = {}
 
 def _outbox_of(job: Job) -> OutboxLoops:
     relay = job.on_same_outbox(Work.RELAY)
-    found = _outboxes.get(relay)
-    if found is None or found.settings is not outbox_settings():
-        found = _outboxes[relay] = OutboxLoops(relay)
-    return found
+    loops = _outboxes.get(relay)
+    if loops is None or loops.settings is not outbox_settings():
+        loops = _outboxes[relay] = OutboxLoops(relay)
+    return loops
 
 
 @cache

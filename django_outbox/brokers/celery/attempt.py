@@ -297,7 +297,9 @@ def _own_call(task_class: Any) -> Any:
     Such a tool would report the handler's exception with its text, which may contain personal data.
     """
     wrapped = getattr(task_class.__call__, "__wrapped__", None)
-    is_inherited = wrapped and any(vars(it).get("__call__") is wrapped for it in task_class.__mro__)
+    is_inherited = wrapped and any(
+        vars(base).get("__call__") is wrapped for base in task_class.__mro__
+    )
     return wrapped if is_inherited or hasattr(wrapped, "outbox_guard") else task_class.__call__
 
 

@@ -33,49 +33,49 @@ class ProjectTasks:
     invalid: list[str] = field(default_factory=list)
     """What is wrong with each task that cannot get deliveries."""
     is_imported: bool = False
-    known: int = -1
+    task_count: int = -1
     """The number of the app's tasks when they were last inspected."""
 
 
-_found: dict[Any, ProjectTasks] = {}
+_by_app: dict[Any, ProjectTasks] = {}
 _importing = threading.local()
 
 
 def project_tasks() -> ProjectTasks:
     """Return the app's tasks that name ``topics``. The first call imports the task modules."""
     app = project_app()
-    earlier = _found.get(app, ProjectTasks())
-    is_current = earlier.is_imported and earlier.known == len(app.tasks)
+    earlier = _by_app.get(app, ProjectTasks())
+    is_current = earlier.is_imported and earlier.task_count == len(app.tasks)
     if is_current or getattr(_importing, "is_on", False):  # A task module may look up a consumer.
         return earlier
-    found = ProjectTasks()
+    current = ProjectTasks()
     _importing.is_on = True
     try:
         compat.import_task_modules(app)
-        found.is_imported = True
+        current.is_imported = True
     except Exception as error:  # It may work later, for example after migrate.
         problem = f"Importing the task modules raised {class_name(error)} at {raised_at(error)}."
-        found.problems.append(problem)
+        current.problems.append(problem)
     finally:
         _importing.is_on = False
     tasks = list(app.tasks.values())
     for task in tasks:
         if isinstance(task, ConsumerMixin) and task.topics:
             try:
-                found.consumers.append(consumer := task.for_deliveries)
-                found.by_consumer[consumer.name] = task
+                current.consumers.append(consumer := task.for_deliveries)
+                current.by_consumer[consumer.name] = task
             except InvalidConsumer as error:
-                found.invalid.append(f"The task {task.name!r} is invalid: {error.problem}")
+                current.invalid.append(f"The task {task.name!r} is invalid: {error.problem}")
             except (ImproperlyConfiguredOutbox, ValueError) as error:
-                found.invalid.append(f"The task {task.name!r} is invalid: {error}")
+                current.invalid.append(f"The task {task.name!r} is invalid: {error}")
     for problem in sorted(
-        {*found.problems, *found.invalid} - {*earlier.problems, *earlier.invalid}
+        {*current.problems, *current.invalid} - {*earlier.problems, *earlier.invalid}
     ):
         logger.error(
             "Some Celery tasks get no events. %s", problem, extra={"event": "tasks_not_loaded"}
         )
-    found.known, _found[app] = len(tasks), found
-    return found
+    current.task_count, _by_app[app] = len(tasks), current
+    return current
 
 
 def task_consumers() -> list[Consumer]:

@@ -81,10 +81,10 @@ def send_wake_up(app: Any, job: Job, number: int = 0, connection: Any = None) ->
     route, task, options = _routing(job)
     if task is None and job.work is Work.CONSUMER:
         options = _time_limits(app, job)
-    where = {"database": job.database, "tenant": job.tenant, "name": job.name, "queue": job.queue}
+    address = {"database": job.database, "tenant": job.tenant, "name": job.name, "queue": job.queue}
     app.send_task(
         WAKE_UP_TASK,
-        kwargs={"work": job.work.value, **where, "number": number, "sent_at": round(time(), 3)},
+        kwargs={"work": job.work.value, **address, "number": number, "sent_at": round(time(), 3)},
         route_name=route,
         task_type=task,
         shadow=route,
@@ -108,14 +108,14 @@ def queue_of(app: Any, job: Job) -> str:
     return str(getattr(routed.get("queue"), "name", ""))
 
 
-def travels_like_relay(app: Any, job: Job) -> bool:
+def is_routed_like_relay(app: Any, job: Job) -> bool:
     """Return whether the job's wake-ups have the relay's queue, priority and limits."""
     route, task, options = _routing(job)
     if getattr(task, "rate_limit", None) or (task is None and _time_limits(app, job)):
         return False
-    own = app.amqp.router.route(options, route, (), {}, task)
-    relay = app.amqp.router.route({}, RELAY_TASK, (), {}, None)
-    return bool(own == relay)
+    job_route = app.amqp.router.route(options, route, (), {}, task)
+    relay_route = app.amqp.router.route({}, RELAY_TASK, (), {}, None)
+    return bool(job_route == relay_route)
 
 
 def queue_names(consumer: str = "") -> list[str]:

@@ -28,7 +28,7 @@ from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause
 from django_outbox.exceptions import RejectMessage
 from django_outbox.logs import class_name
-from django_outbox.messages.amqp import is_brokers
+from django_outbox.messages.amqp import is_broker_header
 from django_outbox.transports.headers import (
     POISON,
     STILL_TO_WAIT,
@@ -79,7 +79,7 @@ def copied_headers(request: Any) -> dict[str, Any]:
     headers = {
         name: value
         for name, value in (request.headers or {}).items()
-        if name != STILL_TO_WAIT and not is_brokers(name)
+        if name != STILL_TO_WAIT and not is_broker_header(name)
     }
     return {**headers, POISON: 1} if may_be_poison(request) else headers
 

@@ -26,10 +26,10 @@ logger = get_logger("django_outbox.contrib.celery")
 #: The least number of seconds between two wake-ups. The commits in between share one.
 _SPACING: Final = 0.02
 #: The queue's length is read after this many wake-ups. Above ``_LONG_QUEUE`` messages, it is read
-#: again every ``_HOLD`` seconds, and nothing is sent.
+#: again every ``_LONG_QUEUE_WAIT`` seconds, and nothing is sent.
 _MEASURE_EVERY: Final = 5
 _LONG_QUEUE: Final = 10
-_HOLD: Final = 0.25
+_LONG_QUEUE_WAIT: Final = 0.25
 #: The seconds without a wake-up after which the thread closes its connection and ends.
 _IDLE: Final = 60.0
 #: The seconds for which a process that exits waits for its last wake-up.
@@ -45,7 +45,7 @@ class _Sender:
         self._changed = threading.Condition()
         self._due: dict[Job, float] = {}
         """The monotonic time at which each waiting wake-up became or becomes due."""
-        self._is_running = self._is_sending = self._is_failing = self._is_held = False
+        self._is_running = self._is_sending = self._is_failing = self._is_queue_long = False
         self._app: Any = None
         self._connection: Any = None
         self._sent = 0
@@ -61,7 +61,7 @@ class _Sender:
     def flush(self) -> None:
         def is_done() -> bool:
             is_idle = not self._is_sending and min(self._due.values(), default=inf) > monotonic()
-            return is_idle or self._is_failing or self._is_held
+            return is_idle or self._is_failing or self._is_queue_long
 
         with self._changed:
             self._changed.wait_for(is_done, _EXIT_TIMEOUT)
@@ -69,13 +69,13 @@ class _Sender:
     def _run(self) -> None:
         while jobs := self._take():
             for job, due_at in jobs.items():
-                if not self._try(job) and monotonic() < due_at + TICK:
+                if not self._try_to_send(job) and monotonic() < due_at + TICK:
                     with self._changed:
                         self._due[job] = due_at
             with self._changed:
                 self._is_sending = False
                 self._changed.notify_all()
-            sleep(_HOLD if self._is_held or self._is_failing else _SPACING)
+            sleep(_LONG_QUEUE_WAIT if self._is_queue_long or self._is_failing else _SPACING)
 
     def _take(self) -> dict[Job, float]:
         """Wait for due wake-ups and return them. Return none if the thread must end."""
@@ -91,7 +91,7 @@ class _Sender:
             _drop(connection)
         return jobs
 
-    def _try(self, job: Job) -> bool:
+    def _try_to_send(self, job: Job) -> bool:
         """Send the job's wake-up unless its queue is long, and return whether it was sent."""
         was_connected = self._connection is not None
         try:
@@ -99,7 +99,7 @@ class _Sender:
             if self._connection is None or app is not self._app:  # A test may replace the app.
                 _drop(self._connection)
                 self._app, self._connection = app, app.connection_for_write()
-            if self._is_held and self._measure(app, job):
+            if self._is_queue_long and self._measure(app, job):
                 return False
             send_wake_up(app, job, connection=self._connection)
             self._is_failing, self._sent = False, self._sent + 1
@@ -107,7 +107,7 @@ class _Sender:
             _drop(self._connection)
             self._connection = None
             if was_connected:  # The broker may only have closed an idle connection.
-                return self._try(job)
+                return self._try_to_send(job)
             if not self._is_failing:
                 log_failure(error)
             self._is_failing = True
@@ -118,13 +118,13 @@ class _Sender:
 
     def _measure(self, app: Any, job: Job) -> bool:
         """Note and return whether the job's queue is long."""
-        self._is_held = False
+        self._is_queue_long = False
         with suppress(
             Exception
         ):  # The user may lack the permission. The next send reports an outage.
             length = compat.queue_length(self._connection, queue_of(app, job))
-            self._is_held = length > _LONG_QUEUE
-        return self._is_held
+            self._is_queue_long = length > _LONG_QUEUE
+        return self._is_queue_long
 
 
 def _drop(connection: Any) -> None:

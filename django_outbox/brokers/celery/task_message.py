@@ -170,7 +170,7 @@ class TaskMessage:
         except Exception as error:
             return failure_of(error, inbox_alias(self._consumer)), error, None
         is_plain_call = message.topic == self._consumer.name  # It came from delay(payload).
-        if self._task.topics and not is_plain_call and not self._consumer.takes(message.topic):
+        if self._task.topics and not is_plain_call and not self._consumer.handles(message.topic):
             reason = "the task does not handle the message's topic"
             return Failed(Failure.REJECTED, reason), None, message
         attempt = self._new_attempt(message)

@@ -22,7 +22,12 @@ from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaError, KafkaExcepti
 
 from django_outbox.brokers.kafka.client import Client, Handshakes, error_name, new_reader
 from django_outbox.brokers.kafka.options import GroupQueue, KafkaOptions
-from django_outbox.brokers.kafka.publisher import BROKER_DOWN, PARTITION_DOWN, UNROUTABLE, in_words
+from django_outbox.brokers.kafka.publisher import (
+    BROKER_DOWN,
+    PARTITION_DOWN,
+    UNROUTABLE,
+    describe_error,
+)
 from django_outbox.brokers.kafka.received import LEFT_AT, AssignedPartition, ReceivedRecord, copy_of
 from django_outbox.brokers.kafka.records import KafkaRecord, from_kafka, headers_of
 from django_outbox.conf import outbox_settings
@@ -212,7 +217,7 @@ class KafkaDeadLetters:
             if not error:
                 confirmed.append(delivery)
             elif error in BROKER_DOWN | PARTITION_DOWN:
-                visit.interruption = in_words(error)
+                visit.interruption = describe_error(error)
             else:
                 visit.refused[_why_refused(error, topic)] += 1
         return confirmed
@@ -226,7 +231,9 @@ class KafkaDeadLetters:
         """
         errors = producer.send_records((queue, _note(each)) for each in deliveries)
         if error := next(filter(None, errors), ""):
-            visit.interruption = f"could not mark the dead letters as removed: {in_words(error)}"
+            visit.interruption = (
+                f"could not mark the dead letters as removed: {describe_error(error)}"
+            )
         return [each for each, error in zip(deliveries, errors, strict=True) if not error]
 
     @contextmanager
@@ -247,7 +254,7 @@ class KafkaDeadLetters:
         try:
             yield client
         except KafkaException as error:
-            reason = in_words(handshakes.cause_of(error, client))
+            reason = describe_error(handshakes.cause_of(error, client))
             if error_name(error) == "GROUP_AUTHORIZATION_FAILED":
                 reason += f" (give this user the permission Read on the group {queue!r})"
             if visit is None or not visit.seen:
@@ -413,6 +420,6 @@ def _why_refused(error: str, topic: str) -> str:
     if error in UNROUTABLE:
         return (
             f"the topic {topic!r} does not exist, or this user may not write to it"
-            f" ({in_words(error)})"
+            f" ({describe_error(error)})"
         )
-    return in_words(error)
+    return describe_error(error)

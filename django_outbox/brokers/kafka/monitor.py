@@ -12,7 +12,7 @@ from confluent_kafka.admin import AdminClient
 from django_outbox.brokers.kafka.client import Handshakes, error_name, new_reader
 from django_outbox.brokers.kafka.dead_letters import count_in_topic, partitions_of
 from django_outbox.brokers.kafka.options import GroupQueue, KafkaOptions
-from django_outbox.brokers.kafka.publisher import in_words
+from django_outbox.brokers.kafka.publisher import describe_error
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
 
 #: The timeout in seconds for each request.
@@ -67,8 +67,8 @@ class KafkaMonitor:
             )
         except KafkaException as error:
             if error_name(error).endswith("AUTHORIZATION_FAILED"):
-                return replace(depth, problem=in_words(error_name(error)))
-            reason = in_words(self._handshakes.cause_of(error, client))
+                return replace(depth, problem=describe_error(error_name(error)))
+            reason = describe_error(self._handshakes.cause_of(error, client))
             raise BrokerUnavailable(f"Kafka at {self._options.address}: {reason}.") from None
 
     def _is_empty(self, group: str) -> bool:

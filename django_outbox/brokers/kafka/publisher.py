@@ -122,13 +122,13 @@ def receipt_of(message_id: UUID, error: str, *, is_down: bool) -> Receipt:
     if error in REJECTED:
         outcome = Outcome.REJECTED
     elif error in PARTITION_DOWN and not is_down:
-        reason = f"its Kafka partition is unavailable: {in_words(error)}"
+        reason = f"its Kafka partition is unavailable: {describe_error(error)}"
         return Receipt(message_id, Outcome.POSTPONED, reason, Cause.PARTITION_DOWN)
     elif error in BROKER_DOWN or error in PARTITION_DOWN:
         outcome = Outcome.BROKER_DOWN
     elif error in _STALE_PRODUCER:
         outcome = Outcome.POSTPONED
-    return Receipt(message_id, outcome, in_words(error), _cause(error), error in UNROUTABLE)
+    return Receipt(message_id, outcome, describe_error(error), _cause(error), error in UNROUTABLE)
 
 
 def _cause(error: str) -> str:
@@ -139,7 +139,7 @@ def _cause(error: str) -> str:
     return Cause.TOO_LARGE if error in TOO_LARGE else ""
 
 
-def in_words(error: str) -> str:
+def describe_error(error: str) -> str:
     """Return a readable description of a Kafka error name."""
     side = "client" if error.startswith("_") else "broker"
     return f"the {side} says {error.removeprefix('_')}{HANDSHAKE_ADVICE.get(error, '')}"
@@ -213,7 +213,7 @@ class KafkaPublisher:
         answer = client.probe(self._probe_timeout)
         if client.is_broken:
             self._forget(client)
-        return answer and in_words(answer)
+        return answer and describe_error(answer)
 
     def close(self) -> None:
         """Close the connections. The publisher reconnects if it is used again."""

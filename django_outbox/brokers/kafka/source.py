@@ -28,7 +28,7 @@ from django_outbox.brokers.kafka.publisher import (
     ENDS_PRODUCER,
     TOO_LARGE,
     UNROUTABLE,
-    in_words,
+    describe_error,
 )
 from django_outbox.brokers.kafka.received import AssignedPartition, ReceivedRecord, Wait, copy_of
 from django_outbox.brokers.kafka.records import PREFIX, from_kafka, has_attributes, headers_of
@@ -199,8 +199,8 @@ class KafkaSource(Source):
         until = monotonic() + timeout
         self._poll(client, timeout)
         # A poll also returns when a partition has been read to its end.
-        while not self._polled and (left := until - monotonic()) > 0:
-            self._poll(client, left)
+        while not self._polled and (seconds_left := until - monotonic()) > 0:
+            self._poll(client, seconds_left)
         if self._polled and limit > 1:
             self._buffer(client.consume(limit - 1, _LINGER))
 
@@ -311,11 +311,11 @@ class KafkaSource(Source):
         received: ReceivedRecord = item.handle
         partition, wait = received.partition, Wait(received.offset, failures, due_at)
         if self._client is not None and self._brokers is _Brokers.UP:
-            place = TopicPartition(partition.topic, partition.number, wait.offset, wait.metadata)
+            position = TopicPartition(partition.topic, partition.number, wait.offset, wait.metadata)
             with suppress(KafkaException):  # The next pass then repeats this attempt.
                 # Otherwise an automatic commit of the same offset would erase the metadata.
-                self._client.store_offsets(offsets=[place])
-                self._client.commit(offsets=[place], asynchronous=False)
+                self._client.store_offsets(offsets=[position])
+                self._client.commit(offsets=[position], asynchronous=False)
 
     def is_drained(self) -> bool:
         """Return whether there is nothing left to fetch.
@@ -392,7 +392,7 @@ class KafkaSource(Source):
         if error and not (with_value and error in TOO_LARGE):
             raise SourceUnavailable(
                 f"the record {item.handle} could not be copied to {topic}, so its partition is"
-                f" paused: {in_words(error)}"
+                f" paused: {describe_error(error)}"
             )
         return not error
 
@@ -503,8 +503,8 @@ class KafkaSource(Source):
         if client is not self._client:  # It is being closed.
             return
         for each in partitions:
-            found = AssignedPartition(each.topic, each.partition)
-            self._partitions[each.topic, each.partition] = found
+            partition = AssignedPartition(each.topic, each.partition)
+            self._partitions[each.topic, each.partition] = partition
         # A reassigned partition stays paused if it was paused when this client last owned it.
         with suppress(KafkaException):
             client.resume(list(partitions))
@@ -559,12 +559,12 @@ class KafkaSource(Source):
     def _handle_error(self, error: KafkaError) -> None:
         """Log the error, or raise if the client is unusable or an operator must fix the setup."""
         if error.name() in _SETUP_ERRORS and not self._has_received:
-            raise self._misconfigured(in_words(error.name()))
+            raise self._misconfigured(describe_error(error.name()))
         if error.fatal() or error.name() in _SETUP_ERRORS:
             raise KafkaException(error)
         logger.warning(
             "Kafka: %s.",
-            in_words(error.name()),
+            describe_error(error.name()),
             extra={"event": "receiving_error", "reason": error.name()},
         )
 
@@ -588,5 +588,5 @@ class KafkaSource(Source):
         return ""
 
     def _outage(self, error: str) -> SourceUnavailable:
-        errors = dict.fromkeys(in_words(each) for each in (error, self._last_error) if each)
+        errors = dict.fromkeys(describe_error(each) for each in (error, self._last_error) if each)
         return SourceUnavailable(f"Kafka at {self._options.address}: {', '.join(errors)}")

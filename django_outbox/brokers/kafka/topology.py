@@ -16,7 +16,7 @@ from confluent_kafka.admin import (  # type: ignore[attr-defined]  # they are ex
 
 from django_outbox.brokers.kafka.client import Handshakes, error_name, new_client
 from django_outbox.brokers.kafka.options import KafkaOptions, KafkaTopic
-from django_outbox.brokers.kafka.publisher import BROKER_DOWN, TIMED_OUT, in_words
+from django_outbox.brokers.kafka.publisher import BROKER_DOWN, TIMED_OUT, describe_error
 from django_outbox.publishers.broker import BrokerUnavailable, Finding, State
 
 #: The timeout in seconds for each request to the brokers.
@@ -75,7 +75,7 @@ def _admin(options: KafkaOptions) -> Iterator[AdminClient]:
     try:
         yield admin
     except KafkaException as error:
-        reason = in_words(handshakes.cause_of(error, admin))
+        reason = describe_error(handshakes.cause_of(error, admin))
         raise BrokerUnavailable(f"Kafka at {options.address}: {reason}.") from None
 
 
@@ -115,5 +115,5 @@ def _create(admin: AdminClient, topic: KafkaTopic, replication_factor: int | Non
         name = error_name(error)
         if name in BROKER_DOWN | TIMED_OUT:
             raise
-        return "" if name == "TOPIC_ALREADY_EXISTS" else in_words(name)
+        return "" if name == "TOPIC_ALREADY_EXISTS" else describe_error(name)
     return ""

@@ -138,14 +138,14 @@ class PendingConfirms:
         if reason is None:
             return receipts, []
         known = {receipt.message_id for receipt in receipts}
-        left = [each for each in self.messages if each.message_id not in known]
+        unanswered = [each for each in self.messages if each.message_id not in known]
         is_refused = reason.outcome is Outcome.REJECTED
         if is_refused and not _OF_THE_EXCHANGE.search(reason.text):
-            return receipts, left
+            return receipts, unanswered
         unsent = {each.message_id for each in self.messages[self.written :]}
-        for message_id in (each.message_id for each in left):
-            has_no_part = reason.outcome is Outcome.POSTPONED and message_id in unsent
-            outcome = Outcome.NOT_SENT if has_no_part else reason.outcome
+        for message_id in (each.message_id for each in unanswered):
+            is_unsent = reason.outcome is Outcome.POSTPONED and message_id in unsent
+            outcome = Outcome.NOT_SENT if is_unsent else reason.outcome
             receipts.append(
                 Receipt(
                     message_id, outcome, reason.text, cause_of(reason), is_unroutable=is_refused

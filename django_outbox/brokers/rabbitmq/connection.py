@@ -442,5 +442,5 @@ def _meaning(error: BaseException) -> str:
 
 
 def _quoted(error: exceptions.AMQPConnectionError) -> str:
-    found = _QUOTED_REPLY.search(" ".join(map(str, error.args)))
-    return f": {found[1]} {found[3]}"[:_MAX_REPLY].rstrip(".") if found else ""
+    match = _QUOTED_REPLY.search(" ".join(map(str, error.args)))
+    return f": {match[1]} {match[3]}"[:_MAX_REPLY].rstrip(".") if match else ""

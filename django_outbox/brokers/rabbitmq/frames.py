@@ -136,13 +136,13 @@ def encoded_properties(message: Message) -> bytes:
         value.
     """
     flags = _ALWAYS
-    own = own_attributes(message)
-    table = _message_headers(message, own)
+    attributes = own_attributes(message)
+    table = _message_headers(message, attributes)
     parts = [_JSON, _LENGTH.pack(len(table)), table, _PERSISTENT]
     if message.correlation_id:
         flags |= _FLAG["correlation_id"]
         parts.append(_short(message.correlation_id, "correlation_id"))
-    message_id = str(message.id) if message.event_id else own["id"]
+    message_id = str(message.id) if message.event_id else attributes["id"]
     parts.append(_short(message_id, "message_id"))
     if message.created_at is not None:
         flags |= _FLAG["timestamp"]
@@ -157,7 +157,7 @@ def encoded_properties(message: Message) -> bytes:
     return _FLAGS.pack(flags) + b"".join(parts)
 
 
-def _message_headers(message: Message, own: Mapping[str, str]) -> bytes:
+def _message_headers(message: Message, attributes: Mapping[str, str]) -> bytes:
     parts: list[bytes] = []
     add = parts.append
     for name, value in message.headers.items():
@@ -165,7 +165,7 @@ def _message_headers(message: Message, own: Mapping[str, str]) -> bytes:
             add(_known_short(name, "a header name"))
             add(_value(name, value))
     add(_shared_headers(*sharing(message)))
-    add(_attribute_headers(own))
+    add(_attribute_headers(attributes))
     if message.is_ordered:
         add(_BUCKET_HEADERS[bucket_of(message.aggregate_id)])
     return b"".join(parts)

@@ -133,13 +133,13 @@ class ConfirmingPublisher:
         sendable, waiting = self._stalls.admit(outgoing)
         if not sendable:
             return waiting
-        left = timeout - int(monotonic() - began)
-        if left < timeout / 2:
+        seconds_left = timeout - int(monotonic() - began)
+        if seconds_left < timeout / 2:
             reason = "the time was used up by a trial message"
             return waiting + [
                 Receipt(each.message_id, Outcome.NOT_SENT, reason) for each in sendable
             ]
-        batch = PendingConfirms(sendable, left)
+        batch = PendingConfirms(sendable, seconds_left)
         self._send(batch, deadline)
         receipts, rejected = batch.result()
         if rejected:
@@ -211,8 +211,8 @@ class ConfirmingPublisher:
         def attempt(part: Sequence[Outgoing]) -> PendingConfirms:
             nonlocal connection
             connection = self._usable(connection, f"{self._alias} (rejected)")
-            left = max(deadline - monotonic(), 0.1)
-            batch = PendingConfirms(part, min(self._options.confirm_timeout, left))
+            seconds_left = max(deadline - monotonic(), 0.1)
+            batch = PendingConfirms(part, min(self._options.confirm_timeout, seconds_left))
             self._send_over(connection, batch, deadline)
             return batch
 
@@ -567,24 +567,26 @@ def bisect_rejected(
     """
     receipts: list[Receipt] = []
     parts = deque([rejected])
-    rest = _NEIGHBOUR
+    unsent_reason = _NEIGHBOUR
     while parts and has_time():
         batch = attempt(parts.popleft())
-        found, left = batch.result()
-        receipts += found
+        new_receipts, undecided = batch.result()
+        receipts += new_receipts
         reason = batch.close_reason
         if reason is None:
             continue
-        if len(left) == 1:
-            receipts.append(_receipt(left[0], reason))
-        elif left:
-            middle = len(left) // 2
-            parts.extendleft([left[middle:], left[:middle]])
+        if len(undecided) == 1:
+            receipts.append(_receipt(undecided[0], reason))
+        elif undecided:
+            middle = len(undecided) // 2
+            parts.extendleft([undecided[middle:], undecided[:middle]])
         elif reason.outcome is Outcome.BROKER_DOWN:
-            rest = reason
+            unsent_reason = reason
             break
     return receipts + [
-        Receipt(each.message_id, rest.outcome, rest.text) for part in parts for each in part
+        Receipt(each.message_id, unsent_reason.outcome, unsent_reason.text)
+        for part in parts
+        for each in part
     ]
 
 

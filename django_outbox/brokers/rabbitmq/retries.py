@@ -17,7 +17,7 @@ from django_outbox.brokers.rabbitmq.publisher import ConfirmingPublisher, Rabbit
 from django_outbox.brokers.rabbitmq.subscription import AmqpDelivery
 from django_outbox.brokers.rabbitmq.topology import Topology
 from django_outbox.logs.safety import get_logger
-from django_outbox.messages.amqp import BUCKETS, OWN_PREFIX, is_brokers
+from django_outbox.messages.amqp import BUCKETS, OWN_PREFIX, is_broker_header
 from django_outbox.publishers.base import Outcome
 from django_outbox.transports import SourceUnavailable
 from django_outbox.transports.headers import (
@@ -149,4 +149,4 @@ def copy_of(
 
 
 def _is_replaced(header: str) -> bool:
-    return is_brokers(header) or (header.startswith(OWN_PREFIX) and header not in BUCKETS)
+    return is_broker_header(header) or (header.startswith(OWN_PREFIX) and header not in BUCKETS)

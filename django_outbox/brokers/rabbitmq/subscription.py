@@ -99,13 +99,13 @@ class AckWindow:
         earlier tags too. One ack covers everything before the first unfinished delivery. Each
         finished delivery after that gets its own ack.
         """
-        in_turn = list(takewhile(self._is_done.__getitem__, self._is_done))
+        leading_done = list(takewhile(self._is_done.__getitem__, self._is_done))
         done = [tag for tag, is_done in self._is_done.items() if is_done] if self._done else []
         for tag in done:
             del self._is_done[tag]
         self._done = 0
-        acks = [(in_turn[-1], len(in_turn) > 1)] if in_turn else []
-        return acks + [(tag, False) for tag in done[len(in_turn) :]]
+        acks = [(leading_done[-1], len(leading_done) > 1)] if leading_done else []
+        return acks + [(tag, False) for tag in done[len(leading_done) :]]
 
 
 class Subscription(ClusterConnection):

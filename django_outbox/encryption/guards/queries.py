@@ -86,7 +86,7 @@ def orders_by_encrypted(queryset: Any, term: Any) -> bool:
     return isinstance(query, Query) and any(_named_fields(query, term))
 
 
-def sealed_field(expression: Any) -> Any:
+def encrypted_field_of(expression: Any) -> Any:
     """Return the encrypted field whose ciphertext the expression evaluates to, or None."""
     try:
         field = getattr(expression, "output_field", None)
@@ -169,30 +169,32 @@ def _selected_without_pk(query: Query, expressions: Iterable[Any]) -> Iterator[s
             if known and far.primary_key:
                 rows.add(alias)
     for expression in expressions:
-        field = sealed_field(expression)
+        field = encrypted_field_of(expression)
         if field is None:
             continue
         # A subquery has no columns of the outer query, so it counts as part of the outer row.
-        own = {n.alias for n in _flatten(expression) if isinstance(n, Col)} & set(query.alias_map)
-        if not rows or not own <= rows:
+        aliases = {n.alias for n in _flatten(expression) if isinstance(n, Col)} & set(
+            query.alias_map
+        )
+        if not rows or not aliases <= rows:
             yield label_of(field)
 
 
 def _refuse_set_operation(query: Query) -> None:
     parts = [_selected(part) for part in query.combined_queries]
     for column in zip(*parts, strict=False):
-        sealed = [field for field, _ in column if hasattr(field, "is_encrypted")]
-        if len({field.seal_context for field in sealed}) > 1 or 0 < len(sealed) < len(column):
+        encrypted = [field for field, _ in column if hasattr(field, "is_encrypted")]
+        if len({field.seal_context for field in encrypted}) > 1 or 0 < len(encrypted) < len(column):
             raise FieldError(
-                f"{label_of(sealed[0])} is encrypted: {query.combinator}() would mix it with"
+                f"{label_of(encrypted[0])} is encrypted: {query.combinator}() would mix it with"
                 " another column, and the result could not be decrypted. Combine the results"
                 " in Python."
             )
-        if sealed and not (query.combinator == "union" and query.combinator_all):
+        if encrypted and not (query.combinator == "union" and query.combinator_all):
             for part in parts:
                 if not any(is_key for _, is_key in part):
                     raise FieldError(
-                        f"{label_of(sealed[0])} is encrypted, so {query.combinator}() cannot"
+                        f"{label_of(encrypted[0])} is encrypted, so {query.combinator}() cannot"
                         " detect equal values. Select the primary keys too, or use its"
                         " BlindIndexField."
                     )
@@ -203,7 +205,9 @@ def _selected(query: Query) -> list[tuple[Any, bool]]:
     if query.default_cols:
         return [(field, field.primary_key) for field in query.get_meta().concrete_fields]
     columns = [(col.target, col.target.primary_key) for col in query.select if isinstance(col, Col)]
-    return columns + [(sealed_field(each), False) for each in query.annotation_select.values()]
+    return columns + [
+        (encrypted_field_of(each), False) for each in query.annotation_select.values()
+    ]
 
 
 def _flatten(expression: Any) -> Iterable[Any]:
@@ -224,7 +228,7 @@ def _conditions(query: Query) -> Iterator[Any]:
 def _refuse_computing(expression: Any) -> None:
     """Raise ``FieldError`` if the expression does more with ciphertext than pass it through."""
     for source in _sources(expression):
-        field = sealed_field(source)
+        field = encrypted_field_of(source)
         if field is not None and not _may_hold(expression, field):
             mixes = isinstance(expression, _CHOOSING)
             wrong = (
@@ -242,7 +246,7 @@ def _refuse_computing(expression: Any) -> None:
 def _may_hold(expression: Any, field: Any) -> bool:
     if isinstance(expression, _CHOOSING):
         given = [expression, *(each for each in _sources(expression) if not _is_null(each))]
-        contexts = {getattr(sealed_field(each), "seal_context", None) for each in given}
+        contexts = {getattr(encrypted_field_of(each), "seal_context", None) for each in given}
         return contexts == {field.seal_context}
     if isinstance(expression, Count):
         # Counting the values that are not NULL gives the right result.
@@ -273,7 +277,7 @@ def _refuse_copies(query: Any) -> None:
         if hasattr(target, "is_encrypted") or not hasattr(value, "resolve_expression"):
             continue
         resolved = value.resolve_expression(query.clone(), allow_joins=False, for_save=True)
-        field = sealed_field(resolved)
+        field = encrypted_field_of(resolved)
         if field is not None:
             raise FieldError(
                 f"{label_of(field)} is encrypted: {label_of(target)} would receive its"
@@ -361,7 +365,7 @@ class _OfClearValues:
         """Prepare the right-hand side, or raise ``FieldError`` if it evaluates to ciphertext."""
         __traceback_hide__ = True
         right = super().get_prep_lookup()  # type: ignore[misc]  # a mixin
-        field = sealed_field(right) if hasattr(right, "resolve_expression") else None
+        field = encrypted_field_of(right) if hasattr(right, "resolve_expression") else None
         if field is not None:
             raise FieldError(
                 f"{label_of(field)} is encrypted, so its stored values never equal those of a"

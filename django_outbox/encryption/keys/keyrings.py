@@ -353,9 +353,9 @@ def weakness(secret: bytes, secret_keys: Iterable[str] = ()) -> str | None:
 
 def _keys_made_of(setting: str) -> list[bytes]:
     raw = setting.encode()
-    made = [raw, raw[:KEY_BYTES], sha256(raw).digest()]
+    candidates = [raw, raw[:KEY_BYTES], sha256(raw).digest()]
     decoded = _base64(setting)
-    return made if decoded is None else [*made, decoded]
+    return candidates if decoded is None else [*candidates, decoded]
 
 
 def _base64(text: str) -> bytes | None:

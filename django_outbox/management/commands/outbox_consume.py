@@ -31,7 +31,7 @@ from django_outbox.deliveries.runners import (
 )
 from django_outbox.deliveries.workers import DeliveryWorkers, Workers
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.logs import messages_in_words
+from django_outbox.logs import message_count_text
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import (
     database_errors_in_words,
@@ -245,7 +245,7 @@ class Command(ProcessCommand):
                 run_together([workers, *others], stop)
                 return
             drain_together([*others, workers], stop)
-            self.stdout.write(f"Attempted {messages_in_words(workers.count)}.")
+            self.stdout.write(f"Attempted {message_count_text(workers.count)}.")
             if stop.is_set and not workers.is_spent:
                 raise CommandError(f"Stopped by {stop.reason} before everything was handled.")
             outboxes.refuse_failures(workers.failures)

@@ -17,7 +17,7 @@ from django.core.management.base import CommandError
 
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
-from django_outbox.logs import messages_in_words
+from django_outbox.logs import message_count_text
 from django_outbox.logs.times import in_words, shown
 from django_outbox.management.arguments import (
     ProgressLine,
@@ -174,7 +174,7 @@ class Command(OutboxCommand):
                 raise CommandError(f"The queue {name!r} is not in the settings. Add it there.")
         if options["dry_run"]:
             for name, number in dead_letters().count(chosen).items():
-                many = "an unknown number" if number is None else messages_in_words(number)
+                many = "an unknown number" if number is None else message_count_text(number)
                 self._write(f"Would move {many} from {name} to the table.")
             return
         _in_each(chosen, partial(self._move_queue, options), "move", ", ".join(chosen), options)
@@ -189,7 +189,7 @@ class Command(OutboxCommand):
                 progress(moved)
                 if not visit.moved or visit.seen >= visit.total or visit.interruption:
                     break
-        self._write(f"Moved {messages_in_words(moved)} from {name} to the table.")
+        self._write(f"Moved {message_count_text(moved)} from {name} to the table.")
         if problem := problem_of(visit):
             return f"Could not move every dead letter from {name!r}: {problem}"
         if visit.total and not visit.seen:
@@ -233,7 +233,7 @@ class Command(OutboxCommand):
                 entry.count += done
                 entry.skipped += visit.refused.total()
                 if done:
-                    self._write(f"{_DONE[decision]} {messages_in_words(done)} from {queue}.")
+                    self._write(f"{_DONE[decision]} {message_count_text(done)} from {queue}.")
                 return shortfall(queue, visit)
             is_shown = bool(selection.message_ids) and decision is None
             found = store.find(queue, selection, with_bodies=is_shown)
@@ -244,7 +244,7 @@ class Command(OutboxCommand):
                 self._write(lines(_page(queue, letter)))
         elif found.letters:
             if decision is not None:
-                number = "at least " * found.is_cut + messages_in_words(found.matching)
+                number = "at least " * found.is_cut + message_count_text(found.matching)
                 self._write(f"Would {decision.name.lower()} {number} from {queue}.")
             self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED)))
         return shortfall(queue, found.visit)
@@ -324,7 +324,7 @@ def _list(found: FoundLetters, named: int) -> Iterator[str]:
     """
     visit = found.visit
     among = f" among the first {visit.seen:,} of {visit.total:,}" if found.is_cut else ""
-    yield f"{found.queue}: {messages_in_words(found.matching)}{among}"
+    yield f"{found.queue}: {message_count_text(found.matching)}{among}"
     if any(cause for cause, _ in found.causes):
         causes = (f"{cause or 'not recorded'} {number:,}" for cause, number in found.causes)
         yield f"{'':>10}  by cause: {', '.join(causes)}"

@@ -16,7 +16,7 @@ from django_outbox.brokers.celery.format import from_task_message, is_task_messa
 from django_outbox.databases.clock import as_utc
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import MalformedMessage
-from django_outbox.logs import messages_in_words
+from django_outbox.logs import message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message, json_fault
@@ -277,7 +277,7 @@ def log_change(queue: str, visit: Visit, reason: str) -> None:
         logger.info(
             "Requeued from %r: %s.",
             queue,
-            messages_in_words(visit.requeued),
+            message_count_text(visit.requeued),
             extra={
                 "event": "dead_letters_requeued",
                 "queue": queue,
@@ -290,7 +290,7 @@ def log_change(queue: str, visit: Visit, reason: str) -> None:
         logger.warning(
             "Discarded from the dead-letter queue %r: %s. Reason: %s",
             queue,
-            messages_in_words(visit.discarded),
+            message_count_text(visit.discarded),
             reason,
             extra={
                 "event": "dead_letters_discarded",
@@ -314,7 +314,7 @@ def shortfall(queue: str, visit: Visit) -> str:
             " queue. Run the action again."
         )
     return " ".join(
-        f"{messages_in_words(number)} could not be requeued and remained in {queue!r}: {reason}."
+        f"{message_count_text(number)} could not be requeued and remained in {queue!r}: {reason}."
         for reason, number in visit.refused.items()
     )
 

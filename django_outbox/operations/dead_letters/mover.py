@@ -25,7 +25,7 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
 from django_outbox.idempotency.sealing import verify_key
-from django_outbox.logs import class_name, messages_in_words
+from django_outbox.logs import class_name, message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, storable_text
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
@@ -125,7 +125,7 @@ def problem_of(visit: Visit) -> str:
     Return an empty string if the move was not interrupted and stored every dead letter that it
     read.
     """
-    refusals = (f"{messages_in_words(n)} stayed there: {why}" for why, n in visit.refused.items())
+    refusals = (f"{message_count_text(n)} stayed there: {why}" for why, n in visit.refused.items())
     return "; ".join(filter(None, (visit.interruption, *refusals)))
 
 
@@ -201,7 +201,7 @@ class DeadLetterMover:
                 logger.info(
                     "Moved from %r to the table: %s.",
                     name,
-                    messages_in_words(visit.moved),
+                    message_count_text(visit.moved),
                     extra={"event": "dead_letters_moved", "queue": name, "count": visit.moved},
                 )
             if problem := problem_of(visit):

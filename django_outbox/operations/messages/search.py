@@ -216,7 +216,7 @@ def _read(
         return [Match(*row) for row in rows.values_list(*shown)[:most]]
     parts = [part.values(*columns) for part in query.parts]
     found = database_for(wanted.db).search(
-        parts, wanted, HEAD, newest_first=newest_first, most=most
+        parts, wanted, HEAD, newest_first=newest_first, limit=most
     )
     return [Match(*row) for row in found]
 

@@ -272,7 +272,7 @@ def _consumers(
     handled: dict[str, datetime | None] = {}
     run = None
     with suppress(*_UNREADABLE):
-        declared = {each.name: each for each in all_consumers() if each.takes(row.topic)}
+        declared = {each.name: each for each in all_consumers() if each.handles(row.topic)}
     with suppress(*_UNREADABLE), in_tenant_of(message):
         handled = _in_inbox(message, list(declared.values()))
         if TASK_CONSUMER in declared:

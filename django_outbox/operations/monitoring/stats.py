@@ -179,7 +179,7 @@ def _groups(messages: OutboxMessageQuerySet, state: MessageState) -> Iterator[Fa
         rows.values("head", "topic", "last_cause", "created_at")[:GROUPED],
         by=("head", "topic", "last_cause"),
         oldest="created_at",
-        most=GROUPS,
+        limit=GROUPS,
     )
     merged: dict[tuple[str, str], FailureGroup] = {}
     for (head, topic, cause), count, oldest, looked_at in groups:

@@ -23,7 +23,7 @@ from django_outbox.consumers.failures import encrypted_traceback, has_keyring, t
 from django_outbox.databases import database_for
 from django_outbox.encryption.conf import DEFAULT, keyring, topic_keys
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.jwe import member_kid, member_place, open_member
+from django_outbox.encryption.jwe import member_binding, member_kid, open_member
 from django_outbox.encryption.keys.fingerprints import known_fingerprints
 from django_outbox.encryption.rotation import Census, Step, Task, UnchangedRow
 from django_outbox.encryption.scanning.locations import all_rows, databases_with
@@ -258,7 +258,7 @@ class DeadLetterSource(_AnswerSource):
 def _needed_kid(token: str) -> str:
     """Return a payload field's key id, or "" if a key exported by another service decrypts it."""
     with suppress(EncryptionError):
-        if place := member_place(token):
+        if place := member_binding(token):
             open_member(token, keyring=None, topic_keys=topic_keys(place["topic"]), **place)
             return ""
     return _kid_of(token)

@@ -45,11 +45,11 @@ from django_outbox.encryption.subjects.columns import may_be_of_other_tenant
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.schemas import member_at
 from django_outbox.event_types.sealing import (
+    decrypt_fields,
+    find_encrypted_fields,
+    find_personal_fields,
     is_foreign,
     null_erased,
-    open_members,
-    personal_members,
-    sealed_members,
 )
 from django_outbox.event_types.sensitive_fields import Member
 from django_outbox.messages import read_json
@@ -159,8 +159,8 @@ class Messages:
 def _exported(message: OutboxMessage) -> dict[str, Any]:
     __traceback_hide__ = True
     payload, place = deepcopy(message.payload), (message.topic, message.message_id)
-    own = [each for each in sealed_members(payload) if not is_foreign(each, *place)]
-    open_members(own, keyring(), *place)
+    own = [each for each in find_encrypted_fields(payload) if not is_foreign(each, *place)]
+    decrypt_fields(own, keyring(), *place)
     null_erased(payload)
     names = ("message_id", "topic", "schema_version", "status", "created_at", "headers")
     return {**{name: getattr(message, name) for name in names}, "payload": payload}
@@ -202,7 +202,7 @@ def _scan(rows: QuerySet[_Row], condition: Q) -> Iterator[_Row]:
 
 
 def _key_ids(message: OutboxMessage) -> set[str]:
-    tokens = (member.value[WRAPPER] for member in sealed_members(message.payload))
+    tokens = (member.value[WRAPPER] for member in find_encrypted_fields(message.payload))
     return set(filter(None, map(member_subject_key, tokens)))
 
 
@@ -256,7 +256,7 @@ def _scrub(message: OutboxMessage, using: str, *, dry_run: bool) -> bool:
 def _readable(message: OutboxMessage) -> list[Member]:
     """Return the personal fields that stay readable after the person's key is destroyed."""
     __traceback_hide__ = True
-    members = personal_members(message.topic, [message.payload])
+    members = find_personal_fields(message.topic, [message.payload])
     return [each for each in members if each.pointer and not _is_unreadable(each.value)]
 
 
@@ -265,7 +265,7 @@ def _mark_erased(message: OutboxMessage, members: list[Member], using: str) -> N
     ring = keyring()
     verify_for_writing(ring, using)
     for member in members:
-        place = member.place(message.topic, message.message_id)
+        place = member.binding(message.topic, message.message_id)
         member.replace(wrap(erased_member(keyring=ring, **place)))
 
 

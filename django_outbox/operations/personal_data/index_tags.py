@@ -22,12 +22,12 @@ from django.db.models import Q
 
 from django_outbox.encryption.conf import INDEX, keyring, keyring_if_configured
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.jwe import WRAPPER, member_place, open_member
+from django_outbox.encryption.jwe import WRAPPER, member_binding, open_member
 from django_outbox.encryption.keys.fingerprints import verify_for_searching
 from django_outbox.encryption.normalisers import casefold, nfkc, pinned
 from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import EventType, all_event_types, find_event_type
-from django_outbox.event_types.sealing import indexed_text, sealed_members, tag_under
+from django_outbox.event_types.sealing import find_encrypted_fields, indexed_text, tag_under
 from django_outbox.models import OutboxMessage
 from django_outbox.startup.parts import outbox_mailers
 
@@ -197,10 +197,10 @@ def _stored_text(event_type: EventType, payload: Any) -> str:
     """
     __traceback_hide__ = True
     payload = deepcopy(payload)
-    for member in sealed_members(payload):
+    for member in find_encrypted_fields(payload):
         token = member.value[WRAPPER]
         if f"{event_type.index_by}/".startswith(f"{member.pointer}/") and (
-            place := member_place(token)
+            place := member_binding(token)
         ):
             ring, secrets = keyring_if_configured(), secret_reader()
             clear = open_member(token, keyring=ring, subject_secrets=secrets, **place)

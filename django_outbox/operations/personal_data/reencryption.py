@@ -30,8 +30,8 @@ from django_outbox.encryption.jwe import (
     erased_member,
     is_erased_member,
     is_wrapper,
+    member_binding,
     member_kid,
-    member_place,
     member_subject_key,
     open_member,
     seal_member,
@@ -43,7 +43,7 @@ from django_outbox.encryption.scanning.bulk_update import Change, in_statements,
 from django_outbox.encryption.scanning.locations import databases_with, has_table, is_configured
 from django_outbox.encryption.subjects.keys import secret_reader
 from django_outbox.event_types.registry import UNSEALED_SECRETS, all_event_types, find_event_type
-from django_outbox.event_types.sealing import CONTENT, is_foreign, sealed_members, tag_of
+from django_outbox.event_types.sealing import CONTENT, find_encrypted_fields, is_foreign, tag_of
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.messages.batches import first_within
 from django_outbox.messages.routing import MAIL
@@ -108,7 +108,7 @@ class PayloadSource:
                 if kid and tried[kid] < _CHUNK:
                     tried[kid] += 1
                     try:
-                        place = member_place(token) or member.place(row.topic, row.message_id)
+                        place = member_binding(token) or member.binding(row.topic, row.message_id)
                         open_member(token, keyring=ring, **place)
                     except SubjectErased:
                         yield kid, True
@@ -195,12 +195,12 @@ def _reencrypt_message(message: OutboxMessage, task: Task) -> None:
         )
     ring, secrets = keyring(), secret_reader(task.using)
     tokens, is_erased = [], False
-    for member in list(sealed_members(payload)):
+    for member in list(find_encrypted_fields(payload)):
         if is_foreign(member, message.topic, message.message_id):
             continue
         token = member.value[WRAPPER]
         # A field that was copied from another event stays bound to that event's context.
-        place = member_place(token) or member.place(message.topic, message.message_id)
+        place = member_binding(token) or member.binding(message.topic, message.message_id)
         try:
             clear = open_member(token, keyring=ring, subject_secrets=secrets, **place)
         except SubjectErased:
@@ -335,7 +335,7 @@ def _kid_of(wrapper: Any) -> str:
 
 def _own_members(row: _Row | OutboxMessage) -> Iterator[Member]:
     """Yield the encrypted fields, except those that need a person's key or another service's key."""
-    for member in sealed_members(row.payload):
+    for member in find_encrypted_fields(row.payload):
         is_of_subject = member_subject_key(member.value[WRAPPER]) is not None
         if not is_of_subject and not is_foreign(member, row.topic, row.message_id):
             yield member

@@ -15,10 +15,10 @@ from django_outbox.encryption.jwe import WRAPPER, is_wrapper
 from django_outbox.encryption.schema_errors import is_missing_table
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.event_types.sealing import (
+    decrypt_fields,
+    find_encrypted_fields,
+    find_personal_fields,
     null_erased,
-    open_members,
-    personal_members,
-    sealed_members,
 )
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.messages import Message, read_json
@@ -90,7 +90,7 @@ def _with_granted_fields(message: Message, grants: Sequence[str]) -> str:
     __traceback_hide__ = True
     holder: list[Any] = [read_json(message.body)]
     to_decrypt = []
-    for member in personal_members(message.topic, holder):
+    for member in find_personal_fields(message.topic, holder):
         if not is_granted(member.pointer, grants):
             if isinstance(member.container, dict):
                 del member.container[member.key]
@@ -99,7 +99,7 @@ def _with_granted_fields(message: Message, grants: Sequence[str]) -> str:
         elif is_wrapper(member.value):
             to_decrypt.append(member)
         else:
-            to_decrypt += sealed_members(member.value, member.pointer)
+            to_decrypt += find_encrypted_fields(member.value, member.pointer)
     if to_decrypt:
         _decrypt(to_decrypt, message)
         null_erased(holder)
@@ -110,11 +110,11 @@ def _decrypt(members: Sequence[Member], message: Message) -> None:
     __traceback_hide__ = True
     try:
         with in_tenant_of(message):
-            open_members(members, keyring(), message.topic, message.id)
+            decrypt_fields(members, keyring(), message.topic, message.id)
     except UnknownTenant as missing:
         # The last events of a deleted tenant are still sent, unless their keys were deleted with it.
         try:
-            open_members(members, keyring(), message.topic, message.id)
+            decrypt_fields(members, keyring(), message.topic, message.id)
         except (EncryptionError, DatabaseError) as error:
             if isinstance(error, DatabaseError) and not is_missing_table(error):
                 raise

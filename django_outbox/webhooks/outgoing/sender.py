@@ -20,7 +20,7 @@ from django.db import Error as DatabaseError
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import SENDER, Activity
 from django_outbox.consumers.heartbeat import heartbeat
-from django_outbox.databases import database_in_words, outbox_alias, serving
+from django_outbox.databases import describe_database, outbox_alias, serving
 from django_outbox.databases.base import WorkListener, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.errors import is_transient
@@ -179,7 +179,7 @@ class Sender:
             if not self._outages:
                 logger.warning(
                     "The webhook sender waits for the %s (%s).",
-                    database_in_words(self._database.alias),
+                    describe_database(self._database.alias),
                     class_name(error.__cause__ or error),
                     extra={"event": "webhook_database_down"},
                 )
