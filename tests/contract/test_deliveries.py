@@ -229,7 +229,7 @@ def test_a_worker_that_lost_its_lease_changes_nothing(store):
     store.extend([lost], 5)
     store.release([lost])
     assert Delivery.objects.values().get() == before
-    assert (store.held([lost]), store.held(taken)) == (set(), {lost.id})
+    assert (store.still_leased([lost]), store.still_leased(taken)) == (set(), {lost.id})
 
 
 def test_only_what_never_started_can_be_cancelled(store):

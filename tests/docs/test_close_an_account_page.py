@@ -209,7 +209,7 @@ from scene import *
 from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.encryption.conf import keyring
-from django_outbox.event_types.sealing import open_members, sealed_members
+from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fields
 
 
 def sign_up(address):
@@ -222,7 +222,7 @@ def sign_up(address):
 def readable():
     rows = list(OutboxMessage.objects.filter(topic="user.signed_up").order_by("pk"))
     for row in rows:
-        open_members(list(sealed_members(row.payload)), keyring(), row.topic, row.message_id)
+        decrypt_fields(list(find_encrypted_fields(row.payload)), keyring(), row.topic, row.message_id)
     return [row.payload["email"] for row in rows]
 """
 WITHOUT_A_SUBJECT = """

@@ -44,7 +44,7 @@ def install(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Callabl
 
 def test_the_consumers_and_events_of_every_app_are_found(install):
     with install("newapp_both", consumers=CONSUMERS, events=EVENTS):
-        assert consumer_named("found in consumers.py").takes("invoice.issued")
+        assert consumer_named("found in consumers.py").handles("invoice.issued")
         assert is_registered("found in events.py")
 
 

@@ -7,7 +7,7 @@ import logging.config
 import pytest
 
 from django_outbox.context import context
-from django_outbox.logs import ContextFilter, messages_in_words, raised_at
+from django_outbox.logs import ContextFilter, message_count_text, raised_at
 
 
 def record(**extra: str) -> logging.LogRecord:
@@ -48,7 +48,7 @@ def test_it_works_from_a_logging_configuration():
 
 
 def test_one_message_is_not_messages():
-    counts = [messages_in_words(count) for count in (0, 1, 2, 41200)]
+    counts = [message_count_text(count) for count in (0, 1, 2, 41200)]
     assert counts == ["0 messages", "1 message", "2 messages", "41,200 messages"]
 
 

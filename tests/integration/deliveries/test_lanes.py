@@ -188,22 +188,22 @@ def test_an_announced_lane_is_offered_once_and_only_if_nothing_else_needs_a_look
     watching.lanes(["ledger"])
     ordinary, urgent = '[[1, "ledger", "", 0, 5]]', '[[1, "ledger", "", -9, 5]]'
 
-    watching.hear([ordinary])
+    watching.note_notifications([ordinary])
     assert watching.announced([]) is None, "its consumer is paused"
     lane = watching.announced(["ledger"])
     assert (lane.destination_id, lane.due_since) == (1, 5)
     assert watching.announced(["ledger"]) is None
 
-    watching.hear([ordinary])
+    watching.note_notifications([ordinary])
     watching.look_again(lane)
     assert watching.announced(["ledger"]) is None, "successors may have to be unblocked"
 
     watching.lanes(["ledger"])
-    watching.hear([ordinary, urgent])
+    watching.note_notifications([ordinary, urgent])
     assert watching.announced(["ledger"]) is None, "the priorities must be compared"
 
     watching.lanes(["ledger"])
-    watching.hear([ordinary])
+    watching.note_notifications([ordinary])
     watching.forget()
     assert watching.announced(["ledger"]) is None, "a full survey is due"
 
@@ -267,7 +267,7 @@ def test_the_next_full_survey_finds_an_expired_lease(dispatcher, monkeypatch):
     )
     Delivery.objects.open().update(lease_expires_at=DatabaseNow())
     monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", 0.0)
-    dispatcher.ring()
+    dispatcher.wake_up()
     assert work(dispatcher) == [1]
 
 
@@ -276,9 +276,9 @@ def test_a_notification_that_names_no_lane_brings_the_next_full_survey_forward(p
     watching = lanes.LaneFinder(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
     watching.is_listening = True
     watching.lanes(["ledger"])
-    assert not watching.hear(["[]"])
+    assert not watching.note_notifications(["[]"])
     assert watching.seconds_to_survey == 3600
-    assert watching.hear([payload])
+    assert watching.note_notifications([payload])
     assert watching.seconds_to_survey == 0
 
 

@@ -14,7 +14,7 @@ from django_outbox.encryption import conf, crypto, jwe, keyring
 from django_outbox.encryption.exceptions import KeyringError, UnknownKey, provider_outage
 from django_outbox.encryption.keys import reloading
 from django_outbox.encryption.keys.keyrings import parse_keyring
-from django_outbox.event_types.sealing import open_members, sealed_members
+from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fields
 from tests.encryptionapp.models import Customer
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 from tests.support.threads import Worker, wait_for, wait_until
@@ -103,7 +103,7 @@ def test_a_payload_under_an_unknown_key_is_read_at_once(path, settings, is_expor
     ring = conf.keyring_if_configured()
     path.write_text(text(ROTATED) if is_exported else ROTATED)
     payload = {"name": jwe.wrap(jwe.seal_member('"Ada"', keyring=parse_keyring(ROTATED), **PLACE))}
-    assert open_members(list(sealed_members(payload)), ring, PLACE["topic"], "1")
+    assert decrypt_fields(list(find_encrypted_fields(payload)), ring, PLACE["topic"], "1")
     assert payload == {"name": "Ada"}
 
 

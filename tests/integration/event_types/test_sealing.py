@@ -14,7 +14,7 @@ from django_outbox import Message, enqueue
 from django_outbox.databases import database_for
 from django_outbox.encryption.exceptions import EncryptionError, KeyDisabled, UnknownKey
 from django_outbox.event_types import event_type, upcasts
-from django_outbox.event_types.sealing import personal_members
+from django_outbox.event_types.sealing import find_personal_fields
 from django_outbox.exceptions import (
     InvalidPayload,
     InvalidReceivedPayload,
@@ -379,5 +379,5 @@ def test_a_field_inside_a_personal_field_is_not_listed_whatever_its_neighbours_a
     for version, fields in ((2, {"a": inner, "a-b": personal}), (3, {"a": personal})):
         schema = {"type": "object", "properties": fields}
         event_type(TOPIC, version=version)(type("Registered", (), {"schema": schema}))
-    found = personal_members(TOPIC, [{"a": {"x": 1}, "a-b": 2}])
+    found = find_personal_fields(TOPIC, [{"a": {"x": 1}, "a-b": 2}])
     assert [each.pointer for each in found] == ["/a", "/a-b"]
