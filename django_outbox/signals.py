@@ -130,12 +130,13 @@ def send_message_dead(
     """
     final = {each.reason for _, each in dead if each.last_cause in _FINAL_CAUSES}
     for messages, reason, fields in _by_topic_and_reason(dead):
+        advice = _ONLY_DISCARD if reason in final else f"Fix the cause, then run {commands}."
         logger.error(
             "Marked %s as dead: %s (%s). %s",
             message_count_text(len(messages)),
             reason,
             _named(messages),
-            _ONLY_DISCARD if reason in final else f"Fix the cause, then run {commands}.",
+            advice,
             extra={"event": "message_dead", **fields},
         )
     for claimed, settlement in dead:
@@ -177,11 +178,12 @@ def send_breaker_closed(publisher: str, open_for: timedelta) -> None:
     """Log that the publisher's broker is back, and send ``breaker_closed``."""
     seconds = open_for.total_seconds()
     server = server_of(publisher)
-    # A mail server lets clients connect even while it refuses all of their mail.
+    if server == "broker":
+        text = "The %s of %r is back after %.1f s."
+    else:  # A mail server lets clients connect even while it refuses all of their mail.
+        text = "Trying the %s of %r again after %.1f s. It accepts connections, but may still refuse mail."
     logger.warning(
-        "The %s of %r is back after %.1f s."
-        if server == "broker"
-        else "Trying the %s of %r again after %.1f s. It accepts connections, but may still refuse mail.",
+        text,
         server,
         publisher,
         seconds,

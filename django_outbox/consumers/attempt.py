@@ -348,10 +348,7 @@ def apply_once(
                         if outcome is Processed.HANDLED
                     ]
                     if effect is None or not new:
-                        return [
-                            Processed.ERASED if outcome is Processed.HANDLED else outcome
-                            for outcome in outcomes
-                        ]
+                        return _as_erased(outcomes)
                     savepoint = database.begin_effect()
                     with (
                         effect.prepared(consumer, new) as handler,
@@ -368,6 +365,15 @@ def apply_once(
         if effect is None or len(messages) > 1 or not is_about_erased(error):
             raise
     return apply_once(consumer, messages, None, max_wait, before_commit=before_commit)
+
+
+def _as_erased(outcomes: Sequence[Processed]) -> list[Processed]:
+    """Return the outcomes of messages that were only recorded, with ``ERASED`` for the new ones."""
+    result = list(outcomes)
+    for position, outcome in enumerate(outcomes):
+        if outcome is Processed.HANDLED:
+            result[position] = Processed.ERASED
+    return result
 
 
 def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
@@ -419,9 +425,11 @@ class Effect:
         if not self._is_read:
             new = [read_message(each, may_decrypt=consumer.open) for each in new]
         copies, name = [each.unread() for each in new], consumer.name
+        argument = copies if consumer.batch else copies[0]
         # A batch has no single causation id. The handler can choose one with handling().
-        with caused_by(name, copies[0]) if len(copies) == 1 else context(consumer=name):
-            yield partial(consumer.call, copies if consumer.batch else copies[0])
+        cause = caused_by(name, copies[0]) if len(copies) == 1 else context(consumer=name)
+        with cause:
+            yield partial(consumer.call, argument)
 
     def store(self, returned: object) -> None:
         """Store the handler's return value in its transaction. That of a consumer is ignored."""
@@ -535,15 +543,18 @@ def report_failure(
     consumer: Consumer, message: Message, error: BaseException, failed: Failed
 ) -> None:
     """Log the handler's exception, and send the ``consumer_failed`` signal."""
-    is_unexpected = failed.failure is Failure.RAISED
+    text = "%s: %s (%r), attempt %d: %s%s"
+    traceback: Traceback | str = ""
+    if failed.failure is Failure.RAISED:
+        text, traceback = "%s: %s (%r), attempt %d: %s\n%s", Traceback(error)
     logger.warning(
-        "%s: %s (%r), attempt %d: %s\n%s" if is_unexpected else "%s: %s (%r), attempt %d: %s%s",
+        text,
         consumer.name,
         message.id,
         message.topic,
         message.attempt,
         failed.full_reason,
-        Traceback(error) if is_unexpected else "",
+        traceback,
         extra=_extra(
             "consumer_failed",
             consumer,

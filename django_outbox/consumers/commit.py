@@ -75,13 +75,14 @@ def effect_transaction(
             count_lost_connection(name, database.alias, handled, error, monotonic() - began)
         if not is_committed or is_interrupt(error):
             raise
+        which: object = messages[0].id
+        if len(messages) > 1:
+            which = f"the batch that starts with {which}"
         logger.error(
             "%s: %s (%r) is processed, but an on_commit callback raised %s. Neither that callback nor the"
             " ones after it are retried.\n%s",
             name,
-            messages[0].id
-            if len(messages) == 1
-            else f"the batch that starts with {messages[0].id}",
+            which,
             messages[0].topic,
             class_name(error),
             Traceback(error),

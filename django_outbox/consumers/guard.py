@@ -60,7 +60,8 @@ _CLOSED: Final = (
 
 def time_limit(consumer: Consumer, messages: Sequence[Message] = ()) -> float | None:
     """Return the seconds for which one call of the consumer's handler may run, or None for no limit."""
-    options = consumer.options_for(messages[0] if messages else None)
+    first = messages[0] if messages else None
+    options = consumer.options_for(first)
     limit = options.timeout or outbox_settings().consumers.timeout
     return limit.total_seconds() if limit else None
 
@@ -167,14 +168,18 @@ def _clean_up(
     if translation.get_language() != language:
         translation.deactivate()
         if translation.get_language() != language:
-            translation.activate(language) if language else translation.deactivate_all()
+            if language:
+                translation.activate(language)
+            else:
+                translation.deactivate_all()
     if timezone.get_current_timezone() is not zone:
         timezone.deactivate()
         if timezone.get_current_timezone() is not zone:
             timezone.activate(zone)
     left_open = ""
     for connection in call.connections:
-        depth = depths.get(connection, 0 if connection.settings_dict["AUTOCOMMIT"] else None)
+        depth_if_new = 0 if connection.settings_dict["AUTOCOMMIT"] else None
+        depth = depths.get(connection, depth_if_new)
         is_ours = connection in depths or connection in connections.all(initialized_only=True)
         if depth is not None and is_ours and _roll_back(connection, depth, call):
             left_open = connection.alias
@@ -214,7 +219,9 @@ def _exit_child(error: BaseException) -> NoReturn:
         traceback.print_tb(error.__traceback__)
     with suppress(Exception):
         sys.stdout.flush()
-    os._exit(code if isinstance(code, int) else int(code is not None))
+    if not isinstance(code, int):
+        code = int(code is not None)
+    os._exit(code)
 
 
 #: In a forked process, the parent's connections. They are kept so that the driver never closes them.
@@ -228,7 +235,9 @@ def _before_fork() -> None:
 
 def _in_child() -> None:
     """Make a process that a handler has forked open its own connections, if it needs any."""
-    for each in _forking.call.connections if _forking.call else ():
+    if not _forking.call:
+        return
+    for each in _forking.call.connections:
         if not is_in_this_process(each):
             _inherited.append(driver := compat.disown(each))
             # This copy of the socket would keep the worker's transaction open if the worker is killed.

@@ -277,16 +277,17 @@ def _create_cursors(alias: str, consumer: str, messages: Sequence[Message]) -> N
     """
     subjects = {each.aggregate_id for each in messages if each.source and not each.aggregate_type}
     stored = _without_source(alias, consumer, subjects) if subjects else {}
-    cursors = [
-        AggregateCursor(
-            consumer=consumer,
-            aggregate_type=kind,
-            aggregate_id=identifier,
-            sequence=BEFORE_FIRST if each.aggregate_type else stored.get(identifier, BEFORE_FIRST),
+    cursors = []
+    for message in messages:
+        kind, identifier = _aggregate(message)
+        sequence = BEFORE_FIRST
+        if not message.aggregate_type:
+            sequence = stored.get(identifier, BEFORE_FIRST)
+        cursors.append(
+            AggregateCursor(
+                consumer=consumer, aggregate_type=kind, aggregate_id=identifier, sequence=sequence
+            )
         )
-        for each in messages
-        for kind, identifier in (_aggregate(each),)
-    ]
     database_for(alias).insert_missing(cursors)
 
 
@@ -402,11 +403,12 @@ def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
         with suppress(UnknownTenant), in_tenant_of(group[0]):
             alias, name = inbox_alias(consumer), inbox_name(consumer)
             received = [unscoped(each.identified()) for each in group]
-            for each in filter(_has_sequence, received) if consumer.drop_stale else ():
-                kind, identifier = _aggregate(each)
-                _cursors(alias, name).filter(
-                    aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence or 0
-                ).update(sequence=F("sequence") - 1)
+            if consumer.drop_stale:
+                for each in filter(_has_sequence, received):
+                    kind, identifier = _aggregate(each)
+                    _cursors(alias, name).filter(
+                        aggregate_type=kind, aggregate_id=identifier, sequence=each.sequence or 0
+                    ).update(sequence=F("sequence") - 1)
             ids = {
                 each for message in received for each in (message.id, message.unbound_id) if each
             }
@@ -458,9 +460,10 @@ def failure_of(error: BaseException, alias: str) -> Failed:
         if is_interrupt(broken):
             raise
         failed = Failed(Failure.RAISED, class_name(error))
-    is_error = failed.failure not in (Failure.POSTPONED, Failure.UNAVAILABLE)
     reason = shortened(printable(failed.reason), MAX_REASON)
-    return replace(failed, reason=reason, report=report_of(error) if is_error else None)
+    if failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE):
+        return replace(failed, reason=reason, report=None)
+    return replace(failed, reason=reason, report=report_of(error))
 
 
 def _classified(error: BaseException, alias: str) -> Failed:

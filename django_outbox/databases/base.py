@@ -627,8 +627,11 @@ class Database(ABC):
             free=condition,
             **placeholders,
         )
-        params = busy_params + free_params
-        return text, tuple(limits.due_since if each is DUE_SINCE else each for each in params)
+        params = list(busy_params + free_params)
+        for position, param in enumerate(params):
+            if param is DUE_SINCE:
+                params[position] = limits.due_since
+        return text, tuple(params)
 
     def _obeying_pauses(self, limits: Limits) -> str:
         """Return the SQL conditions that make a claim respect pauses, each followed by AND.
@@ -916,12 +919,12 @@ def inserted(rows: Iterable[tuple[UUID | str, int, Any, Any]]) -> dict[UUID, Ins
 
     Each row has the message id, the row id, ``available_at`` and ``created_at``.
     """
-    return {
-        message_id if isinstance(message_id, UUID) else UUID(message_id): Inserted(
-            row_id, as_model_value(due), as_model_value(written)
-        )
-        for message_id, row_id, due, written in rows
-    }
+    by_id = {}
+    for message_id, row_id, due, written in rows:
+        if not isinstance(message_id, UUID):
+            message_id = UUID(message_id)
+        by_id[message_id] = Inserted(row_id, as_model_value(due), as_model_value(written))
+    return by_id
 
 
 def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | None]:
@@ -930,8 +933,10 @@ def processed_row(row: Mapping[str, Any]) -> tuple[UUID, str, str, str, int | No
     A missing sequence becomes None, and a missing text becomes an empty string.
     """
     message_id = row["message_id"]
+    if not isinstance(message_id, UUID):
+        message_id = UUID(str(message_id))
     return (
-        message_id if isinstance(message_id, UUID) else UUID(str(message_id)),
+        message_id,
         row.get("topic", ""),
         row.get("aggregate_type", ""),
         row.get("aggregate_id", ""),

@@ -242,12 +242,16 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
         return ClaimRule(("", ()), (f"{condition} AND {relayed}", params))
     select_blockers = partial(_select_blockers, dialect, table, limits.unordered, limits.blocking)
     apart = limits.unroutable_apart
+    if apart:
+        or_first_of_topic = _OR_FIRST_OF_TOPIC.format(hint=dialect.hint)
+        and_topic_is_free = _AND_TOPIC_IS_FREE.format(hint=dialect.hint)
+        blockers, blocker_params = select_blockers(is_unroutable=False)
+    else:
+        or_first_of_topic = and_topic_is_free = ""
+        blockers, blocker_params = select_blockers(is_unroutable=None)
     is_free = _IS_FREE.format(
-        hint=dialect.hint,
-        or_first_of_topic=_OR_FIRST_OF_TOPIC.format(hint=dialect.hint) if apart else "",
-        and_topic_is_free=_AND_TOPIC_IS_FREE.format(hint=dialect.hint) if apart else "",
+        hint=dialect.hint, or_first_of_topic=or_first_of_topic, and_topic_is_free=and_topic_is_free
     )
-    blockers, blocker_params = select_blockers(is_unroutable=False if apart else None)
     busy = _BUSY.format(materialized=dialect.materialized, blockers=blockers)
     if apart:
         unroutable, unroutable_params = select_blockers(is_unroutable=True)
@@ -257,11 +261,14 @@ def claimable(dialect: Dialect, table: str, limits: Limits, due: str = "") -> Cl
     if dialect.indexes_busy_aggregates:
         # A relay starts from a due time after slow claims. The index of busy rows may then be full
         # of old row versions, so even counting the live ones would be slow.
-        many = _ARE_MANY_BUSY.format(table=table, many=MANY_BUSY_ROWS)
+        if "%s" in due:
+            are_many_busy = "TRUE"
+        else:
+            are_many_busy = _ARE_MANY_BUSY.format(table=table, many=MANY_BUSY_ROWS)
         busy += _FRONT.format(
             materialized=dialect.materialized,
             table=table,
-            are_many_busy="TRUE" if "%s" in due else many,
+            are_many_busy=are_many_busy,
             candidate=condition,
             order=", ".join(limits.order),
             rows=limits.rows + SEARCHED_CANDIDATES,
@@ -284,12 +291,15 @@ def _search(dialect: Dialect, table: str, limits: Limits) -> Fragment:
     """
     is_unordered, params = selected(limits.unordered, dialect)
     dead, dead_params = selected(limits.blocking, dialect)
-    is_blocking = (dead, dead_params) != NOTHING
+    when_dead = ""
+    if (dead, dead_params) != NOTHING:
+        when_dead = _WHEN_DEAD.format(table=table, blocking=dead)
+    blocks = _BLOCKS_APART if limits.unroutable_apart else _BLOCKS
     search = _SEARCH.format(
         table=table,
-        when_dead=_WHEN_DEAD.format(table=table, blocking=dead) if is_blocking else "",
+        when_dead=when_dead,
         unordered=is_unordered,
-        blocks=(_BLOCKS_APART if limits.unroutable_apart else _BLOCKS).format(table=table),
+        blocks=blocks.format(table=table),
         rows=ROWS_PER_SEARCH,
     )
     return search, dead_params + params
@@ -456,13 +466,16 @@ def claimed_rows(rows: Sequence[Sequence[Any]]) -> tuple[Claimed, ...]:
         # At the first attempt, the last error is from before a requeue or a replay.
         uncounted = int(attempts > 1 and last_error.startswith(NOT_COUNTED))
         attempts -= uncounted
+        if type(message_id) is not UUID:
+            message_id = UUID(message_id)
+        parsed_headers = {} if headers == "{}" else json.loads(headers)
         # Skip the frozen dataclass's __init__, which would double the time of this loop.
         message = object.__new__(Message)
         vars(message).update(
-            id=message_id if type(message_id) is UUID else UUID(message_id),
+            id=message_id,
             body=payload,
             topic=topic,
-            headers={} if headers == "{}" else json.loads(headers),
+            headers=parsed_headers,
             schema_version=schema_version,
             aggregate_type=aggregate_type,
             aggregate_id=aggregate_id,

@@ -208,7 +208,9 @@ class Settled:
                     settled.expired.append(row_id)
                 case Retry(delay, reason, _, is_charged, refund, keeps_position):
                     seconds = max(delay.total_seconds(), 0.0)
-                    text = storable_text(NOT_COUNTED + reason if keeps_position else reason)
+                    if keeps_position:
+                        reason = NOT_COUNTED + reason
+                    text = storable_text(reason)
                     cause = settlement.last_cause[:CAUSE_LENGTH]
                     failed = FailedAttempt(row_id, seconds, text, int(is_charged), refund, cause)
                     settled.failed.append(failed)

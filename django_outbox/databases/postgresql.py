@@ -86,7 +86,8 @@ def text_array(values: Sequence[str]) -> str:
 
 def plain_array(values: Iterable[object]) -> str:
     """Return an array literal of values that need no quotes: numbers, UUIDs and None."""
-    return f"{{{','.join(['NULL' if value is None else str(value) for value in values])}}}"
+    texts = ["NULL" if value is None else str(value) for value in values]
+    return "{" + ",".join(texts) + "}"
 
 
 # The statements that producers and the inbox run in the caller's transaction.
@@ -122,14 +123,21 @@ _TYPES = tuple(column.type for column in NEW_COLUMNS.values())
 
 @lru_cache(maxsize=256)
 def _insert_sql(table: str, columns: tuple[str, ...], due: str, is_fresh: bool) -> str:
+    more_columns = on_conflict = available_at = ""
+    if due == _CAPTURED:
+        more_columns = ", status, published_at"
+    elif due != NOW:
+        available_at = ", available_at::text"
+    if not is_fresh:
+        on_conflict = _ON_CONFLICT
     return _INSERT.format(
         table=table,
         columns=", ".join(columns),
         values=", ".join(["%s"] * len(columns)),
         due=due,
-        more_columns=", status, published_at" if due == _CAPTURED else "",
-        on_conflict="" if is_fresh else _ON_CONFLICT,
-        available_at="" if due in (NOW, _CAPTURED) else ", available_at::text",
+        more_columns=more_columns,
+        on_conflict=on_conflict,
+        available_at=available_at,
     )
 
 
@@ -430,7 +438,9 @@ class PostgreSQL(Database):
         [(rows, earliest, seconds)] = self._read_with(_BY_PAGE, sql, (*params, limits.due_since))
         if rows == MANY_SKIPPED:
             return None, seconds
-        return as_aware(earliest) if rows else limits.due_since, seconds
+        if not rows:
+            return limits.due_since, seconds
+        return as_aware(earliest), seconds
 
     def has_any(self, rows: QuerySet[Any]) -> bool:
         return bool(self.some_ids(rows, 1))
@@ -479,20 +489,22 @@ class PostgreSQL(Database):
 
     def _arrays(self, rows: Sequence[NewMessage]) -> list[Any]:
         columns = zip(*(row.values for row in rows), strict=True)
+        arrays: list[Any] = []
         try:
-            arrays: list[Any] = [
-                text_array(values) if type_ in _WRITTEN_AS_TEXT else plain_array(values)
-                for values, type_ in zip(columns, _TYPES, strict=True)
-            ]
+            for values, type_ in zip(columns, _TYPES, strict=True):
+                if type_ in _WRITTEN_AS_TEXT:
+                    arrays.append(text_array(values))
+                else:
+                    arrays.append(plain_array(values))
         except ValueError as error:
             raise DataError(str(error)) from error
         connection = self.connection
-        due = [
-            None if row.available_at is None else as_stored(row.available_at, connection)
-            for row in rows
-        ]
-        delays = plain_array(row.delay.total_seconds() for row in rows)
-        return [*arrays, due if any(due) else plain_array(due), delays]
+        due = [row.available_at and as_stored(row.available_at, connection) for row in rows]
+        if any(due):
+            arrays.append(due)
+        else:
+            arrays.append(plain_array(due))
+        return [*arrays, plain_array(row.delay.total_seconds() for row in rows)]
 
     @cached_property
     def _insert_many_sql(self) -> str:
@@ -534,11 +546,10 @@ class PostgreSQL(Database):
         insert = partial(self._insert_processed, consumer, max_wait)
         parts: list[set[UUID]] = []
         for chunk in chunks(rows):
-            parts += (
-                self._insert_skipping_invisible(insert, chunk)
-                if is_repeatable_read
-                else [insert(chunk)]
-            )
+            if is_repeatable_read:
+                parts += self._insert_skipping_invisible(insert, chunk)
+            else:
+                parts.append(insert(chunk))
         return set().union(*parts)
 
     def _insert_processed(
@@ -653,11 +664,12 @@ class PostgreSQL(Database):
         return DIALECT
 
     def _claim_rows(self, limits: Limits, lease: Lease) -> Sequence[Sequence[Any]]:
-        since = (limits.due_since,) if limits.due_since else ()
+        template = _CLAIM
+        since: tuple[datetime, ...] = ()
+        if limits.due_since:
+            template, since = _CLAIM_SINCE, (limits.due_since,)
         # The row limit is a literal, because a reused plan has to know that the limit is small.
-        sql, params = self._claiming(
-            _CLAIM_SINCE if since else _CLAIM, limits, returning=_RETURNING, rows=limits.rows
-        )
+        sql, params = self._claiming(template, limits, returning=_RETURNING, rows=limits.rows)
         params += (*since, limits.bytes, lease.token, lease.seconds, lease.leased_by)
         try:
             statements = [*self._calls_before_claim(limits), sql]

@@ -276,12 +276,9 @@ class Claimer:
         wake_socket, now = self._wake_sockets[0], monotonic()
         until, is_ignoring = min(self._query_at, until), now < self._ignores_until
         if until > now and (self._listener is None or is_ignoring):
-            select(
-                [wake_socket],
-                [],
-                [],
-                (min(until, self._ignores_until) if is_ignoring else until) - now,
-            )
+            if is_ignoring:
+                until = min(until, self._ignores_until)
+            select([wake_socket], [], [], until - now)
         elif until > now and self._listener is not None:
             self._listener.wait(until - now, wake_socket.fileno())
         is_woken = is_notified = self._read_notifications()
@@ -294,17 +291,17 @@ class Claimer:
         is_trusted = self._lane_finder.is_listening and not self._lane_finder.is_unsure
         is_checked = is_trusted and (is_notified or now < self._listener_checked_at + self._longest)
         if self._listener is not None and not is_checked:
-            self._lane_finder.is_listening, self._listener_checked_at = (
-                self._listener.prepare(),
-                now,
-            )
-            self._read_notifications()  # Notifications may have arrived with the answer to its query.
+            self._lane_finder.is_listening = self._listener.prepare()
+            self._listener_checked_at = now
+            # Notifications may have arrived with the answer to the listener's query.
+            self._read_notifications()
         return True
 
     def _read_notifications(self) -> bool:
-        return self._listener is not None and self._lane_finder.note_notifications(
-            self._listener.take_payloads()
-        )
+        """Pass new notifications to the lane finder, and return whether any concerns this process."""
+        if self._listener is None:
+            return False
+        return self._lane_finder.note_notifications(self._listener.take_payloads())
 
     def _claim(self, limit: int, names: Sequence[str], is_exact: bool) -> Claim | None:
         """Claim from the first lane in turn. With ``is_exact``, all lanes are surveyed first."""
@@ -356,12 +353,12 @@ class Claimer:
         interval, self._interval = self._interval, min(2 * self._interval, self._longest)
         if self._lane_finder.is_listening:
             interval = self._lane_finder.seconds_to_survey
-        # If deliveries are due although nothing could be claimed, another transaction has locked
-        # them.
-        due = min(
-            (each.due_in if each.due_in > 0 else self._shortest for each in lanes), default=inf
-        )
-        return min(interval, due)
+        for lane in lanes:
+            if lane.due_in > 0:
+                interval = min(interval, lane.due_in)
+            else:  # Nothing could be claimed, so another transaction has locked the due deliveries.
+                interval = min(interval, self._shortest)
+        return interval
 
     def _serves(self, lane: Lane) -> bool:
         is_limited = self._task_queues and lane.name == TASK_CONSUMER
@@ -389,10 +386,8 @@ class Claimer:
     def _claim_from(self, lane: Lane, limit: int, *, is_only: bool) -> Claim | None:
         """Claim deliveries of this lane. ``is_only`` says that no other lane has any that are due."""
         consumer, began = self.consumers[lane.name], monotonic()
-        rows, size = (
-            min(consumer.batch or self.paces[lane.name].rows, limit),
-            self._settings.batch_bytes,
-        )
+        rows = min(consumer.batch or self.paces[lane.name].rows, limit)
+        size = self._settings.batch_bytes
         lease = Lease.new(self._settings.lease, self._name)
         # While a topic is paused, some of the claimed deliveries may have to be given back.
         is_batch = consumer.batch and self.starts_batches and self.pauses.paused.topics.is_nothing

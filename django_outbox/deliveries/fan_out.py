@@ -63,12 +63,13 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
         # The aggregate of a task is its lock, to which the route's options do not apply.
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
+        key = ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None
         columns = (
             message.id,
             message.topic,
             len(message.body),
             *_lane_of(message),
-            ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None,
+            key,
             is_ordered and route is not None and route.on_dead is OnDead.BLOCK,
         )
         rows += [NewDelivery(each, *columns) for each in destination_ids]
@@ -100,4 +101,6 @@ def _lane_of(message: Message) -> tuple[str, int]:
         return "", 0
     call = json.loads(message.body)
     queue = call.get("queue_name") if isinstance(call, dict) else None
-    return stored_queue(queue) if isinstance(queue, str) else "", niceness_of(call)
+    if not isinstance(queue, str):
+        return "", niceness_of(call)
+    return stored_queue(queue), niceness_of(call)

@@ -115,9 +115,11 @@ class LaneFinder:
     @property
     def seconds_to_survey(self) -> float:
         """Return the seconds until the next full survey is due."""
-        is_urgent = self.is_unsure or not self.is_listening
-        spacing = min(self._costs) * (_URGENT_SPACING if is_urgent else _SPACING)
-        interval = max(min(spacing, _SPACING_CAP), 0.0 if is_urgent else self._interval)
+        if self.is_unsure or not self.is_listening:
+            factor, shortest = _URGENT_SPACING, 0.0
+        else:
+            factor, shortest = _SPACING, self._interval
+        interval = max(min(min(self._costs) * factor, _SPACING_CAP), shortest)
         return max(self._surveyed_at + interval - self._clock(), 0.0)
 
     def announced(self, names: Collection[str]) -> Lane | None:

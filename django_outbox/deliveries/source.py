@@ -225,15 +225,10 @@ class DatabaseSource(Source):
             interrupted = [each for each in claim.deliveries if each.was_interrupted]
             overdue = self._store.overdue(interrupted) if interrupted else ()
         self._database.prepare_inbox(is_on=True)
-        leased = [
-            LeasedDelivery(
-                each,
-                self._store,
-                claim.services,
-                _State.STARTED if each.is_started else _State.CLAIMED,
-            )
-            for each in claim.deliveries
-        ]
+        leased: list[LeasedDelivery] = []
+        for delivery in claim.deliveries:
+            state = _State.STARTED if delivery.is_started else _State.CLAIMED
+            leased.append(LeasedDelivery(delivery, self._store, claim.services, state))
         with self._lock:
             self._claim, self._leased, self._extended_at = claim, dict.fromkeys(leased), claim.began
         self._has_worked = True
@@ -246,8 +241,9 @@ class DatabaseSource(Source):
                 self._end_stopped(each)
         keys = [each.ordering_key for each in claim.deliveries if each.ordering_key is not None]
         has_successors = len(set(keys)) < len(keys)
-        return [
-            Incoming(
+        items = []
+        for each in leased:
+            item = Incoming(
                 message=each.delivery.message,
                 handle=each,
                 lease=each,
@@ -255,12 +251,14 @@ class DatabaseSource(Source):
                 consumer=claim.consumer.name,
                 failures=each.delivery.failures,
                 crashed=each.delivery.was_interrupted,
-                cause=Cause.TIMED_OUT.value if each.delivery.id in overdue else "",
-                ordering_key=each.delivery.ordering_key if has_successors else None,
                 retries_durably=True,
             )
-            for each in leased
-        ]
+            if each.delivery.id in overdue:
+                item.cause = Cause.TIMED_OUT.value
+            if has_successors:
+                item.ordering_key = each.delivery.ordering_key
+            items.append(item)
+        return items
 
     def _end_stopped(self, leased: LeasedDelivery) -> None:
         """Discard a claimed delivery whose earlier attempt an operator has asked to stop."""
@@ -373,11 +371,10 @@ class DatabaseSource(Source):
             return True
         # An on_commit callback of the handler could kill the process, and the next delivery would be blamed.
         following = self._take_following() if compat.commit_callbacks(connection) <= 1 else None
+        next_delivery = following.delivery if following else None
         try:
             has_lease, is_started = self._store.finish(
-                [each.delivery for each in leased],
-                following.delivery if following else None,
-                result=result,
+                [each.delivery for each in leased], next_delivery, result=result
             )
         except DatabaseError as error:
             if is_void_plan(error):
@@ -535,9 +532,11 @@ class DatabaseSource(Source):
         for each in reversed(leased):
             first[each.delivery.ordering_key] = each.delivery.id
         first.pop(None, None)
+        if not first:
+            return []
         return [
             each
-            for each in (self._leased if first else ())
+            for each in self._leased
             if each.delivery.id > first.get(each.delivery.ordering_key, each.delivery.id)
         ]
 

@@ -151,8 +151,9 @@ class DeliveryStore(Lifecycle):
                 rows, parts = _union(cursor, parts), []
                 for destination_id, queue, niceness, due_in in rows:
                     _, name, waits, _ = destinations[destination_id]
-                    seconds = float(due_in if waits is None else max(due_in, waits))
-                    lanes.append(Lane(destination_id, name, queue, niceness, seconds))
+                    if waits is not None:
+                        due_in = max(due_in, waits)
+                    lanes.append(Lane(destination_id, name, queue, niceness, float(due_in)))
                     parts.append((next_priority, [destination_id, queue, niceness]))
                     if (destination_id, queue) not in queues:
                         queues.add((destination_id, queue))
@@ -254,8 +255,12 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
         (row[0], row[2] + 1, 0, None, "", *row[11:]) for row in by_id.values() if row[11]
     ]
     messages = {each.row_id: each.message for each in claimed_rows(message_rows)}
-    return [
-        ClaimedDelivery(
+    deliveries = []
+    for row_id, row in sorted(by_id.items()):
+        unroutable_for = None
+        if row[7] is not None:
+            unroutable_for = timedelta(seconds=float(row[7]))
+        delivery = ClaimedDelivery(
             id=row_id,
             token=token,
             destination_id=row[1],
@@ -264,14 +269,14 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             blocks_when_dead=bool(row[4]),
             was_interrupted=bool(row[5]),
             was_attempted=bool(row[6]),
-            unroutable_for=None if row[7] is None else timedelta(seconds=float(row[7])),
+            unroutable_for=unroutable_for,
             has_successor=bool(row[8]),
             message=messages.get(row_id),
             is_started=bool(row[9]),
             is_stopped=bool(row[10]),
         )
-        for row_id, row in sorted(by_id.items())
-    ]
+        deliveries.append(delivery)
+    return deliveries
 
 
 def _union(cursor: CursorWrapper, parts: Sequence[tuple[str, list[Any]]]) -> list[Any]:

@@ -104,11 +104,12 @@ def _statement(database: Database, value: str) -> tuple[str, str]:
     else:
         changes = ", ".join(f"{column} = excluded.{column}" for column in _CHANGED)
         on_conflict = f"ON CONFLICT (message_id) DO UPDATE SET {changes}"
+    cast = "::jsonb" if has_jsonb(database.connection) else ""
     insert = _SUCCEED.format(
         runs=database.quote(TaskRun._meta.db_table),
         now=now,
         last_attempted=f"coalesce(delivery.last_attempted_at, {now})",
-        json="%s::jsonb" if has_jsonb(database.connection) else "%s",
-        value=f"{value}::jsonb" if has_jsonb(database.connection) else value,
+        json=f"%s{cast}",
+        value=f"{value}{cast}",
     )
     return insert, on_conflict

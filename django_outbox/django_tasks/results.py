@@ -123,20 +123,26 @@ def build_result(
     arguments = decrypt_value(payload["arguments"], topic, message_id, "arguments")
     task = import_task(payload)
     framework = framework_of(task)
-    attempted = None if run and run.expired_at and run.status == FAILED else run
+    started_at = last_attempted_at = finished_at = None
+    worker_ids = []
+    if run is not None:
+        finished_at, worker_ids = run.finished_at, list(run.worker_ids)
+        errors = errors or run.errors
+        if not (run.expired_at and run.status == FAILED):  # An expired task was never attempted.
+            started_at, last_attempted_at = run.started_at, run.last_attempted_at
     result = framework.result(
         task=task,
         id=str(message_id),
         status=status,
         enqueued_at=enqueued_at,
-        started_at=attempted.started_at if attempted else None,
-        last_attempted_at=attempted.last_attempted_at if attempted else None,
-        finished_at=run.finished_at if run else None,
+        started_at=started_at,
+        last_attempted_at=last_attempted_at,
+        finished_at=finished_at,
         args=arguments["args"],
         kwargs=arguments["kwargs"],
         backend=payload["backend"],
-        errors=errors or (run.errors if run else []),
-        worker_ids=list(run.worker_ids) if run else [],
+        errors=errors or [],
+        worker_ids=worker_ids,
     )
     if run is not None and run.return_value is not None:
         value = decrypt_value(run.return_value, topic, message_id, "return_value")

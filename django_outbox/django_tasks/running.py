@@ -170,7 +170,8 @@ class TaskAttempt(Attempt):
     def apply(self, message: Message) -> Processed:
         """Run the task, as ``run_task()`` describes."""
         __traceback_hide__ = True
-        delivery, call = self.lease.delivery if self.lease else None, None
+        delivery = self.lease.delivery if self.lease else None
+        call = None
         if expire_if_late(message, delivery):
             return Processed.EXPIRED
         if delivery is not None:
@@ -551,15 +552,17 @@ def _add_error(
         path = f"{kind.__module__}.{kind.__qualname__}"
         text = f"{error_traceback(error)}\n"
         run.errors = [*run.errors, {"exception_class_path": path, "traceback": text}]
-    now: Any = DatabaseNow()
+    status, finished_at = READY, None
+    if is_final:
+        status, finished_at = FAILED, DatabaseNow()
     # The task may still have succeeded, in another worker or in a commit whose confirmation was
     # lost.
     runs = TaskRun.objects.using(runs_alias()).filter(pk=run.pk)
     if run.status != FAILED or not has_lease:
         runs = runs.exclude(status=FAILED)
     runs.exclude(status=SUCCESSFUL).update(
-        status=FAILED if is_final else READY,
-        finished_at=now if is_final else None,
+        status=status,
+        finished_at=finished_at,
         errors=run.errors,
         worker_ids=run.worker_ids,
     )
@@ -593,5 +596,6 @@ def _result_of(message: Message, run: TaskRun | None, status: str = "") -> TaskR
     """Return the result that ``run`` describes. Without one, its status is ``RUNNING``."""
     __traceback_hide__ = True
     enqueued_at = message.created_at and as_model_value(message.created_at)
-    status = status or (run.status if run else RUNNING)
+    if not status:
+        status = run.status if run else RUNNING
     return build_result(message.id, message.topic, message.payload, enqueued_at, run, status)

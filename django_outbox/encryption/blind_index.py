@@ -113,11 +113,13 @@ class BlindIndexField(models.GeneratedField):
         self.label = f"{index_name}-{definition}" if self.is_named else ""
         if not kwargs.get("unique"):
             kwargs.setdefault("db_index", True)
-        column = _NamedTags if self.is_named else models.CharField
+        column: type[models.CharField[Any, Any]]
+        if self.is_named:
+            column, expression = _NamedTags, _named_expression(source, self.label)
+        else:
+            column, expression = models.CharField, _tag_expression(source)
         super().__init__(
-            expression=_named_expression(source, self.label)
-            if self.is_named
-            else _tag_expression(source),
+            expression=expression,
             output_field=column(max_length=crypto.TAG_LENGTH),
             db_persist=True,
             serialize=False,
@@ -195,11 +197,10 @@ class BlindIndexField(models.GeneratedField):
             return {term}
         try:
             # A named index of whole values accepts what the field accepts, such as a date.
-            text = (
-                self.source.index_text(term)
-                if self.part.kind == "whole"
-                else self.part.searched(term)
-            )
+            if self.part.kind == "whole":
+                text = self.source.index_text(term)
+            else:
+                text = self.part.searched(term)
         except ValueError as error:
             raise ValueError(f"{label_of(self.source)}__{self.index_name}: {error}") from None
         return {text, normalise(text, self.normalisers)} - {""}
@@ -207,11 +208,14 @@ class BlindIndexField(models.GeneratedField):
     def describe_part(self) -> str:
         """Return what the index covers, such as "the last 4 digits", for messages to users."""
         part = self.part
-        is_digits = "digits@1" in self.normalisers
+        if "digits@1" in self.normalisers:
+            first, last = _("the first %(n)d digits"), _("the last %(n)d digits")
+        else:
+            first, last = _("the first %(n)d characters"), _("the last %(n)d characters")
         ways = {
             "whole": _("the whole value"),
-            "first": _("the first %(n)d digits") if is_digits else _("the first %(n)d characters"),
-            "last": _("the last %(n)d digits") if is_digits else _("the last %(n)d characters"),
+            "first": first,
+            "last": last,
             "domain": _("the domain"),
             "year": _("the year"),
         }
@@ -239,11 +243,9 @@ class BlindIndexField(models.GeneratedField):
         if not self.is_named:
             return Q(**{self.source_name: value})
         part = self.part_of(self.source.index_text(value))
-        return (
-            None
-            if part is None
-            else Q(**{f"{self.source_name}__{self.index_name}": _OwnPart(part)})
-        )
+        if part is None:
+            return None
+        return Q(**{f"{self.source_name}__{self.index_name}": _OwnPart(part)})
 
     def tag_under(self, key: Key, text: str) -> str | None:
         """Return the tag of a plaintext value under an index key, or None if it lacks the part."""

@@ -1,7 +1,7 @@
 """Read the ``OUTBOX_ENCRYPTION`` setting, and load and cache the keyrings.
 
 Nothing is read at import time. The setting and each keyring are loaded on first use, and again
-after Django's ``setting_changed`` signal. The module ``encryption.reloading`` decides when else a
+after Django's ``setting_changed`` signal. The module ``keys.reloading`` decides when else a
 keyring is reloaded.
 """
 
@@ -223,12 +223,14 @@ def _provider(name: str) -> KeyProvider:
 def _unloaded(
     name: str, provider: object, load: Callable[[str, Keys | None], Keys]
 ) -> LoadedKeys[Keys]:
-    reloads = getattr(provider, "reloads", True)
+    interval = None
+    if getattr(provider, "reloads", True):
+        interval = encryption_settings().reload_interval
     return LoadedKeys(
         name,
         partial(load, name),
         local=getattr(provider, "local", False),
-        interval=encryption_settings().reload_interval if reloads else None,
+        interval=interval,
         changed=_forget_keys,
     )
 
@@ -280,9 +282,10 @@ def _refuse_weak_keys(candidate: Keyring) -> None:
     for key in candidate:
         reason = None if key.state is KeyState.DESTROYED else weakness(key.secret, secret_keys)
         if reason is not None:
+            cause = "secret-key" if "SECRET_KEY" in reason else "weak"
             raise KeyringError(
                 f"{reason}. Make a key with: manage.py outbox_keys generate",
-                cause="secret-key" if "SECRET_KEY" in reason else "weak",
+                cause=cause,
                 kid=key.kid,
                 place=candidate.name,
             )

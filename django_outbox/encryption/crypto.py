@@ -162,7 +162,8 @@ FAILED = (
 
 def _data_with_named(header: str, context: str, tag: str | None, named: str) -> bytes:
     """Return the authenticated data of a value that has tags of named indexes."""
-    return format_pae("field", header, context, "" if tag is None else tag + BAR, named)
+    before_token = "" if tag is None else tag + BAR
+    return format_pae("field", header, context, before_token, named)
 
 
 def _split_named(encoded: str) -> tuple[str, str]:
@@ -242,7 +243,8 @@ def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
     """
     __traceback_hide__ = True
     before, dot, body = stored.rpartition(".")
-    tag, bar, header = before.rpartition(BAR)
+    before_bar, bar, header = before.rpartition(BAR)
+    tag = before_bar if bar else None
     cipher = _ciphers(keyring, context).get(header + dot)
     if cipher is None:
         # These calls raise the matching error, unless the key is newer than the keyring.
@@ -253,7 +255,7 @@ def open_stored(stored: str, keyring: Keyring, context: str) -> bytes:
         body, named = _split_named(body)
     try:
         # This also fails if the value is too short to hold a nonce and an authentication tag.
-        return cipher.open(decode_bytes(body), tag if bar else None, named)
+        return cipher.open(decode_bytes(body), tag, named)
     except (InvalidTag, ValueError):
         raise DecryptionFailed(FAILED, kid=header[len(PREFIX) :]) from None
 
@@ -289,11 +291,10 @@ def _subject_format(context: str, has_tag: bool) -> tuple[bytes, bytes, bytes]:
     its length.
     """
     blank = b"?" * (len(SUBJECT_PREFIX) + KEY_ID_LENGTH + 1)
-    data = (
-        format_pae("field", blank, context, b"")[:-8]
-        if has_tag
-        else format_pae("field", blank, context)
-    )
+    if has_tag:
+        data = format_pae("field", blank, context, b"")[:-8]
+    else:
+        data = format_pae("field", blank, context)
     before, _, after = data.partition(blank)
     return format_pae("field", context) + b"\x01", before, after
 
@@ -328,11 +329,14 @@ def open_for_subject(stored: str, key: SubjectSecret, context: str) -> bytes:
     """Decrypt a column value with a person's own key, or raise ``DecryptionFailed``."""
     __traceback_hide__ = True
     header = f"{SUBJECT_PREFIX}{key.key_id}."
-    tag, _, encoded = stored.partition(header)
-    if tag and not tag.endswith(BAR):  # The separator is not part of the authenticated data.
-        raise DecryptionFailed(FAILED, kid=key.key_id)
+    before_token, _, encoded = stored.partition(header)
+    tag = None
+    if before_token:
+        if not before_token.endswith(BAR):  # The separator is not part of the authenticated data.
+            raise DecryptionFailed(FAILED, kid=key.key_id)
+        tag = before_token[:-1]
     encoded, named = _split_named(encoded)
-    aead, data = _subject_cipher(key.secret, header, context, tag[:-1] if tag else None, named)
+    aead, data = _subject_cipher(key.secret, header, context, tag, named)
     try:
         body = decode_bytes(encoded)
         return aead.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], data)

@@ -242,9 +242,9 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
                 stacklevel=2,
             )
             timestamp = timezone.make_aware(timestamp, timezone.get_default_timezone())
-        return (
-            timestamp if timezone.is_naive(timestamp) else timestamp.astimezone(UTC)
-        ).isoformat()
+        if timezone.is_aware(timestamp):
+            timestamp = timestamp.astimezone(UTC)
+        return timestamp.isoformat()
 
     def from_plaintext(self, plaintext: bytes) -> datetime:
         """Parse the decrypted bytes as a datetime, which is aware if ``USE_TZ`` is on."""

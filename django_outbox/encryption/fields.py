@@ -133,7 +133,9 @@ class EncryptedField(models.Field):
         if self.subject is not None:
             subject_fields.install()
         self._given_context = context
-        self._set_context(context if isinstance(context, str) else None, "")
+        if not isinstance(context, str):
+            context = None  # A dict is resolved when the field is attached to its model.
+        self._set_context(context, "")
 
     def _set_context(self, given: str | None, default: str) -> None:
         #: Whether the model or a migration passes the context explicitly.
@@ -148,9 +150,10 @@ class EncryptedField(models.Field):
         if path.startswith("django_outbox.encryption.field_types."):
             path = f"django_outbox.encryption.{type(self).__name__}"
         if self.seal_context:
-            kwargs["context"] = (
-                self.seal_context if self.has_given_context else OwnContext(self.seal_context)
-            )
+            if self.has_given_context:
+                kwargs["context"] = self.seal_context
+            else:
+                kwargs["context"] = OwnContext(self.seal_context)
         elif self._given_context:
             kwargs["context"] = self._given_context
         if self.subject is not None:
@@ -172,11 +175,8 @@ class EncryptedField(models.Field):
             self.original_context, self.original_model = tracked.seal_context, tracked.model
             self.previously = self.previously or tracked.previously
         super().contribute_to_class(cls, name, *args, **kw)
-        for cached in (
-            "blind_index",
-            "blind_indexes",
-            "cached_col",
-        ):  # cached for the model that this is a copy from
+        # A copied field still has the cached values of the model that it was copied from.
+        for cached in ("blind_index", "blind_indexes", "cached_col"):
             self.__dict__.pop(cached, None)
         label, given = cls._meta.label_lower, self._given_context
         if isinstance(given, Mapping):
@@ -539,11 +539,9 @@ class EncryptedField(models.Field):
             return self._unreadable(value, error, connection)
         try:
             decrypted = self.from_plaintext(plaintext)
-            return (
-                SavedMask(decrypted)
-                if decrypted == MASK or overwrites.has_mask(decrypted)
-                else decrypted
-            )
+            if decrypted == MASK or overwrites.has_mask(decrypted):
+                return SavedMask(decrypted)
+            return decrypted
         except ValueError:
             reason = f"the value was decrypted, but is not valid for {type(self).__name__}."
             return self._unreadable(value, DecryptionFailed(reason), connection)

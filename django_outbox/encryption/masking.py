@@ -47,7 +47,11 @@ def masked(values: Mapping[str, Any], names: Collection[str]) -> dict[str, Any]:
     :param names: The keys whose values are replaced with ``mask(value)``.
     :returns: A new dict.
     """
-    return {name: mask(value) if name in names else value for name, value in values.items()}
+    copy = dict(values)
+    for name, value in values.items():
+        if name in names:
+            copy[name] = mask(value)
+    return copy
 
 
 class StoredValue:

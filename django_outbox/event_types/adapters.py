@@ -160,7 +160,9 @@ def _refuse_one_way_fields(kind: type[Any]) -> None:
         )
     for name, field in getattr(kind, "__pydantic_fields__", {}).items():
         written, alias = field.serialization_alias or name, field.validation_alias or name
-        read = [*getattr(alias, "choices", [alias]), *([name] if by_name else [])]
+        read = list(getattr(alias, "choices", [alias]))
+        if by_name:
+            read.append(name)
         if written not in read and field.exclude is not True:
             raise ValueError(
                 f"{kind.__name__}.{name} is written as {written!r}, but is not read by that name."
@@ -209,7 +211,8 @@ def _plain_fields(kind: type[Any]) -> tuple[str, ...]:
     if "*" in custom or has_encoders or (decorators and decorators.model_serializers):
         return ()
     names = ["__pydantic_extra__"] if _is_pydantic(kind) else []
-    custom.update(decorators.computed_fields if decorators else ())
+    if decorators:
+        custom.update(decorators.computed_fields)
     with suppress(NameError, TypeError):
         for name, field_type, extras in _class_fields(kind):
             is_field = name[0] != "_" and ClassVar not in (
@@ -351,7 +354,9 @@ class _Msgspec:
             path = re.search(r"`\$\.(\w+)[^`]*`$", str(error))
         # Raise outside the except block, so that the library's error, which may quote the value, is
         # not chained.
-        raise UnreadablePayload(path[1] if path else "")
+        if path is None:
+            raise UnreadablePayload("")
+        raise UnreadablePayload(path[1])
 
 
 #: The types that msgspec can write as the keys of a JSON object.
@@ -420,7 +425,9 @@ class _Pydantic:
             path = error.errors()[0]["loc"]
         # Raise outside the except block, so that pydantic's error, which quotes the value, is not
         # chained.
-        raise UnreadablePayload(str(path[0]) if path else "")
+        if not path:
+            raise UnreadablePayload("")
+        raise UnreadablePayload(str(path[0]))
 
 
 #: A library that generates schemas, and converts instances to and from JSON. Its ``write()`` refuses
@@ -525,7 +532,8 @@ class _SecretWriter:
         __traceback_hide__ = True
         if _is_secret(python_dump):
             value = python_dump.get_secret_value()
-            if json_dump not in (_MASK if value else "", str(python_dump)):
+            mask = _MASK if value else ""
+            if json_dump not in (mask, str(python_dump)):
                 return json_dump  # A custom serializer produced this value.
             if not self._is_protected(pointer):
                 raise _UnprotectedSecret(_UNPROTECTED)
@@ -570,8 +578,10 @@ def _is_secret(value: Any) -> bool:
 
 
 def _holds_secret(value: Any) -> bool:
+    if isinstance(value, dict):
+        return any(map(_holds_secret, value.values()))
     if _has_length(value):
-        return any(map(_holds_secret, value.values() if isinstance(value, dict) else value))
+        return any(map(_holds_secret, value))
     return _is_secret(value)
 
 

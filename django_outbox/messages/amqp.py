@@ -128,12 +128,13 @@ def to_amqp(message: Message) -> AmqpProperties:
         headers = custom_headers | headers
     if message.is_ordered:
         headers[bucket_of(message.aggregate_id)] = True
+    timestamp = int(message.created_at.timestamp()) if message.created_at else None
     return AmqpProperties(
         headers=headers,
         message_id=str(message.id),
         type=message.topic,
         correlation_id=message.correlation_id or None,
-        timestamp=int(message.created_at.timestamp()) if message.created_at else None,
+        timestamp=timestamp,
         app_id=message.source or None,
     )
 
@@ -284,7 +285,9 @@ def _header_size(name: str, value: object) -> int:
         return size + 5 + len(str(value).encode())
     if isinstance(value, bool):
         return size + 2
-    return size + (1 if value is None else 9)
+    if value is None:
+        return size + 1
+    return size + 9
 
 
 def read_timestamp(value: object) -> datetime | None:
@@ -296,6 +299,8 @@ def read_timestamp(value: object) -> datetime | None:
         return None
     try:
         # AMQP specifies seconds, but many producers send milliseconds.
-        return datetime.fromtimestamp(value if value < _LAST_SECOND else value / 1000, UTC)
+        if value >= _LAST_SECOND:
+            return datetime.fromtimestamp(value / 1000, UTC)
+        return datetime.fromtimestamp(value, UTC)
     except (OverflowError, ValueError, OSError):
         return None

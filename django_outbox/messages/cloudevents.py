@@ -169,13 +169,13 @@ def message_from(
 
     :raises MalformedMessage: If a required attribute is missing or an attribute is invalid.
     """
-    texts = {
-        name: value
-        if type(value) is str and value.isascii() and "\0" not in value
-        else _text(name, value)
-        for name, value in attributes.items()
-        if name in _READ and value is not None and value != ""
-    }
+    texts: dict[str, str] = {}
+    for name, value in attributes.items():
+        if name in _READ and value is not None and value != "":
+            if type(value) is str and value.isascii() and "\0" not in value:
+                texts[name] = value  # This usual case saves a function call.
+            else:
+                texts[name] = _text(name, value)
     version = texts.get("specversion", SPECVERSION)
     if version.partition(".")[0] != "1":
         raise MalformedMessage("specversion", "is not 1.x")

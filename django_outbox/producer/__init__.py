@@ -261,7 +261,9 @@ def _as_events(items: Iterable[Event | EventInstance]) -> Iterator[Event]:
         except RefusedMessage as refused:
             refused.position = position
             raise
-        yield event if topic is event.topic else replace(event, topic=topic)
+        if topic is not event.topic:
+            event = replace(event, topic=topic)
+        yield event
 
 
 def _check_on_conflict(on_conflict: OnConflict) -> None:

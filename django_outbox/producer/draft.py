@@ -213,6 +213,9 @@ class Draft:
         size = byte_length(text) + byte_length(self.headers_text)
         if size > self.limit:
             raise MessageTooLarge(self.topic, size, self.limit)
+        niceness = None
+        if self.topic.startswith(_TASKS):
+            niceness = niceness_of(self.payload)
         row = NewMessage(
             self.message_id,
             self.topic,
@@ -227,7 +230,7 @@ class Draft:
             size,
             self.index_tag,
             self.kind,
-            niceness_of(self.payload) if self.topic.startswith(_TASKS) else None,
+            niceness,
             *self.due,
             self.is_fresh,
         )

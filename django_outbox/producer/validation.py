@@ -299,9 +299,12 @@ def headers_of(
             f" {HEADERS_BYTES:,} bytes."
         )
         raise InvalidHeader(topic, "headers", reason)
-    copied: dict[str, HeaderValue] = {
-        name: str(value) if isinstance(value, float) else value for name, value in headers.items()
-    }
+    copied: dict[str, HeaderValue] = {}
+    for name, value in headers.items():
+        if isinstance(value, float):
+            copied[name] = str(value)
+        else:
+            copied[name] = value
     problem = headers_problem(copied)
     if problem is not None:
         raise InvalidHeader(topic, "headers", f"{problem}.")
@@ -467,7 +470,9 @@ def check_payload(
     # whether it is outdated.
     if pointer := event_type.aggregate_id:
         id_in_payload = member_at(tree, pointer)
-        if ("" if id_in_payload is None else str(id_in_payload)) != aggregate_id:
+        if id_in_payload is None:
+            id_in_payload = ""
+        if str(id_in_payload) != aggregate_id:
             reason = _differs("aggregate", pointer, is_given=bool(aggregate_id))
             raise InvalidIdentifier(topic, "aggregate id", reason)
     if (pointer := event_type.sequence) and member_at(tree, pointer) != sequence:
@@ -504,14 +509,22 @@ def check_encrypted_fields(
 
     for field in find_encrypted_fields(tree):
         if is_foreign(field, topic, message_id):
-            steps = map(unescape_step, field.pointer.split("/")[1:])
-            location = _location(
-                tuple(_Position(each) if each.isdecimal() else each for each in steps)
-            )
+            location = _location(_path_of(field.pointer))
             kid = member_kid(field.value[WRAPPER])
             raise InvalidPayload(
                 topic, "payload", location + _encrypted_elsewhere(kid, "another service")
             )
+
+
+def _path_of(pointer: str) -> tuple[Any, ...]:
+    """Return the steps of a JSON pointer, in which numbers are taken for list indexes."""
+    path: list[Any] = []
+    for step in map(unescape_step, pointer.split("/")[1:]):
+        if step.isdecimal():
+            path.append(_Position(step))
+        else:
+            path.append(step)
+    return tuple(path)
 
 
 def _encrypted_elsewhere(kid: str | None, owner: str) -> str:
@@ -646,7 +659,7 @@ def _reason(path: tuple[Any, ...], value: Any) -> str | None:
     if isinstance(value, SealedMember):
         return _encrypted_elsewhere(value.kid, repr(value.source))
     # Check the value and the key under which it is stored.
-    for string in (path[-1] if path else "", value):
+    for string in (*path[-1:], value):
         if isinstance(string, str) and "\0" in string:
             return "a NUL character (U+0000) cannot be stored in a database."
         if isinstance(string, str) and _SURROGATE.search(string):

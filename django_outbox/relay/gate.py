@@ -97,7 +97,8 @@ class PauseGate:
             self.watch.current()
             self._is_fresh = False
         if not self.watch.paused.topic_pauses:
-            guarded = replace(limits, known_pauses=() if self.watch.has_table else None)
+            known_pauses = () if self.watch.has_table else None
+            guarded = replace(limits, known_pauses=known_pauses)
             batch = self._database.claim(guarded, leased_by)
             if batch is not None or not self.watch.current().topic_pauses:
                 return batch

@@ -145,11 +145,11 @@ class Relay:
             self.database, self.settings, self._publishers, self._limits, self._name
         )
         self._expects_deliveries = uses_deliveries(self.settings)
-        self._heartbeat = (
-            (task_heartbeat or TaskHeartbeat)(self.database, label, topics)
-            if is_task or task_heartbeat
-            else Heartbeat(self.database, self._name, topics, probes)
-        )
+        self._heartbeat: Heartbeat
+        if is_task or task_heartbeat:
+            self._heartbeat = (task_heartbeat or TaskHeartbeat)(self.database, label, topics)
+        else:
+            self._heartbeat = Heartbeat(self.database, self._name, topics, probes)
         self._watcher = watcher
         runs_schedules = runs_schedules and has_schedules(self.database.alias)
         self._scheduler = Scheduler(self.database.alias) if runs_schedules else None
@@ -313,7 +313,8 @@ class Relay:
         has_claimed |= self._forward()
         has_worked = has_claimed or len(self._in_flight) > 0
         if has_worked:
-            has_settled = self._settle_next(0 if has_claimed else _RECEIPTS_WAIT)
+            wait = 0 if has_claimed else _RECEIPTS_WAIT
+            has_settled = self._settle_next(wait)
             self._may_find_more |= has_settled or not has_claimed
             if not has_claimed and not has_settled:
                 # While a slow broker keeps its batches in flight, messages for another broker may
@@ -439,8 +440,10 @@ class Relay:
         suspects: list[Claimed] = []
         others: list[Claimed] = []
         for each in batch.claimed:
-            is_tried = each.is_suspect and not self._in_flight.is_exhausted(each)
-            (suspects if is_tried else others).append(each)
+            if each.is_suspect and not self._in_flight.is_exhausted(each):
+                suspects.append(each)
+            else:
+                others.append(each)
         # A row that has crashed a relay by itself has more attempts. Publish it last, so that it
         # does not delay the others again.
         suspects.sort(key=attrgetter("attempts"))

@@ -433,11 +433,12 @@ def _postponed(
     # A message that some queues may have received stays attempted. It then cannot be cancelled, and
     # the status shows it as retrying instead of scheduled.
     keeps_position = message.is_ordered or receipt.cause in (Cause.NACKED, Cause.UNCONFIRMED)
+    refund = 0 if keeps_position else 1
     return Retry(
         delay,
         receipt.reason,
         receipt.kind,
-        refund=0 if keeps_position else 1,
+        refund=refund,
         keeps_position=keeps_position,
         last_cause=receipt.cause,
     )

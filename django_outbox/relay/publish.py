@@ -152,22 +152,25 @@ class InFlightBatches:
         parts: dict[str | None, list[Claimed]] = {}
         refused = refusals(each.message for each in batch.claimed)
         for each in batch.claimed:
-            route = self._routes.route_for(each.message.topic)
-            parts.setdefault(publisher or (route.target if route else None), []).append(each)
+            alias = publisher
+            if not alias and (route := self._routes.route_for(each.message.topic)):
+                alias = route.target
+            parts.setdefault(alias, []).append(each)
         for alias, claimed in parts.items():
             part = InFlightBatch(
                 alias, replace(batch, claimed=tuple(claimed)), is_forwarded=publisher is not None
             )
             self._in_flight.append(part)
-            for each in claimed if refused else ():
-                if refusal := refused.get(each.message.id):
-                    part.receipts[each.row_id] = Receipt(
-                        each.message.id,
-                        Outcome.REJECTED,
-                        str(refusal),
-                        refusal.cause,
-                        is_permanent=True,
-                    )
+            if refused:
+                for each in claimed:
+                    if refusal := refused.get(each.message.id):
+                        part.receipts[each.row_id] = Receipt(
+                            each.message.id,
+                            Outcome.REJECTED,
+                            str(refusal),
+                            refusal.cause,
+                            is_permanent=True,
+                        )
             if alias is None or not self._publishers[alias].supports_concurrent_publish:
                 # Releasing a suspect row could take back the only attempt that keeps it ahead of
                 # the later rows of its aggregate.
@@ -315,21 +318,20 @@ class InFlightBatches:
         half_time = part.batch.half_time
         blocked: set[tuple[tuple[str, str], str]] = set()
         """Blocked (aggregate, topic) pairs; an empty topic blocks the whole aggregate."""
-        for in_parallel in (
-            [claimed] if is_atomic and claimed else rounds(claimed, self._ordering_of)
-        ):
-            for start in range(0, len(in_parallel), size):
-                sub_batch = in_parallel[start : start + size]
+        groups: Sequence[Sequence[Claimed]] = [claimed]
+        if not (is_atomic and claimed):
+            groups = rounds(claimed, self._ordering_of)
+        for group in groups:
+            for start in range(0, len(group), size):
+                sub_batch = group[start : start + size]
                 if is_inline:
                     # Do this before checking the time, because rows that are still waiting after
                     # half of the lease are released.
                     part.waiting.difference_update([each.row_id for each in sub_batch])
-                    longest = (
-                        half_time
-                        if is_atomic
-                        else monotonic() + self._longest_call * len(sub_batch)
-                    )
-                    self._call_ends = longest
+                    if is_atomic:
+                        self._call_ends = half_time
+                    else:
+                        self._call_ends = monotonic() + self._longest_call * len(sub_batch)
                 is_stopping = self._stop is not None and self._stop.is_set
                 if is_stopping or monotonic() > half_time:
                     return
@@ -343,8 +345,10 @@ class InFlightBatches:
                     if receipt.outcome is Outcome.CONFIRMED:
                         continue
                     if key := ordering_key(each, self._ordering_of):
-                        may_be_passed = receipt.is_unroutable and not part.is_forwarded
-                        blocked.add((key, each.message.topic if may_be_passed else ""))
+                        if receipt.is_unroutable and not part.is_forwarded:
+                            blocked.add((key, each.message.topic))
+                        else:
+                            blocked.add((key, ""))
 
     @contextmanager
     def _prolonging_leases(self, batch: Batch) -> Iterator[None]:

@@ -238,7 +238,9 @@ class Source(ABC):
 
     def id_of(self, item: Incoming) -> str:
         """Return the message's id for use in logs. This must work even if the message is malformed."""
-        return str(item.message.id if item.message else item.headers.get("ce-id", ""))
+        if item.message:
+            return str(item.message.id)
+        return str(item.headers.get("ce-id", ""))
 
     def is_lost(self, item: Incoming) -> bool:
         """Return whether a fetched message can no longer be acknowledged, for example after a

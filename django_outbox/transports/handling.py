@@ -183,10 +183,9 @@ class Handlers:
         self._slow_consumers: set[str] = set()
         self._queue_names = {name: queue.name for name, queue in source.queues.items()}
         self._only_queue = source.only_queue
+        subscriber = source if isinstance(source, Subscriber) else None
         self.activity = Activity(
-            source.transport or type(source).__name__,
-            self._subscriptions(),
-            source if isinstance(source, Subscriber) else None,
+            source.transport or type(source).__name__, self._subscriptions(), subscriber
         )
         """The counts that the process's heartbeat reports."""
         self.turns: Turns | None = None
@@ -261,8 +260,9 @@ class Handlers:
             named = self._named.get(item.consumer, ())
             return Received(item, message, _matching(named, message.topic))
         matching = _matching(self._consumers, message.topic)
-        queue = self._source.queues.get(item.queue)
-        return Received(item, message, queue.readers(matching) if queue else matching)
+        if queue := self._source.queues.get(item.queue):
+            matching = queue.readers(matching)
+        return Received(item, message, matching)
 
     def run_alone(self, received: Received) -> list[tuple[Received, Disposition]]:
         """Run the consumers on one message, and return a list with its (message, disposition) pair.
@@ -340,9 +340,11 @@ class Handlers:
         self.count(received.item, consumer.name, disposition, received.message)
         count_running_time(consumer.name, received.message, monotonic() - call.began)
         # A retry in memory would end with the process, and its attempt would not count.
-        is_in_memory = received.retries_in_place and isinstance(disposition, RetryLater)
-        _record_of(received).leave(received.message.attempt if is_in_memory else None)
-        return [(received, None if is_in_memory else disposition)]
+        if received.retries_in_place and isinstance(disposition, RetryLater):
+            _record_of(received).leave(received.message.attempt)
+            return [(received, None)]
+        _record_of(received).leave(None)
+        return [(received, disposition)]
 
     def _turn(self, received: Received, *, alone: bool) -> AbstractContextManager[None]:
         if self.turns is None:
@@ -395,7 +397,9 @@ class Handlers:
             return reached, _unreachable_database(consumers[0], reached)
         dispositions: list[list[Disposition]] = [[] for _ in batch]
         decided, down = len(batch), ""
-        for consumer in consumers if len(batch) == 1 else self._consumers:
+        if len(batch) > 1:
+            consumers = self._consumers
+        for consumer in consumers:
             positions = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
             if not positions:
                 continue
@@ -414,7 +418,8 @@ class Handlers:
         With ``in_order``, stop after the first message that must be redelivered.
         """
         dispositions: list[Disposition] = []
-        for part in [batch] if consumer.batch else [[each] for each in batch]:
+        parts = [batch] if consumer.batch else [[each] for each in batch]
+        for part in parts:
             began, first, known = monotonic(), part[0], len(dispositions)
             queue = self._queue_names.get(first.item.queue, self._only_queue)
             messages = [each.message for each in part]
@@ -577,9 +582,8 @@ def _without_running(
 
 
 def _record_of(received: Received) -> AttemptRecord:
-    name = (
-        f"at work from {received.item.queue}"  # It is stored in the inbox, so it must not change.
-    )
+    # This text is stored in the inbox, so it must not change.
+    name = f"at work from {received.item.queue}"
     return AttemptRecord(received.message, received.consumers, name)
 
 

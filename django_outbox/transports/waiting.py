@@ -123,7 +123,9 @@ class Waiting:
         Return 0 if that time has passed, and infinity if nothing is waiting.
         """
         due = min((each.until for each in self.blocked.values()), default=inf)
-        return max(min(due, self._repeat_at if self.failed_calls else inf) - monotonic(), 0.0)
+        if self.failed_calls:
+            due = min(due, self._repeat_at)
+        return max(due - monotonic(), 0.0)
 
     def forget_lost(self) -> None:
         """Drop the waiting messages that can no longer be acknowledged, for example after a

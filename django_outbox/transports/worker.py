@@ -86,7 +86,9 @@ class Worker:
         """
         log_safety.install()  # The source may have a logger of its own.
         self.source = source
-        self.consumers = tuple(all_consumers() if consumers is None else consumers)
+        if consumers is None:
+            consumers = all_consumers()
+        self.consumers = tuple(consumers)
         self.on_turn = on_turn
         self._handlers = Handlers(source, self.consumers, self._wait_for_database)
         self._kept_alive = source if isinstance(source, KeptAlive) else None
@@ -143,7 +145,8 @@ class Worker:
             with ``until_empty``. Otherwise the worker waits for the end of the outage.
         """
         self._stop, self._until_empty = stop or _NeverStop(), until_empty
-        self._count, self._max_messages = 0, inf if max_messages is None else max_messages
+        self._count = 0
+        self._max_messages = inf if max_messages is None else max_messages
         self._waiting = Waiting(self.source)
         self._pauses.forget()
         self._pass = None
@@ -160,9 +163,10 @@ class Worker:
                 self._background.enter_context(recording())
             self._background.enter_context(self._extender.running())
             try:
-                for consumer in () if until_empty else self.consumers:
-                    database_for(inbox_alias(consumer)).notice_lost_server()
-                if not until_empty:  # It holds the pauses and the deliveries.
+                if not until_empty:
+                    for consumer in self.consumers:
+                        database_for(inbox_alias(consumer)).notice_lost_server()
+                    # The outbox's database holds the pauses and the deliveries.
                     database_for(outbox_alias()).notice_lost_server()
                 self._loop()
                 self._waiting.repeat_failed_calls(now=True)
@@ -202,7 +206,9 @@ class Worker:
                 self._catch_up()
                 if not self._should_continue():
                     break
-                items = self._fetch(timeout if self._until_empty else _IDLE)
+                if not self._until_empty:
+                    timeout = _IDLE
+                items = self._fetch(timeout)
                 is_connected = self.source.is_connected()
                 if is_connected != self._handlers.activity.is_connected:
                     self._handlers.activity.set_connected(is_connected)

@@ -80,12 +80,13 @@ class OutboxLoops:
 
         With ``runs_quick``, run one quick consumer here instead. That needs the task's own thread.
         """
+        heartbeat_class = TaskHeartbeat if is_tick else WakeUpHeartbeat
         create = partial(
             Relay,
             self._database,
             without_mail(self.settings),
             runs_schedules=is_tick,
-            task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
+            task_heartbeat=heartbeat_class,
         )
         began = monotonic()
         with self._borrowed((self._relay, is_tick), create) as relay:
@@ -157,7 +158,8 @@ class _ConsumerLoop:
     def __init__(self, job: Job, waker: Waker) -> None:
         self._job, self._waker = job, waker
         consumers = [consumer_named(job.name)]
-        claimer = Claimer(store_for(job.database), consumers, [job.queue] if job.queue else ())
+        task_queues = [job.queue] if job.queue else []
+        claimer = Claimer(store_for(job.database), consumers, task_queues)
         claimer.on_surplus = self._wake_another
         self._worker = Worker(DatabaseSource(claimer), consumers)
         [self._reported] = self._worker.activity.reports()

@@ -26,7 +26,8 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
     if first is not None:
         alias = first._state.db or ""
         owner = None if sharing_tenant(OutboxMessage) else current_tenant()
-        job = Job(Work.MAIL if first.kind == Kind.MAIL else Work.RELAY, alias, owner)
+        work = Work.MAIL if first.kind == Kind.MAIL else Work.RELAY
+        job = Job(work, alias, owner)
         on_commit(partial(_wake, job, (first.pk, messages[-1].pk)), using=alias)
 
 

@@ -163,7 +163,9 @@ def _visit_each(
                 if outbox:
                     work(outbox)
 
-    take_turns(purpose, all_outboxes(), visit, patience if is_worker_or_beat() else seconds)
+    if not is_worker_or_beat():
+        patience = seconds
+    take_turns(purpose, all_outboxes(), visit, patience)
 
 
 @contextmanager

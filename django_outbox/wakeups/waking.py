@@ -85,9 +85,9 @@ class Waker:
 
     def waits(self, names: Collection[str] | None = None) -> dict[Job, float]:
         """Return the seconds until the first delivery is due, for each consumer job that has one."""
-        wanted = (
-            {each.name for each in with_reactions(all_consumers())} if names is None else set(names)
-        )
+        if names is None:
+            names = [each.name for each in with_reactions(all_consumers())]
+        wanted = set(names)
         if not wanted or not self._has_deliveries:
             return {}
         with claiming():

@@ -75,7 +75,10 @@ class _Sender:
             with self._changed:
                 self._is_sending = False
                 self._changed.notify_all()
-            sleep(_LONG_QUEUE_WAIT if self._is_queue_long or self._is_failing else _SPACING)
+            if self._is_queue_long or self._is_failing:
+                sleep(_LONG_QUEUE_WAIT)
+            else:
+                sleep(_SPACING)
 
     def _take(self) -> dict[Job, float]:
         """Wait for due wake-ups and return them. Return none if the thread must end."""
@@ -86,10 +89,11 @@ class _Sender:
             now = monotonic()
             jobs = {job: self._due.pop(job) for job, at in list(self._due.items()) if at <= now}
             self._is_sending = self._is_running = bool(jobs)
-            connection, self._connection = self._connection, self._connection if jobs else None
-        if not jobs:
-            _drop(connection)
-        return jobs
+            if jobs:
+                return jobs
+            connection, self._connection = self._connection, None
+        _drop(connection)
+        return {}
 
     def _try_to_send(self, job: Job) -> bool:
         """Send the job's wake-up unless its queue is long, and return whether it was sent."""
@@ -119,9 +123,8 @@ class _Sender:
     def _measure(self, app: Any, job: Job) -> bool:
         """Note and return whether the job's queue is long."""
         self._is_queue_long = False
-        with suppress(
-            Exception
-        ):  # The user may lack the permission. The next send reports an outage.
+        # The broker's user may lack the permission. If the broker is down, the next send reports it.
+        with suppress(Exception):
             length = compat.queue_length(self._connection, queue_of(app, job))
             self._is_queue_long = length > _LONG_QUEUE
         return self._is_queue_long

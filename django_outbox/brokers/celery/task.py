@@ -215,15 +215,15 @@ class ConsumerMixin:
         timeout = timedelta(seconds=self.time_limit) if self.time_limit else None
         options = replace(self._retries(), max_attempts=self._max_attempts, timeout=timeout)
         # A function that was passed to the decorator must not become a method.
-        given = type(self).on_give_up
+        on_give_up = type(self).on_give_up
+        if takes_arguments(self.on_give_up, 2) and not takes_arguments(on_give_up, 2):
+            on_give_up = self.on_give_up
         return replace(
             self.outbox_consumer,
             timeout=timeout,
             options_of=lambda _: options,
             is_celery_task=True,
-            on_give_up=self.on_give_up
-            if takes_arguments(self.on_give_up, 2) and not takes_arguments(given, 2)
-            else given,
+            on_give_up=on_give_up,
         )
 
     @classmethod
@@ -279,8 +279,10 @@ class ConsumerMixin:
         """
         attempt = getattr(self.request, "outbox_attempt", None)
         ending = ending_of(self.request) if attempt is None else attempt.ending
+        if isinstance(ending, Exception):
+            raise ending from None
         if ending is not None:
-            raise (ending if isinstance(ending, Exception) else Retry("Already handled")) from None
+            raise Retry("Already handled") from None
         exc: Any = kwargs.get("exc")
         if _is_not_for_celery_to_retry(exc) or self._retries().means_outage(type(exc)):
             raise kwargs["exc"]

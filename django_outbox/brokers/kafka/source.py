@@ -239,8 +239,10 @@ class KafkaSource(Source):
         number: Counter[AssignedPartition] = Counter()
         for each in polled:
             number[each.partition] += 1
-            fits = len(taken) < limit and number[each.partition] <= max(each.partition.proven, 1)
-            (taken if fits else self._polled).append(each)
+            if len(taken) < limit and number[each.partition] <= max(each.partition.proven, 1):
+                taken.append(each)
+            else:
+                self._polled.append(each)
         return taken
 
     def _incoming(self, received: ReceivedRecord) -> Incoming:

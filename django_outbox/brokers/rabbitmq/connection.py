@@ -155,7 +155,10 @@ class Connection:
         """Drop the connection without waiting for a broker that may not answer."""
 
         def drop() -> None:
-            (self.cut if self._was_opened else self._stop_connecting)(reason)
+            if self._was_opened:
+                self.cut(reason)
+            else:
+                self._stop_connecting(reason)
 
         with self._lock:
             if self.close_reason is None:

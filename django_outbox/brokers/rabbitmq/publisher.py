@@ -119,7 +119,9 @@ class ConfirmingPublisher:
         """
         try:
             outgoing, receipts = encode_each(messages, self.outgoing)
-            return receipts + (self.send(outgoing) if outgoing else [])
+            if outgoing:
+                receipts += self.send(outgoing)
+            return receipts
         except Exception as error:
             return unexpected_error(self._alias, error, messages)
 
@@ -224,8 +226,10 @@ class ConfirmingPublisher:
 
     def _connect(self, name: str) -> ConfirmingConnection:
         options = self._options.connection
+        if self._silent_node:
+            options = options.ending_with(self._silent_node)
         return ConfirmingConnection(
-            options.ending_with(self._silent_node) if self._silent_node else options,
+            options,
             f"django_outbox {name}",
             mandatory=self._options.mandatory,
             on_silence=self._avoid,
@@ -388,11 +392,13 @@ class ConfirmingConnection(ClusterConnection):
         batch = next((each for each in self._batches if not each.is_written), None)
         if batch is None or not self._is_ready or self._blocked or self._is_write_scheduled:
             return
-        is_congested = self.backlog > _BACKLOG_BYTES
-        if not is_congested:
+        pause = 0.0
+        if self.backlog > _BACKLOG_BYTES:
+            pause = _BACKLOG_PAUSE
+        else:
             self._write_slice(batch)
         self._is_write_scheduled = True
-        self.loop.call_later(_BACKLOG_PAUSE if is_congested else 0, self._write_on)
+        self.loop.call_later(pause, self._write_on)
 
     def _write_on(self) -> None:
         self._is_write_scheduled = False
@@ -534,8 +540,10 @@ class ConfirmingConnection(ClusterConnection):
 
         def closed(channel: Any, error: BaseException) -> None:
             if isinstance(error, exceptions.ChannelClosedByBroker):
-                is_answer = error.reply_code == ACCESS_REFUSED
-                self._end_batch(probe, None if is_answer else refusal(error))
+                if error.reply_code == ACCESS_REFUSED:  # That is an answer too.
+                    self._end_batch(probe)
+                else:
+                    self._end_batch(probe, refusal(error))
 
         if self.pika.is_open:
             self.pika.channel(on_open_callback=ask).add_on_close_callback(closed)

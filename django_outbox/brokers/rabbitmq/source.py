@@ -190,7 +190,9 @@ class RabbitMQSource(Source):
     def _incoming(self, delivery: AmqpDelivery) -> Incoming:
         headers, key = delivery.headers, self._ordering_keys.get(delivery.queue)
         # If the queue was partitioned after this retry began, the remaining delay is dropped.
-        delay = None if key else still_to_wait(headers)
+        due_at = None
+        if not key and (delay := still_to_wait(headers)):
+            due_at = datetime.now(UTC) + delay
         return Incoming(
             handle=delivery,
             body=delivery.body,
@@ -199,7 +201,7 @@ class RabbitMQSource(Source):
             failures=failed_attempts(headers),
             redelivered=may_be_poison(delivery),
             ordering_key=key,
-            due_at=datetime.now(UTC) + delay if delay else None,
+            due_at=due_at,
         )
 
     def decode(self, item: Incoming) -> Message | None:
@@ -286,9 +288,8 @@ class RabbitMQSource(Source):
         limit.
         """
         self._prefetch.record_duration(seconds, messages)
-        self._silent_since = (
-            monotonic()
-        )  # Nothing is delivered while the prefetch limit is reached.
+        # Nothing is delivered while the prefetch limit is reached.
+        self._silent_since = monotonic()
 
     def keep_alive(self, *, idle: bool) -> None:
         """Make the next ``fetch()`` resubscribe if the prefetch limit is too high or too low for

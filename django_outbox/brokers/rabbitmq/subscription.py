@@ -205,7 +205,8 @@ class Subscription(ClusterConnection):
         """Send the pending acks now, and wait briefly until the broker has read them."""
         is_read = threading.Event()
         self.call(partial(self._flush_and_ask, is_read))
-        is_read.wait(0 if self.is_closed else _FLUSH_TIMEOUT)
+        if not self.is_closed:
+            is_read.wait(_FLUSH_TIMEOUT)
 
     def reject(self, tag: int) -> None:
         """Reject a delivery without requeueing it."""
