@@ -40,7 +40,7 @@ else:
 def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     """Publish the messages that are due, including queued mail.
 
-    With ``OUTBOX["CELERY"]["APP"]``, publish for a moment, and wake the workers for all other due work.
+    With ``OUTBOX["CELERY"]["APP"]``, publish briefly, and wake the workers for all other due work.
 
     :param max_seconds: The longest time to keep claiming messages. After that, the task only waits
         for the messages that it is already publishing. It ends earlier if it has nothing left that
@@ -85,7 +85,7 @@ _WAKE_UP_OPTIONS: dict[str, Any] = {
 
 @shared_task(name="django_outbox.tasks.wake_up", **_WAKE_UP_OPTIONS)
 def wake_up(self: Any, **wake_up: Any) -> None:
-    """Work for a moment on the job that the wake-up names, such as the deliveries of one consumer."""
+    """Work briefly on the job that the wake-up names, such as the deliveries of one consumer."""
     from django_outbox.wakeups.running import receive
 
     receive(self, wake_up)

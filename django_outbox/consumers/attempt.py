@@ -113,7 +113,7 @@ class LeaseLost(PostponeMessage):
 class Attempt:
     """One attempt of one consumer to process one message. Create it with ``new_attempt()``."""
 
-    _weighed: Failed | None = None
+    _outage_result: Failed | None = None
     _failures_before = 0
     """How often the consumer's service had failed in this process when the attempt was created."""
 
@@ -124,8 +124,9 @@ class Attempt:
         lease: Lease | None = None,
         before_commit: BeforeCommit | None = None,
     ) -> None:
-        """``lease`` is None unless the message comes from the database transport.
+        """Prepare the attempt.
 
+        ``lease`` is None unless the message comes from the database transport.
         ``before_commit`` acknowledges the message in the handler's transaction.
         """
         self.consumer, self.message = consumer, message
@@ -194,14 +195,14 @@ class Attempt:
         """
         return nullcontext() if self.lease is None else self.lease.holding()
 
-    def weigh(self, result: Result) -> Result:
+    def apply_outage_on(self, result: Result) -> Result:
         """Apply ``outage_on`` to the result, which may turn a failure into a postponement."""
         options = self.consumer.options_for(self.message)
         if not options.outage_on:
             return result
         if isinstance(result, Failed) and options.means_outage(result.exception):
-            self._weighed = self._weighed or self._note_outage(result)
-            return self._weighed
+            self._outage_result = self._outage_result or self._note_outage(result)
+            return self._outage_result
         if result is Processed.HANDLED and self.lease:
             self.lease.note_success(self._service[1])
         elif result is Processed.HANDLED and (known := local_outages.get(self._service)):
@@ -229,7 +230,7 @@ class Attempt:
 
         A failure is also stored for the admin, and a retry is logged. The caller must apply the decision.
         """
-        consumer, message, result = self.consumer, self.message, self.weigh(result)
+        consumer, message, result = self.consumer, self.message, self.apply_outage_on(result)
         if isinstance(result, Processed):
             if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
                 logger.debug(
@@ -432,7 +433,7 @@ class Effect:
             yield partial(consumer.call, argument)
 
     def store(self, returned: object) -> None:
-        """Store the handler's return value in its transaction. That of a consumer is ignored."""
+        """Store the handler's return value in its transaction. Only a Django task has one."""
 
 
 def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
@@ -468,7 +469,7 @@ def caused_by(consumer: str, message: Message) -> InContext:
 
 
 class Timing:
-    """A context manager that records its block, unless the messages were skipped or postponed."""
+    """Records the running time of its block, unless the messages were skipped or postponed."""
 
     __slots__ = ("_began", "_work")
 

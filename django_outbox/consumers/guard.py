@@ -187,7 +187,10 @@ def _clean_up(
 
 
 def _repair_after_interruption() -> None:
-    """Release the log handlers that this thread has locked, and drop answers that a cache still owes it."""
+    """Release the log handlers that this thread has locked, and close its connections to caches.
+
+    The interruption may have left a cache's reply unread, which the next request would receive.
+    """
     for handler in log_handlers():
         with suppress(RuntimeError):  # This thread does not hold the lock.
             while isinstance(handler.lock, _REENTRANT_LOCK):

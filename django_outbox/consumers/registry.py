@@ -300,7 +300,7 @@ def consumer(
     retry: Schedule | None = None,
     batch: int | None = None,
     database: str | None = None,
-    open: bool = True,  # noqa: A002 - what it does to the sealed members
+    open: bool = True,  # noqa: A002 - the released name of the option
     timeout: float | timedelta | None = None,
     retry_on: Exceptions | None = None,
     fail_on: Exceptions | None = None,

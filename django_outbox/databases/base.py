@@ -196,7 +196,7 @@ class _RolledBack(Exception):
 class Retries:
     """A context manager for a loop that repeats a transaction after a deadlock or a similar conflict.
 
-    If the transaction may be repeated, it waits for a moment and suppresses the error.
+    If the transaction may be repeated, it waits briefly and suppresses the error.
     """
 
     def __init__(self, database: Database) -> None:
@@ -212,7 +212,7 @@ class Retries:
         return longest is not None
 
     def _longest_pause(self, error: BaseException) -> float | None:
-        """Return the most seconds to wait before the next try, or None if there is no next try."""
+        """Return the maximum seconds to wait before the next try, or None if there is no next try."""
         if not isinstance(error, DatabaseError) or not is_retryable(error):
             return None
         self._conflicts += 1

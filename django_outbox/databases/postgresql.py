@@ -359,7 +359,8 @@ _BY_PAGE = (
     " set_config('enable_indexscan', 'off', TRUE), set_config('enable_bitmapscan', 'on', TRUE),"
     " set_config('max_parallel_workers_per_gather', '0', TRUE)"
 )
-#: With this many rows before a relay's cursor, it is the rows that are costly, not their old versions.
+#: If this many pending rows are due before a relay's ``ClaimCursor``, claims are slow because of these
+#: rows and not because of old row versions. The next claim then scans from the first row.
 MANY_SKIPPED = 1000
 _SKIPPED = f"""
 SELECT count(*), {MICROSECONDS.format("min(available_at)")}, date_part('epoch', clock_timestamp() - {NOW})

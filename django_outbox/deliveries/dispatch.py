@@ -33,17 +33,17 @@ from django_outbox.runtime.liveness import Progress
 TASK_CONSUMER: Final = "django-tasks"
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
 SLICE: Final = 0.2
-#: The most deliveries in one claim, unless the consumer takes larger batches.
+#: The maximum number of deliveries in one claim, unless the consumer takes larger batches.
 MOST_ROWS: Final = 200
 #: A claim takes at most this many times the number of deliveries that the consumer has handled so
 #: far in this process. Claims therefore start small, while the handler's speed is unknown.
 _GROWTH: Final = 4
 #: The approximate number of recent deliveries in the average handler time.
 _WINDOW: Final = 20
-#: A process that notifications wake in vain, because others are quicker, ignores them for a while.
-#: These are the seconds after no, one, two or more such wake-ups in a row. Otherwise every message
-#: would make every idle process query the database.
-_DOZES: Final = (0.0, 0.0, 0.0, 0.02, 0.08, 0.25)
+#: If notifications wake a process but other processes claim the deliveries first, it ignores
+#: notifications for some seconds. The index is the number of such wake-ups in a row. Otherwise every
+#: message would make every idle process query the database.
+_IGNORE_NOTIFICATIONS_FOR: Final = (0.0, 0.0, 0.0, 0.02, 0.08, 0.25)
 
 
 @dataclass(slots=True)
@@ -207,7 +207,8 @@ class Claimer:
         if not self._claim_lock.acquire(timeout=timeout or -1):
             return None
         try:
-            # The threads that wait for their turn would keep saying that the process is alive.
+            # Watch this thread's progress. If it hangs, the threads that wait for the lock would
+            # otherwise keep reporting that the process is alive.
             with self._progress.expected():
                 self.store_consumers()
                 if timeout and not self._wait(until):
@@ -304,7 +305,10 @@ class Claimer:
         return self._lane_finder.note_notifications(self._listener.take_payloads())
 
     def _claim(self, limit: int, names: Sequence[str], is_exact: bool) -> Claim | None:
-        """Claim from the first lane in turn. With ``is_exact``, all lanes are surveyed first."""
+        """Claim from the lane that is to be served next, or return None if no lane has due deliveries.
+
+        With ``is_exact``, all lanes are read first, and not only those that are known to have work.
+        """
         self._query_at = 0.0  # It stays so if a statement fails or a claim succeeds.
         paused = self.pauses.current()
         names = [name for name in names if name not in paused.consumers]
@@ -315,7 +319,7 @@ class Claimer:
         if is_exact or is_moving or paused.topic_pauses != self._topic_pauses:
             self._topic_pauses = paused.topic_pauses
             self._lane_finder.forget()
-        # If other processes have recently been quicker, asking first is cheaper than a claim in vain.
+        # If other processes have recently been quicker, a survey is cheaper than a claim that finds nothing.
         if self._futile_wake_ups <= 1 and (announced := self._lane_finder.announced(names)):
             [lane] = self._in_fair_order([announced])
             if claim := self._claim_from(lane, limit, is_only=True):
@@ -327,7 +331,12 @@ class Claimer:
             if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
                 return claim
             is_moving |= self.gate.has_parked
-        self._ignores_until = monotonic() + _DOZES[min(self._futile_wake_ups, len(_DOZES) - 1)]
+        self._ignores_until = (
+            monotonic()
+            + _IGNORE_NOTIFICATIONS_FOR[
+                min(self._futile_wake_ups, len(_IGNORE_NOTIFICATIONS_FOR) - 1)
+            ]
+        )
         self.store.database.require_primary()
         self._is_moving = is_moving
         seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
@@ -341,8 +350,8 @@ class Claimer:
         """Claim another batch for the consumer whose last batch was full, without looking for other
         work.
 
-        Return None once ``SLICE`` seconds have passed since the last look, so that other consumers
-        get their turn.
+        Return None once ``SLICE`` seconds have passed since the last survey, so that other consumers
+        are served too.
         """
         lane, self._backlog = self._backlog, None
         if lane is None or lane.name not in names or monotonic() > self._surveyed_at + SLICE:

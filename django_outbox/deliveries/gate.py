@@ -1,4 +1,8 @@
-"""What workers, relays and webhook senders do with claimed deliveries before they handle them."""
+"""Apply pauses to claimed deliveries, and start or release them.
+
+Workers, relays and webhook senders do this before they handle a delivery. A paused delivery is
+*parked*: its due time is moved far into the future until the pause ends.
+"""
 
 from __future__ import annotations
 

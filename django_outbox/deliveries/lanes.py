@@ -1,6 +1,7 @@
 """Find a worker's due deliveries at a cost that does not grow with the history or with idle consumers.
 
-A full survey reads the start of every lane of every consumer. That is slow if there are many
+A *lane* is a group of pending deliveries (see store.py), and a *survey* is a query for the lanes that
+have work. A full survey reads the start of every lane of every consumer. That is slow if there are many
 consumers, and while an open snapshot keeps PostgreSQL from removing the index entries of finished
 deliveries. So a worker remembers the lanes that have work, and the due time from which each has
 any. Between full surveys it reads only those lanes, and only from that time on.
@@ -25,8 +26,8 @@ from typing import Final
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.models import DestinationKind
 
-#: Full surveys are this many times as far apart as one of them takes, but at most the cap in
-#: seconds. The smaller factor applies if there may be work that no notification describes.
+#: The time between two full surveys is the duration of one, multiplied by a factor, but at most the
+#: cap in seconds. The smaller factor applies if there may be work that no notification describes.
 _SPACING, _URGENT_SPACING, _SPACING_CAP = 200, 50, 30.0
 #: Without notifications: how many microseconds a delivery may take to commit, and for how many
 #: seconds a lane is still read after its last delivery.
@@ -62,7 +63,7 @@ class LaneFinder:
     ) -> None:
         """Watch the lanes that ``serves`` accepts, among those of the destinations of this ``kind``.
 
-        ``interval`` is the least number of seconds between full surveys while notifications arrive.
+        ``interval`` is the minimum number of seconds between full surveys while notifications arrive.
         """
         self._store, self._serves, self._interval, self._clock = store, serves, interval, clock
         self._kind = str(kind)

@@ -55,7 +55,7 @@ logger = get_logger("django_outbox.consumers")
 LONGEST_HOLD: Final = 0.5
 #: The seconds between two checks of the leases by the background thread.
 _KEEPER_INTERVAL: Final = 0.25
-#: The seconds between two looks for a request to stop a handler. Faster handlers cause no query.
+#: The seconds between two checks for a request to stop a handler. Faster handlers cause no query.
 _STOP_INTERVAL = 1.0
 #: After these causes, ``on_give_up`` does not run. There is no dead letter, or no tenant to run it in.
 _WITHOUT_REACTION: Final = (Cause.STOPPED, Cause.TENANT_RETIRED, Cause.OTHER_TENANT)
@@ -75,7 +75,7 @@ class _State(Enum):
 
 @dataclass(slots=True, eq=False)
 class LeasedDelivery:
-    """A delivery that this worker has claimed, and how far the worker has got with it.
+    """A delivery that this worker has claimed, and the state of its attempt.
 
     It is the ``Lease`` of the delivery's attempt.
     """
@@ -102,7 +102,8 @@ class LeasedDelivery:
     def holding(self) -> Iterator[None]:
         """Lock the delivery during the block, or raise ``LeaseLost`` if it was taken over."""
         with self.store.database.transaction():
-            is_finished = self.state is _State.DONE  # By this attempt, so nobody else can have it.
+            # If this attempt has finished the delivery, no other worker can have taken it over.
+            is_finished = self.state is _State.DONE
             if not is_finished and not self.store.still_leased([self.delivery], lock=True):
                 raise LeaseLost
             yield
@@ -175,7 +176,7 @@ class DatabaseSource(Source):
         """The identifier of the thread that calls the handlers."""
         self._overdue: Call | None = None
         self._stop_checked_at = 0.0
-        """The monotonic time of the last look for a request to stop."""
+        """The monotonic time of the last check for a request to stop."""
         self._has_worked = False
         self._is_session_used = False
         """Whether a handler has run since the last error, and may have changed the session's settings."""
@@ -523,7 +524,7 @@ class DatabaseSource(Source):
             is_down = leased.services.settled(leased.delivery, has_failed=has_failed)
         except DatabaseError:  # The next claim reports it, and a later probe makes up for this.
             return
-        if is_down:  # The next claim holds them back.
+        if is_down:  # The consumer's service is down, so the next claim postpones the others.
             with self._lock:
                 self._lose([each for each in self._leased if each.state is _State.CLAIMED])
 
@@ -653,7 +654,8 @@ class DatabaseSource(Source):
         try:
             yield
         except DatabaseError as error:
-            # After a handler's SET search_path or SET ROLE, only a new connection tells the truth.
+            # A handler's SET search_path or SET ROLE may have caused the error. Treat it as an outage
+            # once, so that the statement is repeated on a new connection.
             may_be_spoiled = self._is_session_used and self._thread == threading.get_ident()
             if may_be_spoiled:
                 self._is_session_used = False

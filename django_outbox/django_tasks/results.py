@@ -189,6 +189,7 @@ def encrypt_value(
 
 
 def decrypt_value(value: Any, topic: str, message_id: UUID, name: str) -> Any:
+    """Decrypt a result of ``encrypt_value()``. Return a value that is not encrypted unchanged."""
     __traceback_hide__ = True
     if not is_wrapper(value):
         return value

@@ -286,7 +286,8 @@ class TaskAttempt(Attempt):
         is_waiting = failed.failure in (Failure.POSTPONED, Failure.UNAVAILABLE)
         with suppress(LeaseLost), self.writing():
             if run := run or _stored_run(message, _worker_id()):
-                # The worker ids count the attempts, and waiting for a worker or a service is none.
+                # The number of worker ids is the number of attempts. Waiting for another worker or
+                # for a service is not an attempt, so its id is removed.
                 if is_waiting and (not self.is_called or failed.cause is Cause.SERVICE_DOWN):
                     run.worker_ids = run.worker_ids[:-1]
                 _add_error(run, error, failed, is_final=is_final, has_lease=bool(self.lease))
@@ -295,7 +296,7 @@ class TaskAttempt(Attempt):
 
     def _classify(self, error: BaseException) -> Failed:
         failed = failure_of(error, runs_alias())
-        return weighed if isinstance(weighed := self.weigh(failed), Failed) else failed
+        return result if isinstance(result := self.apply_outage_on(failed), Failed) else failed
 
 
 #: The consumer whose inbox row and options apply to a task's call. Its handler is not used.

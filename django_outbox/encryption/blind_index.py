@@ -396,7 +396,7 @@ class BlindExact(Lookup):
     """The ``exact`` lookup of an encrypted field, which compares blind index tags."""
 
     lookup_name = "exact"
-    #: Tells the query checks in ``queries`` that this lookup is safe: it names the encrypted
+    #: Tells the checks in ``guards.queries`` that this lookup is safe: it names the encrypted
     #: column, but compares its blind index.
     asks_blind_index = True
     index_name = "default"

@@ -269,7 +269,7 @@ def forget_ciphers() -> None:
 # Values that are encrypted with a person's key.
 #
 # The key is a random secret, so deriving a column's key needs only the expand step of HKDF (RFC
-# 5869, section 3.3). Nothing that is derived from it is cached, because it must end with the person.
+# 5869, section 3.3). Nothing that is derived from it is cached, because no copy may outlive an erasure.
 
 
 class SubjectSecret(NamedTuple):

@@ -358,7 +358,7 @@ class EncryptedField(models.Field):
     def _for_subject(self, value: Any, owner: models.Model | None, connection: Any) -> Any:
         """Encrypt the value with the key of the person whose id is in the instance ``owner``.
 
-        A row that has lost its id stays with the person whose key it uses. Without such a person,
+        If that id was cleared, use the person whose key encrypts the stored value. Without a person,
         raise ``InvalidSubject``, unless the value is empty, the field's default or unchanged. Raise
         ``SubjectErased`` if the person is erased, unless the value is empty or is for a history
         table.

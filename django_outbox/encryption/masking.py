@@ -2,7 +2,7 @@
 
 With ``ON_ERROR="sentinel"``, an ``Undecryptable`` replaces a value that could not be decrypted, and
 saving it keeps the stored ciphertext. Once it has been converted to text, its mask looks like a
-real value, so the module ``overwrites`` prevents that text from being saved.
+real value, so the module ``guards.overwrites`` prevents that text from being saved.
 
 Inside ``stored_values()``, encrypted fields return and accept ciphertext. Dumps therefore contain
 no plaintext and can be created without a key.

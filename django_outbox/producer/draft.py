@@ -166,7 +166,10 @@ class Draft:
         self.text = json_text(self.topic, self.payload, is_event=True, limit=self.limit)
 
     def validate(self) -> None:
-        """Validate the payload against its event type, and refuse fields that cannot be sent again."""
+        """Validate the payload against its event type, and refuse fields of erased persons.
+
+        A field that another service has encrypted for a different event is refused too.
+        """
         __traceback_hide__ = True
         event_type, has_encrypted = self.event_type, _ENCRYPTED_FIELD in self.text
         if event_type is None and not has_encrypted:

@@ -213,9 +213,10 @@ class Relay:
         return self.publish_due(max_seconds, stop)
 
     def publish_due(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
-        """Do what ``drain()`` does, for a process that calls this often.
+        """Publish due messages like ``drain()``, for a process that calls this method often.
 
-        It must summarise repeated log records itself. As in ``run()``, the pauses are cached.
+        Unlike ``drain()``, it keeps the cached pauses, and leaves it to the caller to summarise
+        repeated log records.
         """
         before = replace(self.totals)
         if self._scheduler is not None:
@@ -632,7 +633,8 @@ class Relay:
         else:
             until_due = partial(self.database.seconds_until_due, limits)
             is_worthwhile = wakeup.sleep(stop, until_due, at_most)
-            # The query of a sleep ignores pauses, and the rows before a cursor.
+            # seconds_until_due() knows nothing of pauses, and misses the rows before a cursor. In
+            # these cases, claim again whatever it has returned.
             is_limited = limits.due_since is not None or bool(self._gate.watch.paused.topic_pauses)
             self._may_find_more = is_worthwhile or is_limited
             self.database.refresh_connection()

@@ -153,7 +153,8 @@ class Worker:
         if until_empty:
             self.source.begin_pass()
             self._pass = None if self.source.limits_postponements else self._shared_pass or Pass()
-        # With until_empty this may be a web process or a test, whose logging and connections are not ours.
+        # With until_empty, this may be a web process or a test, so leave its logging and its
+        # connections as they are.
         with (
             nullcontext() if until_empty else counting_repeats(),
             self._background,
@@ -180,7 +181,10 @@ class Worker:
         return self._count
 
     def finish_for(self, call: Call) -> None:
-        """Do what ``run()`` has left to do, in place of its thread, which is stuck in ``call``."""
+        """Finish ``run()`` from another thread, because the worker's thread is stuck in ``call``.
+
+        Record the handler's failure, give back the other fetched messages, and close the source.
+        """
         if call.on_abandon and call.error:
             with suppress(Exception):  # The failure must be recorded below in any case.
                 call.on_abandon(call.error)
@@ -567,7 +571,7 @@ def share_process(workers: Sequence[Worker]) -> None:
 
 
 def share_pass(workers: Sequence[Worker]) -> Pass:
-    """Make all runs of these workers with ``until_empty`` parts of one ``Pass``, and return it."""
+    """Make these workers share one ``Pass`` for all their runs with ``until_empty``, and return it."""
     shared = Pass()
     for worker in workers:
         worker._shared_pass = shared

@@ -26,9 +26,10 @@ _LONGEST_PATIENCE: Final = 300.0
 
 
 def may_send(waiting: int, since_last: timedelta) -> bool:
-    """Return whether to send a wake-up if this many have not arrived, the last for this long.
+    """Return whether to send another wake-up.
 
-    They may be lost, or only wait in a long queue, so the patience doubles with each one.
+    ``waiting`` wake-ups have not arrived yet, and the last one was sent ``since_last`` ago. They may
+    be lost, or may only be in a long queue, so the time before the next one doubles with each.
     """
     patience = (TICK - 1) * 2 ** min(waiting - MAX_WAITING, 10)
     return waiting < MAX_WAITING or since_last.total_seconds() > min(patience, _LONGEST_PATIENCE)
@@ -37,8 +38,8 @@ def may_send(waiting: int, since_last: timedelta) -> bool:
 def reserve(job: Job, *, is_forced: bool = False, unless_within: float = 0.0) -> int | None:
     """Count a wake-up as sent and return its number, or return None if none must be sent.
 
-    With ``is_forced``, the waiting wake-ups are ignored. ``unless_within`` is the least number of
-    seconds since the last one.
+    With ``is_forced``, the waiting wake-ups are ignored. None is also returned if the last
+    wake-up was sent less than ``unless_within`` seconds ago.
     """
     row = _row_of(job)
     counts = (

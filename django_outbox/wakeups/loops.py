@@ -1,6 +1,6 @@
 """The relay, consumer, mail and webhook loops that a Celery worker's process runs for a slice of time.
 
-They are kept between calls, because they have measured how fast their handlers are.
+The loops are kept from one wake-up to the next, because they have measured how fast their handlers are.
 """
 
 from __future__ import annotations
@@ -42,10 +42,11 @@ from django_outbox.tenants import claiming
 from django_outbox.transports import Worker
 from django_outbox.wakeups.waking import Waker, wake_when_due
 
-#: The slice of a call that has long waited in its queue, and of the webhook sender, which keeps
-#: connections open.
+#: The longest slice, in seconds. It applies to a wake-up that has long waited in its queue, and to
+#: the webhook sender, which keeps connections open.
 LONG_SLICE: Final = 5.0
-#: The slice of a consumer that runs in the relay's call. Its handler must take less on average.
+#: A consumer is *quick* if its handler takes less than this many seconds on average. The relay's task
+#: may run such a consumer itself, for a slice of this length.
 _QUICK: Final = 0.05
 #: How often, and for how many seconds, a process tries to release its deliveries after an outage.
 _RELEASE_INTERVAL: Final = 0.5
@@ -63,6 +64,7 @@ class OutboxLoops:
         self._idle = defaultdict[object, list[Any]](list)
 
     def run(self, job: Job, seconds: float) -> None:
+        """Run the job's loop for about ``seconds``."""
         if job.work is Work.RELAY:
             self.run_relay(seconds, runs_quick=True)
         elif job.work is Work.MAIL:
@@ -76,9 +78,10 @@ class OutboxLoops:
     def run_relay(
         self, seconds: float, *, is_tick: bool = False, runs_quick: bool = False
     ) -> Totals:
-        """Publish for about ``seconds``, and wake the jobs that this has given work.
+        """Publish for about ``seconds``, and wake the jobs that have new work as a result.
 
-        With ``runs_quick``, run one quick consumer here instead. That needs the task's own thread.
+        With ``runs_quick``, one quick consumer is run here instead of being woken. Pass it only in
+        the thread in which Celery has called the task.
         """
         heartbeat_class = TaskHeartbeat if is_tick else WakeUpHeartbeat
         create = partial(
@@ -108,7 +111,7 @@ class OutboxLoops:
         return totals
 
     def _is_quick(self, job: Job) -> bool:
-        """Return whether the relay's call may run this consumer itself, which saves a wake-up."""
+        """Return whether the relay's task may run this consumer itself, which saves a wake-up."""
         return any(loop.is_quick for loop in self._idle.get(job, [])[-1:])
 
     def _send_mail(self, job: Job, seconds: float) -> None:
@@ -163,18 +166,19 @@ class _ConsumerLoop:
         claimer.on_surplus = self._wake_another
         self._worker = Worker(DatabaseSource(claimer), consumers)
         [self._reported] = self._worker.activity.reports()
-        # Celery's rate limit counts calls.
+        # Celery's rate limit counts wake-ups, so each may then handle only one message.
         self._max_messages = 1 if getattr(task_of(job), "rate_limit", None) else None
         self._pace, self._gate = claimer.paces[job.name], claimer.gate
         # One handler runs all Django tasks, so its pace says nothing about the next one.
-        self._suits_relay = not job.queue and is_routed_like_relay(project_app(), job)
+        self._may_run_in_relay_task = not job.queue and is_routed_like_relay(project_app(), job)
 
     @property
     def is_quick(self) -> bool:
         """Return whether the handler has been fast, and may run wherever the relay does."""
-        return self._suits_relay and self._pace.timed > 0 and self._pace.seconds < _QUICK
+        return self._may_run_in_relay_task and self._pace.timed > 0 and self._pace.seconds < _QUICK
 
     def run(self, seconds: float) -> None:
+        """Handle due deliveries for about ``seconds``, and send another wake-up if more are due."""
         worker = self._worker
         ending: list[BaseException] = []
         thread = threading.get_ident()

@@ -1,7 +1,7 @@
 """Run a job for a short slice of time, in one call of a Celery task.
 
-After its slice, a call sends another wake-up if more is due. Other tasks then get their turn, and Celery's
-cost for a call is shared by many messages.
+If more work is due after its slice, the task sends another wake-up and returns. Other tasks can then
+run, and Celery's cost for one task message is shared by many events.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ from django_outbox.wakeups.loops import LONG_SLICE, OutboxLoops
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The seconds after which a call starts no further handler.
+#: The seconds after which a task starts no further handler.
 SLICE: Final = 0.5
 #: The seconds between two writes of the history, which happen only if there is a new minute to add.
 _HISTORY_INTERVAL: Final = 10.0
@@ -65,24 +65,25 @@ _ticked_at = -inf
 
 
 def slice_for(waited: float, time_limit: float | None) -> float:
-    """Return the slice of a call that has waited for this many seconds, and has this time limit.
+    """Return the seconds for which a task may start handlers.
 
-    Behind a long queue, calls are rare, so each must do more. A handler that starts at the end of a
-    slice still has nine tenths of the time limit.
+    ``waited`` is how long its wake-up was in Celery's queue. If the queue is long, the job rarely runs,
+    so each run must do more. A slice takes at most a tenth of the task's ``time_limit``, which leaves
+    the rest for the last handler.
     """
     return min(max(SLICE, waited / 10), LONG_SLICE, (time_limit or inf) / 10)
 
 
 def receive(task: Any, wake_up: Mapping[str, Any]) -> None:
-    """Run the job of a wake-up that ``task`` has received. Ignore it if this code cannot."""
+    """Run the job of a wake-up that ``task`` has received. Ignore a kind of job that is unknown."""
     if not celery_app_path() or wake_up["work"] not in list(Work):
         return
     if is_from_broker(task.request):
         _prepare_process()
-    where = {name: wake_up[name] for name in ("database", "tenant", "name", "queue")}
+    address = {name: wake_up[name] for name in ("database", "tenant", "name", "queue")}
     limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
     seconds = slice_for(time() - wake_up["sent_at"], min(filter(None, limits), default=None))
-    run_job(Job(Work(wake_up["work"]), **where), wake_up["number"], seconds)
+    run_job(Job(Work(wake_up["work"]), **address), wake_up["number"], seconds)
 
 
 def run_job(job: Job, number: int, seconds: float) -> None:
@@ -92,7 +93,7 @@ def run_job(job: Job, number: int, seconds: float) -> None:
         return
     if number:
         _arrived[job] = max(number, _arrived.get(job, 0))
-    with _opened(job) as outbox:
+    with _serving(job) as outbox:
         if outbox:
             with recording_in(outbox.recorder):
                 outbox.run(job, seconds)
@@ -154,12 +155,16 @@ def prune_outboxes(max_seconds: float) -> dict[str, Any]:
 def _visit_each(
     purpose: str, work: Callable[[OutboxLoops], object], seconds: float, patience: float = _PATIENCE
 ) -> None:
-    """Call ``work`` for each outbox that is available. Start on no tenant's outbox after ``seconds``."""
+    """Call ``work`` for each outbox that is available.
+
+    After ``seconds``, the remaining outboxes of tenants are skipped. In a worker, ``patience`` is how
+    long to wait for one database before going on to the next.
+    """
     ends = monotonic() + seconds
 
     def visit(each: Outbox) -> None:
         if each.tenant is None or monotonic() < ends:
-            with _opened(Job(Work.RELAY, *each), is_probe=True) as outbox:
+            with _serving(Job(Work.RELAY, *each), is_probe=True) as outbox:
                 if outbox:
                     work(outbox)
 
@@ -169,11 +174,11 @@ def _visit_each(
 
 
 @contextmanager
-def _opened(job: Job, *, is_probe: bool = False) -> Iterator[OutboxLoops | None]:
+def _serving(job: Job, *, is_probe: bool = False) -> Iterator[OutboxLoops | None]:
     """Yield the loops of the job's outbox, or None if it cannot be served now.
 
-    An outage is logged and not raised, so that it does not hold up the other outboxes. With several
-    of them, only ``is_probe`` tries the database again soon afterwards.
+    An outage is logged and not raised, so that it does not delay the other outboxes. If there are
+    several, the database is then skipped until the next tick, unless ``is_probe`` is true.
     """
     is_entered = False
     try:

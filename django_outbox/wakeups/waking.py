@@ -36,7 +36,7 @@ _RUNNER_INTERVAL: Final = 30.0
 class Waker:
     """Wakes the workers for one outbox. Any thread may use it, inside ``serving()``.
 
-    A failure of the broker is logged and not raised, because a later survey finds the work again.
+    A failure of the broker is logged and not raised, because the next tick finds the work again.
     """
 
     def __init__(self, relay: Job) -> None:
@@ -56,7 +56,10 @@ class Waker:
             self._are_stored = True
 
     def wake(self, job: Job, *, is_forced: bool = False, unless_within: float = 0.0) -> None:
-        """Send a wake-up for the job, unless enough of them are waiting."""
+        """Send a wake-up for the job, unless enough of them are waiting.
+
+        The arguments are those of ``counting.reserve()``.
+        """
         with claiming():
             number = counting.reserve(job, is_forced=is_forced, unless_within=unless_within)
         if number is None:
@@ -75,7 +78,7 @@ class Waker:
     def wake_consumers(self, *, is_forced: bool = False) -> dict[Job, float]:
         """Wake the consumers that have due deliveries and are not paused.
 
-        Return the seconds until the next delivery is due, for those that have only later ones.
+        For each consumer whose deliveries are not due yet, return the seconds until the first one is.
         """
         waits = self.waits()
         for job, seconds in waits.items():

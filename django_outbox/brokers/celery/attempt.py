@@ -1,4 +1,7 @@
-"""The attempts of consumer tasks, which translate between Celery's habits and our results.
+"""One attempt of a Celery consumer task to process one event.
+
+The classes here call the task as Celery would, and turn ``self.retry()``, ``Reject`` and ``Ignore``
+into the results of consumers/policy.py. For a delivery, start with ``EventAttempt.apply()``.
 
 The project's own ``__call__`` surrounds the whole attempt, including its commit, so it can take a lock
 or close connections as it does for other tasks. The transaction begins when it calls ``run``.
@@ -174,7 +177,7 @@ def open_transactions() -> int:
 
 
 def _intercept_run(task: Any) -> None:
-    """Make ``task.run`` begin the transaction of the attempt that the request names, if there is one.
+    """Wrap ``task.run``, so that calling it during an attempt begins the attempt's transaction.
 
     A base class cannot do that, because many ``__call__`` methods call ``run`` and not ``super()``.
     """
@@ -197,8 +200,8 @@ def _intercept_run(task: Any) -> None:
 class EventAttempt(CeleryAttempt):
     """An attempt for an event that no Celery message carries, such as a delivery.
 
-    It does for the one event what Celery does for a call: it provides ``self.request``, and calls the
-    task's ``__call__`` and its hooks.
+    It does what Celery does for a task message: it provides ``self.request``, and calls the task's
+    ``__call__`` and its hooks.
     """
 
     sends_retries = False

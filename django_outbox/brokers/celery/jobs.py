@@ -1,8 +1,10 @@
 """The jobs for which Celery's workers are woken, and the message that wakes them.
 
-A wake-up only says where there is work. It has no payload and no result, so losing one costs a tick
-of beat, and repeating one costs an empty claim. All wake-ups call one task of ours, but each is routed
-under the name of its job. See docs/decisions/celery-wake-ups.md.
+A wake-up only says where there is work, and has no payload and no result. If one is lost, the work
+waits until beat next runs the relay task. If one is repeated, a claim finds nothing.
+
+All wake-ups call the task ``django_outbox.tasks.wake_up``, but each is routed under the name of its
+job. See docs/decisions/celery-wake-ups.md.
 """
 
 from __future__ import annotations
@@ -46,12 +48,12 @@ class Work(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """One loop on one outbox, of which a wake-up runs a slice."""
+    """The work that a wake-up names: the relay, the mail relay, a runner or a consumer of one outbox."""
 
     work: Work
     database: str = ""
     tenant: str | None = None
-    """The tenant that has the outbox for itself, if any."""
+    """The tenant that owns the outbox, or None if the outbox is shared or there are no tenants."""
     name: str = ""
     """The name of the consumer or runner."""
     queue: str = ""
@@ -76,7 +78,8 @@ class Job:
 def send_wake_up(app: Any, job: Job, number: int = 0, connection: Any = None) -> None:
     """Send one wake-up, without a retry. ``number`` is its number in ``WakeUpCount``, if it is counted.
 
-    The message passes by the outbox, and by any ``apply_async`` of the consumer's task.
+    The message goes straight to the broker. It bypasses the outbox, and any ``apply_async`` method
+    that the consumer's task overrides.
     """
     route, task, options = _routing(job)
     if task is None and job.work is Work.CONSUMER:

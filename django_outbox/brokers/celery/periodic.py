@@ -25,8 +25,8 @@ from django_outbox.startup.lazy import on_use
 
 #: For each task, the seconds between its runs, and for how many seconds a run may work.
 _ENTRIES: Final = {RELAY_TASK: (TICK, TICK - 1), PRUNE_TASK: (PRUNE_INTERVAL, 20.0)}
-#: Behind a long queue, beat waits one second between two calls for each of this many messages, but
-#: at most ``_LONGEST_PAUSE`` seconds.
+#: If the relay task's queue is long, beat waits between two calls of that task: one second for every
+#: ``_MESSAGES_PER_SECOND`` messages in the queue, but at most ``_LONGEST_PAUSE`` seconds.
 _MESSAGES_PER_SECOND: Final = 20
 _LONGEST_PAUSE: Final = 60.0
 
@@ -73,7 +73,7 @@ def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
 def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
     """Make beat call the relay task less often while its calls pile up, as when the workers are down.
 
-    Letting the calls expire instead would discard all of them behind a queue that is always long.
+    The calls have no expiry time, because in a queue that is always long, all of them would expire.
     """
     task = sender.app.tasks[RELAY_TASK]
     send, sent_at = task.apply_async, -inf

@@ -1,7 +1,8 @@
 """Send wake-ups from a background thread, so that a commit never waits for the broker.
 
-The thread has no database connection. It merges the wake-ups that wait for it, and holds them back while
-their queue is long, so that they do not pile up while the workers are down. Beat makes up for any that it drops.
+The thread has no database connection. It merges the pending wake-ups of each job. While Celery's queue
+is long, it sends none, so that they do not pile up while the workers are down. If it drops a wake-up,
+the relay task that beat starts finds the work.
 """
 
 from __future__ import annotations
@@ -23,10 +24,10 @@ from django_outbox.logs.safety import get_logger
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The least number of seconds between two wake-ups. The commits in between share one.
+#: The minimum number of seconds between two wake-ups. The commits in between share one.
 _SPACING: Final = 0.02
 #: The queue's length is read after this many wake-ups. Above ``_LONG_QUEUE`` messages, it is read
-#: again every ``_LONG_QUEUE_WAIT`` seconds, and nothing is sent.
+#: again every ``_LONG_QUEUE_WAIT`` seconds, and nothing is sent until it is shorter.
 _MEASURE_EVERY: Final = 5
 _LONG_QUEUE: Final = 10
 _LONG_QUEUE_WAIT: Final = 0.25
@@ -92,7 +93,7 @@ class _Sender:
             if jobs:
                 return jobs
             connection, self._connection = self._connection, None
-        _drop(connection)
+        _close(connection)
         return {}
 
     def _try_to_send(self, job: Job) -> bool:
@@ -101,14 +102,14 @@ class _Sender:
         try:
             app = project_app()
             if self._connection is None or app is not self._app:  # A test may replace the app.
-                _drop(self._connection)
+                _close(self._connection)
                 self._app, self._connection = app, app.connection_for_write()
             if self._is_queue_long and self._measure(app, job):
                 return False
             send_wake_up(app, job, connection=self._connection)
             self._is_failing, self._sent = False, self._sent + 1
         except Exception as error:  # Each kombu transport raises its own errors.
-            _drop(self._connection)
+            _close(self._connection)
             self._connection = None
             if was_connected:  # The broker may only have closed an idle connection.
                 return self._try_to_send(job)
@@ -130,7 +131,7 @@ class _Sender:
         return self._is_queue_long
 
 
-def _drop(connection: Any) -> None:
+def _close(connection: Any) -> None:
     if connection is not None:
         with suppress(Exception):
             connection.collect()
@@ -147,7 +148,7 @@ def log_failure(error: Exception) -> None:
 
 
 def wake_in_background(job: Job, after: float = 0.0) -> None:
-    """Have a wake-up sent for the job in ``after`` seconds. This neither blocks nor raises."""
+    """Make the background thread wake the job in ``after`` seconds. This neither blocks nor raises."""
     with suppress(RuntimeError):  # No thread can be started, for example during the shutdown.
         _sender.wake(job, after)
 

@@ -146,7 +146,7 @@ class ConsumerMixin:
             running = getattr(self.request, "outbox_attempt", None)
             if running is None or running.is_in_handler:
                 return self._new_attempt(argument).process().name.lower()
-            parent: Any = super()  # An EventAttempt is on its way to run().
+            parent: Any = super()  # An EventAttempt has called the task, so go on to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
         return TaskMessage(self, self._new_attempt).process(argument, args, kwargs)
 
@@ -330,7 +330,10 @@ class ConsumerMixin:
 
     @contextlib.contextmanager
     def _eager_unless(self, sends: bool) -> Iterator[None]:
-        """Make Celery's ``retry()`` only decide, and send no message, unless ``sends`` is true."""
+        """Keep Celery's ``retry()`` from sending a message inside the block, unless ``sends`` is true.
+
+        ``retry()`` then only raises ``Retry``, or an error if no retries are left.
+        """
         request, is_eager = self.request, self.request.is_eager
         request.is_eager = is_eager or not sends
         try:

@@ -180,8 +180,8 @@ class TaskMessage:
             if early := error_before_start(self._task.request):
                 raise early
             if may_be_poison(self._task.request):
-                return attempt.weigh(self._process_recorded(attempt)), None, message
-            return attempt.weigh(self._process(attempt)), None, message
+                return attempt.apply_outage_on(self._process_recorded(attempt)), None, message
+            return attempt.apply_outage_on(self._process(attempt)), None, message
         # Celery logs these exceptions with their causes, whose texts may contain personal data.
         except Retry as error:
             self._store_retry(message, error)
@@ -192,7 +192,7 @@ class TaskMessage:
         except Ignore as error:
             raise error from None
         except Exception as error:
-            return attempt.weigh(attempt.fail(error)), error, message
+            return attempt.apply_outage_on(attempt.fail(error)), error, message
 
     def _keep_for_hooks(self, error: object) -> None:
         if is_from_broker(self._task.request):

@@ -191,7 +191,7 @@ class ConfirmingPublisher:
             self._trials = [*(each for each in self._trials if not each.is_closed), connection]
 
     def _usable(self, connection: ConfirmingConnection | None, name: str) -> ConfirmingConnection:
-        """Return the connection if it takes batches, or else a new one."""
+        """Return the connection if it still accepts batches, or else a new one."""
         if connection is None or connection.is_closed or connection.is_retired:
             return self._connect(name)
         return connection

@@ -1,7 +1,8 @@
 """Remember which messages would reach a queue that accepts nothing, so that they are not sent again and again.
 
-A publisher does not know the queues behind an exchange, so it goes by the routing key. Such a queue
-either refuses messages or never confirms them. Times are monotonic seconds. See
+A publisher does not know the queues behind an exchange, so it groups messages by their *route*:
+the exchange and the routing key. Such a queue either refuses messages or never confirms them. A *trial*
+is one message that is sent to find out whether its route works again. Times are monotonic seconds. See
 docs/decisions/rabbitmq-clusters.md.
 """
 
@@ -28,8 +29,8 @@ _TRIAL_INTERVAL: Final = 5.0
 _FORGET_AFTER: Final = 600.0
 #: The number of refused messages that are remembered for one route. Beyond that, all messages wait.
 MOST_REFUSED: Final = 100_000
-#: Seconds that a batch waits for the first trial of a route whose messages were not confirmed, after
-#: the trial has connected, and seconds that it waits for a later trial in all.
+#: If a route's messages were not confirmed, a batch waits this many seconds for the trial's confirm.
+#: The wait for the first trial starts when it has connected. That for a later one includes connecting.
 _FIRST_TRIAL_WAIT, _LATER_TRIAL_WAIT = 2.0, 0.5
 #: Seconds that the first trial waits in the background, and the limit up to which this doubles. A
 #: trial can hang although its queue is back, but each further one is a duplicate.
