@@ -155,7 +155,7 @@ def test_a_process_that_is_woken_in_vain_stops_waiting_for_notifications(dispatc
         claimed_by_another_worker()
         assert dispatcher.claim(10, 0.05) is None
 
-    monkeypatch.setattr(dispatch, "_DOZES", (0.0, 0.0, 3600.0))
+    monkeypatch.setattr(dispatch, "_IGNORE_NOTIFICATIONS_FOR", (0.0, 0.0, 3600.0))
     with patch.object(dispatcher._listener, "wait", wraps=dispatcher._listener.wait) as wait:
 
         def listens():
