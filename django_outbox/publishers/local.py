@@ -127,7 +127,7 @@ class LocalPublisher(ConsumersPublisher):
         if previous is not None and began < previous[1]:
             return previous[0]
         attempt = new_attempt(consumer, message)
-        result = attempt.weigh(attempt.run())
+        result = attempt.apply_outage_on(attempt.run())
         seconds = monotonic() - began
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)
