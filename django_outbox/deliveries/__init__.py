@@ -2,6 +2,6 @@
 
 ``lifecycle`` defines a delivery's states and makes every change between them. Read it first.
 ``destinations`` stores which consumers receive which topics, ``fan_out`` creates the deliveries,
-and ``store`` finds those to claim. ``gate`` has what all loops do with a claim, and ``source`` is
-the worker's loop on the database transport.
+and ``store`` finds those to claim. ``gate`` applies pauses to claimed deliveries. On the database
+transport, ``dispatch`` decides what to claim next, and ``source`` hands the deliveries to a worker.
 """

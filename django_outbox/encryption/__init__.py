@@ -1,14 +1,14 @@
 """Encrypted model fields, blind indexes, and encryption of fields in event payloads.
 
-To learn the code, read how a value is encrypted (``fields``, ``crypto``, ``keyrings``), then how it
-is looked up (``blind_index``, ``queries``), then how keys are rotated (``rotation``,
-``fingerprints``). The module ``jwe`` encrypts payload fields. For the keys of persons, read
-``subjects``, ``subject_keys``, ``subject_fields`` and ``erasure``.
+To learn the code, read how a value is encrypted (``fields``, ``crypto``, ``keys.keyrings``), then how
+it is looked up (``blind_index``, ``guards.queries``), then how keys are rotated (``rotation``,
+``keys.fingerprints``). The module ``jwe`` encrypts payload fields. For the keys of persons, read
+``subjects``, ``subjects.keys``, ``subjects.fields`` and ``erasure``.
 
-This package is a separate Django app with the label ``django_outbox_encryption``. It imports
-nothing else from django_outbox, so it can be used alone. Users' migrations import the fields from
-here, so these import paths must never change. Most names are imported on first use (PEP 562),
-because Django loads this package before models can be imported.
+This package is a separate Django app with the label ``django_outbox_encryption``. From the rest of
+django_outbox it imports only ``migrating``, so it can be used alone. Users' migrations import the
+fields from here, so these import paths must never change. Most names are imported on first use (PEP
+562), because Django loads this package before models can be imported.
 """
 
 from __future__ import annotations
