@@ -429,9 +429,9 @@ def with_reactions(consumers: Iterable[Consumer]) -> list[Consumer]:
 
 
 def _reaction_named(name: str) -> Consumer | None:
-    namesakes = name.endswith(REACTION_SUFFIX) and _consumers_by_name().get(
-        name.removesuffix(REACTION_SUFFIX)
-    )
+    if not name.endswith(REACTION_SUFFIX):
+        return None
+    namesakes = _consumers_by_name().get(name.removesuffix(REACTION_SUFFIX))
     return _reaction_of(namesakes[0]) if namesakes and namesakes[0].on_give_up else None
 
 
@@ -470,9 +470,8 @@ def registry_problems() -> list[tuple[str, str]]:
     )
     missing = f"Known aliases: {', '.join(connections)}."
     groups = [namesakes for _, namesakes in sorted(_consumers_by_name().items())]
-    return [
-        (_duplicate_name_problem(namesakes), shared) for namesakes in groups if len(namesakes) > 1
-    ] + [
+    duplicates = [(_duplicate_name_problem(each), shared) for each in groups if len(each) > 1]
+    return duplicates + [
         (
             f"The consumer {each.name!r} writes to the database {each.database!r}, which is not in DATABASES.",
             missing,
@@ -519,8 +518,8 @@ def _the_only(namesakes: list[Consumer]) -> Consumer:
 
 
 def _duplicate_name_problem(namesakes: list[Consumer]) -> str:
-    homes = " and ".join(_handler_path(each) for each in namesakes)
-    return f"The consumer name {namesakes[0].name!r} is used more than once: by {homes}."
+    paths = " and ".join(_handler_path(each) for each in namesakes)
+    return f"The consumer name {namesakes[0].name!r} is used more than once: by {paths}."
 
 
 def _handler_path(consumer: Consumer) -> str:
@@ -547,11 +546,10 @@ def _options(name: str, *options: object) -> AttemptOptions:
 
 
 def _problems(consumer: Consumer) -> Iterator[str]:
+    max_length = MAX_NAME - len(REACTION_SUFFIX)
     if not consumer.name or len(consumer.name) > MAX_NAME or not consumer.name.isprintable():
         yield f"the name must have 1 to {MAX_NAME} printable characters."
-    elif consumer.on_give_up and len(consumer.name) > (
-        max_length := MAX_NAME - len(REACTION_SUFFIX)
-    ):
+    elif consumer.on_give_up and len(consumer.name) > max_length:
         yield f"with on_give_up, the name must have at most {max_length} characters."
     for pattern in consumer.patterns:
         try:

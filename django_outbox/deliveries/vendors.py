@@ -235,7 +235,8 @@ UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
 _CHANNEL: Final = channel_of("'{table}'::regclass::oid")
 _WAKE: Final = f"SELECT pg_notify({_CHANNEL}, %s)"
 # Tells workers the lanes of the pending rows in "changed", and their earliest due times, in the
-# format that ``LaneFinder.note_notifications()`` reads. A text that is too long for a notification is left out.
+# format that ``LaneFinder.note_notifications()`` reads. A text that is too long for a notification
+# is left out.
 _ANNOUNCE: Final = f"""
 SELECT pg_notify({_CHANNEL}, CASE WHEN octet_length(text) < 7900 THEN text ELSE '' END) FROM (
     SELECT json_agg(json_build_array(destination_id, name, queue, niceness, since))::text AS text FROM (

@@ -184,9 +184,8 @@ class TaskAttempt(Attempt):
             _require_key_provider(message)
         with caused_by(CONSUMER, message):
             run, inbox, error = None, None, None
-            if not (
-                _delivery_records_attempt(self.lease, message) and (call or is_atomic(message))
-            ):
+            is_recorded = _delivery_records_attempt(self.lease, message)
+            if not (is_recorded and (call or is_atomic(message))):
                 name, inbox = inbox_name(_EFFECTS), inbox_for(runs_alias(), Mode.SEEN)
                 if inbox.contains(name, message):
                     return Processed.DUPLICATE

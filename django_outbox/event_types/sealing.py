@@ -133,9 +133,9 @@ def subject_in(event_type: EventType, payload: Any) -> Subject | None:
     """
     __traceback_hide__ = True
     declaration = event_type.subject
-    return (
-        None if declaration is None else declaration.named(member_at(payload, declaration.pointer))
-    )
+    if declaration is None:
+        return None
+    return declaration.named(member_at(payload, declaration.pointer))
 
 
 def decrypt_fields(
