@@ -1,7 +1,7 @@
 """The outbox's entries in the admin's index and sidebar.
 
 Django lists one entry for each model, in alphabetical order. The dashboard and the dead letters are
-not models, and most tables are rarely needed. See docs/decisions/console.md.
+not models, and most tables are rarely needed. See docs/decisions/admin.md.
 """
 
 from __future__ import annotations

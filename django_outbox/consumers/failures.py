@@ -1,7 +1,7 @@
 """Store the latest failure of each consumer for each message, so that the admin can show it.
 
 A broker keeps no history, so these rows are also the only record that a message waits for a retry or was
-dead-lettered. Nothing here runs when a handler succeeds. See docs/decisions/message-story.md.
+dead-lettered. Nothing here runs when a handler succeeds. See docs/decisions/admin.md.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Failures are numbered, and a success *clears* those that had happened before it 
 again after its last failure was cleared, the service works for other messages, so that attempt counts.
 
 The database transport stores these numbers (deliveries/outages.py). On other transports, each process
-keeps its own. See docs/decisions/outages-and-reactions.md.
+keeps its own. See docs/decisions/deliveries.md.
 """
 
 from __future__ import annotations

@@ -281,7 +281,7 @@ def next_month(month: datetime) -> datetime:
 
 
 # The migration operation that partitions the outbox. Projects' migrations import it, so do not move
-# it. docs/howto/partition.md describes the costs and benefits of partitioning.
+# it. docs/howto/retention.md describes the costs and benefits of partitioning.
 
 _LABEL, _MODEL = "django_outbox", "OutboxMessage"
 

@@ -1,7 +1,7 @@
 """Run a consumer's ``on_give_up`` function exactly once each time a message becomes a dead letter.
 
 The function is a consumer of its own. It gets a delivery of the same outbox message, in the transaction
-that marks the first delivery as dead. See docs/decisions/outages-and-reactions.md.
+that marks the first delivery as dead. See docs/decisions/deliveries.md.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Turn the ``lock`` of a task into the aggregate of its message.
 
 The database transport handles the deliveries of one aggregate one at a time, so a lock needs no
-state of its own. docs/decisions/task-locks-and-deadlines.md gives the reasons.
+state of its own. docs/decisions/django-tasks.md gives the reasons.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Patch Django and other packages, but only for the features that the project uses.
 
-docs/reference/patches.md lists the patches, and docs/decisions/encryption-hooks.md says why no
+docs/reference/patches.md lists the patches, and docs/decisions/encryption.md says why no
 public hook can replace them.
 """
 

@@ -1,1 +1,1 @@
-"""Record and read the history that the admin's charts show. See docs/decisions/history.md."""
+"""Record and read the history that the admin's charts show. See docs/decisions/admin.md."""

@@ -1,4 +1,4 @@
-"""The audit log, which has one entry for each action of an operator. See docs/decisions/bulk-actions.md."""
+"""The audit log, which has one entry for each action of an operator. See docs/decisions/admin.md."""
 
 from __future__ import annotations
 

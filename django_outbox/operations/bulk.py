@@ -2,7 +2,7 @@
 
 A bulk action is an entry of the audit log that has a plan: a JSON object with the selection and the position
 that the action has reached. Each request leases the entry, does one step and releases the entry.
-See docs/decisions/bulk-actions.md.
+See docs/decisions/admin.md.
 """
 
 from __future__ import annotations

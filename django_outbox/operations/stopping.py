@@ -1,7 +1,7 @@
 """The public ``stop()`` function, which ends a running task or consumer on the database transport.
 
 The operator only stores a request. The worker interrupts the handler and records the end, because
-only it knows that the handler will not commit. See docs/decisions/stopping.md.
+only it knows that the handler will not commit. See docs/decisions/leases.md.
 """
 
 from __future__ import annotations

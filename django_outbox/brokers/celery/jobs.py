@@ -4,7 +4,7 @@ A wake-up only says where there is work, and has no payload and no result. If on
 waits until beat next runs the relay task. If one is repeated, a claim finds nothing.
 
 All wake-ups call the task ``django_outbox.tasks.wake_up``, but each is routed under the name of its
-job. See docs/decisions/celery-wake-ups.md.
+job. See docs/decisions/celery.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Add the queues of consumer tasks to a Celery app.
 
-See docs/decisions/celery-queues.md for what a queue can change for the app's other tasks. This module
+See docs/decisions/celery.md for what a queue can change for the app's other tasks. This module
 can be imported before Django has its settings.
 """
 

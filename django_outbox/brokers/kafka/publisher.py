@@ -160,7 +160,7 @@ _INSTALL: Final = "pip install confluent-kafka"
 
 
 class KafkaPublisher:
-    """Publishes outbox messages to Kafka. Its options are described in docs/reference/kafka.md."""
+    """Publishes outbox messages to Kafka. Its options are described in docs/howto/kafka.md."""
 
     supports_concurrent_publish: ClassVar[bool] = True
     outbox_broker: ClassVar[str] = "django_outbox.brokers.kafka.broker.KafkaBroker"

@@ -2,7 +2,7 @@
 
 A frozen node accepts connections and says nothing. A node that is cut off from its cluster answers
 as usual, but it confirms and delivers nothing, and reports old queue lengths. See
-docs/decisions/rabbitmq-clusters.md.
+docs/decisions/rabbitmq.md.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 A publisher does not know the queues behind an exchange, so it groups messages by their *route*:
 the exchange and the routing key. Such a queue either refuses messages or never confirms them. A *trial*
 is one message that is sent to find out whether its route works again. Times are monotonic seconds. See
-docs/decisions/rabbitmq-clusters.md.
+docs/decisions/rabbitmq.md.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 The topic, error and creation time are not indexed. A search by these columns runs a series of
 queries. Each query reads a limited number of rows in index order, and the next query continues from
-the last id. See docs/decisions/lists.md.
+the last id. See docs/decisions/admin.md.
 """
 
 from __future__ import annotations
