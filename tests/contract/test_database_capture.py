@@ -30,7 +30,9 @@ def write(**options: object) -> OutboxMessage:
 
 
 @on_every_database
-def test_no_relay_takes_a_message_for_debezium_and_it_is_never_due(database, outbox_settings):
+def test_a_debezium_message_is_stored_as_published_and_no_relay_claims_it(
+    database, outbox_settings
+):
     outbox_settings(ROUTES=BY_DEBEZIUM)
     written = write()
     with transaction.atomic():
@@ -50,9 +52,7 @@ def test_no_relay_takes_a_message_for_debezium_and_it_is_never_due(database, out
 
 @on_every_database
 @pytest.mark.parametrize("when", [{"delay": 60}, {"available_at": timezone.now()}])
-def test_debezium_publishes_at_once_so_that_a_later_time_is_refused(
-    database, outbox_settings, when
-):
+def test_a_debezium_message_cannot_be_scheduled_for_later(database, outbox_settings, when):
     outbox_settings(ROUTES=BY_DEBEZIUM)
     with pytest.raises(InvalidSchedule, match="published_by"):
         write(**when)
@@ -60,7 +60,7 @@ def test_debezium_publishes_at_once_so_that_a_later_time_is_refused(
 
 
 @on_every_database
-def test_a_message_goes_when_it_was_read_long_enough_ago_or_in_its_own_transaction(
+def test_a_debezium_message_is_pruned_after_its_retention_or_deleted_at_once_if_that_is_zero(
     database, outbox_settings
 ):
     outbox_settings(ROUTES=BY_DEBEZIUM)
@@ -74,7 +74,7 @@ def test_a_message_goes_when_it_was_read_long_enough_ago_or_in_its_own_transacti
 
 
 @on_every_database
-def test_a_replay_goes_the_way_that_the_route_leads_today(database, outbox_settings):
+def test_a_replay_follows_the_current_route_to_debezium_or_to_the_relay(database, outbox_settings):
     message = write()
     assert Relay(database).drain().published == 1
     outbox_settings(ROUTES=BY_DEBEZIUM)
@@ -93,7 +93,9 @@ def test_a_replay_goes_the_way_that_the_route_leads_today(database, outbox_setti
 
 
 @on_every_database
-def test_what_was_written_stays_with_whom_it_was_written_for(database, outbox_settings):
+def test_changing_a_route_to_or_from_debezium_does_not_affect_stored_messages(
+    database, outbox_settings
+):
     write()
     outbox_settings(ROUTES=BY_DEBEZIUM)
     write()
@@ -106,7 +108,7 @@ def test_what_was_written_stays_with_whom_it_was_written_for(database, outbox_se
 
 @on_postgresql_and_mysql
 @pytest.mark.parametrize("published", [timedelta(days=1), 0])
-def test_no_transaction_waits_for_another_that_writes_for_debezium(
+def test_transactions_that_enqueue_for_debezium_do_not_wait_for_each_other(
     database, outbox_settings, published
 ):
     outbox_settings(ROUTES=BY_DEBEZIUM, RETENTION={"published": published})
@@ -121,7 +123,9 @@ def test_no_transaction_waits_for_another_that_writes_for_debezium(
 
 
 @on_mysql
-def test_a_database_with_a_small_character_set_copies_every_character(database, outbox_settings):
+def test_a_debezium_message_can_contain_any_character_in_a_latin1_database(
+    database, outbox_settings
+):
     outbox_settings(ROUTES=BY_DEBEZIUM)
     name = connection.ops.quote_name(connection.settings_dict["NAME"])
 

@@ -41,7 +41,7 @@ def ids(batch: Batch | None) -> list[int]:
     return [claimed.row_id for claimed in batch.claimed] if batch else []
 
 
-def test_a_claim_returns_what_was_written(database: Database) -> None:
+def test_a_claim_leases_the_row_and_returns_every_field_of_the_message(database: Database) -> None:
     row = new_message(
         topic="invoice.issued",
         payload='{"b": 1, "a": "ü"}',
@@ -72,7 +72,7 @@ def test_a_claim_returns_what_was_written(database: Database) -> None:
     assert 60 <= lease.total_seconds() < 60 + LONG
 
 
-def test_a_claim_takes_the_highest_priority_first_where_it_is_asked_to(database: Database) -> None:
+def test_a_claim_by_priority_takes_the_highest_priority_first(database: Database) -> None:
     rows = [new_message()._replace(niceness=niceness) for niceness in (0, 5, -7, -7)]
     event, later = new_message(), new_message(delay=timedelta(hours=1))._replace(niceness=-9)
     write(database, event, later, *rows)
@@ -82,7 +82,7 @@ def test_a_claim_takes_the_highest_priority_first_where_it_is_asked_to(database:
     assert database.claim(one, "host:1") is None
 
 
-def test_the_payload_travels_exactly_as_it_is_stored(database: Database) -> None:
+def test_a_claim_returns_the_payload_exactly_as_it_is_stored(database: Database) -> None:
     write(database, new_message(payload='{"a": 1.50, "b": [1, 2], "z": "\\u00e9"}'))
     if database.vendor == "mongodb":
         stored = connection.get_collection("django_outbox_outboxmessage").find_one()["payload"]
@@ -95,13 +95,13 @@ def test_the_payload_travels_exactly_as_it_is_stored(database: Database) -> None
     assert claimed.message.body == stored
 
 
-def test_nothing_due_is_no_batch(database: Database) -> None:
+def test_a_claim_returns_none_if_no_message_is_due(database: Database) -> None:
     assert database.claim(LIMITS, "host:1") is None
     write(database, new_message(delay=timedelta(hours=1)))
     assert database.claim(LIMITS, "host:1") is None
 
 
-def test_rows_come_in_the_order_of_their_ids(database: Database) -> None:
+def test_claimed_messages_are_sorted_by_id(database: Database) -> None:
     rows = [new_message(delay=timedelta(milliseconds=20 - number)) for number in range(20)]
     write(database, *rows)
     OutboxMessage.objects.update(available_at=F("available_at") - timedelta(seconds=1))
@@ -110,7 +110,7 @@ def test_rows_come_in_the_order_of_their_ids(database: Database) -> None:
     assert ids(batch) == sorted(ids(batch))
 
 
-def test_what_is_due_longest_is_taken_first(database: Database) -> None:
+def test_the_messages_that_have_been_due_longest_are_claimed_first(database: Database) -> None:
     rows = [new_message() for _ in range(10)]
     write(database, *rows)
     late = list(OutboxMessage.objects.order_by("id").values_list("id", flat=True))[:5]
@@ -134,7 +134,7 @@ def test_a_batch_is_bounded_by_bytes_but_always_has_a_row(database: Database) ->
     assert sizes == [[400, 500], [200], [2000], [10, 10, 10]]
 
 
-def test_no_payload_is_loaded_that_is_not_taken(database: Database) -> None:
+def test_a_claim_does_not_load_the_payloads_that_exceed_its_byte_limit(database: Database) -> None:
     megabyte = json.dumps({"text": "x" * 1_000_000})
     for _ in range(20):
         write(database, new_message(payload=megabyte))
@@ -148,7 +148,7 @@ def test_no_payload_is_loaded_that_is_not_taken(database: Database) -> None:
     assert peak < 8_000_000
 
 
-def test_a_claim_leaves_kinds_alone_that_relays_do_not_know(database: Database) -> None:
+def test_a_claim_skips_messages_of_a_kind_that_the_relay_does_not_know(database: Database) -> None:
     write(database, new_message()._replace(kind="task"), new_message())
     assert ids(claim(database)) == [OutboxMessage.objects.get(kind="event").pk]
     assert database.claim(LIMITS, "host:1") is None
@@ -168,7 +168,7 @@ def test_an_event_waits_for_an_earlier_message_of_any_kind(database: Database) -
     assert len(claim(database)) == 1
 
 
-def test_a_row_of_a_producer_that_knows_no_kinds_is_an_event(database: Database) -> None:
+def test_a_row_inserted_without_a_kind_is_claimed_as_an_event(database: Database) -> None:
     if database.vendor == "mongodb":
         pytest.skip("no version without kinds has written to MongoDB")
     fill(1)
@@ -176,7 +176,7 @@ def test_a_row_of_a_producer_that_knows_no_kinds_is_an_event(database: Database)
     assert OutboxMessage.objects.get().kind == "event"
 
 
-def test_attempts_are_counted_at_the_claim_and_refunded_at_the_release(database: Database) -> None:
+def test_a_claim_counts_an_attempt_and_a_release_takes_it_back(database: Database) -> None:
     write(database, new_message())
     retry, release = Retry(timedelta(0), "x"), Released()
     counted = []
@@ -187,7 +187,7 @@ def test_attempts_are_counted_at_the_claim_and_refunded_at_the_release(database:
     assert counted == [1, 1, 2, 2, 3]
 
 
-def test_what_one_relay_holds_another_does_not_get(database: Database) -> None:
+def test_a_message_leased_by_one_relay_is_not_claimed_by_another(database: Database) -> None:
     write(database, *(new_message() for _ in range(10)))
     first = claim(database, limits(rows=4))
     second = elsewhere(lambda: claim(database)).result(LONG)
@@ -198,7 +198,7 @@ def test_what_one_relay_holds_another_does_not_get(database: Database) -> None:
     assert elsewhere(lambda: database.claim(LIMITS, "host:3")).result(LONG) is None
 
 
-def test_a_lapsed_lease_can_be_taken_by_another(database: Database) -> None:
+def test_a_message_with_an_expired_lease_is_claimed_by_another_relay(database: Database) -> None:
     write(database, new_message(), new_message())
     lost = claim(database)
     assert database.claim(LIMITS, "host:2") is None
@@ -210,14 +210,16 @@ def test_a_lapsed_lease_can_be_taken_by_another(database: Database) -> None:
     assert set(OutboxMessage.objects.values_list("attempts", "lease_token")) == {(2, taken.token)}
 
 
-def test_a_lapsed_lease_that_nobody_took_can_still_be_settled(database: Database) -> None:
+def test_a_message_with_an_expired_lease_can_be_settled_if_no_other_relay_claimed_it(
+    database: Database,
+) -> None:
     write(database, new_message())
     batch = claim(database)
     OutboxMessage.objects.update(lease_expires_at=DatabaseNow() - timedelta(seconds=1))
     assert not database.settle(batch.token, {ids(batch)[0]: Released()})
 
 
-def test_a_long_name_of_a_relay_is_cut(database: Database) -> None:
+def test_a_long_relay_name_is_truncated_in_leased_by(database: Database) -> None:
     write(database, new_message())
     database.claim(LIMITS, "h" * 300)
     assert OutboxMessage.objects.get().leased_by == "h" * 100
@@ -232,7 +234,7 @@ def test_a_claim_and_a_settle_work_inside_a_test_s_transaction(database: Databas
     assert OutboxMessage.objects.count() == 0
 
 
-def test_the_next_due_time_is_known(database: Database) -> None:
+def test_seconds_until_due_returns_the_wait_for_the_next_due_message(database: Database) -> None:
     assert database.seconds_until_due(LIMITS) is None
     write(database, new_message(delay=timedelta(seconds=500)))
     wait = database.seconds_until_due(LIMITS)

@@ -46,7 +46,7 @@ def insert(database: Database, *ids: UUID, consumer: str = "ledger") -> set[UUID
     return database.retrying(work)
 
 
-def test_what_is_new_is_written_and_named(database: Database) -> None:
+def test_insert_new_stores_an_inbox_row_and_returns_the_new_message_id(database: Database) -> None:
     first, second = uuid4(), uuid4()
     assert insert(database, first) == {first}
     assert insert(database, second) == {second}
@@ -63,7 +63,7 @@ def test_what_is_new_is_written_and_named(database: Database) -> None:
     )
 
 
-def test_what_is_known_is_left_out_and_the_transaction_goes_on(database: Database) -> None:
+def test_insert_new_skips_duplicates_without_breaking_the_transaction(database: Database) -> None:
     known, fresh, later = uuid4(), uuid4(), uuid4()
     insert(database, known)
     with database.atomic():
@@ -81,13 +81,13 @@ def test_each_consumer_has_an_inbox_of_its_own(database: Database) -> None:
     assert insert(database, message_id, consumer="mailer") == set()
 
 
-def test_a_message_twice_in_one_call_is_new_once(database: Database) -> None:
+def test_a_message_id_given_twice_in_one_call_gets_one_inbox_row(database: Database) -> None:
     message_id, other = uuid4(), uuid4()
     assert insert(database, message_id, other, message_id) == {message_id, other}
     assert ProcessedMessage.objects.count() == 2
 
 
-def test_only_the_message_id_is_needed(database: Database) -> None:
+def test_an_inbox_row_needs_only_the_message_id(database: Database) -> None:
     message_id = uuid4()
     with database.atomic():
         assert database.insert_new("ledger", [{"message_id": message_id}]) == {message_id}
@@ -95,17 +95,17 @@ def test_only_the_message_id_is_needed(database: Database) -> None:
     assert (stored.topic, stored.aggregate_type, stored.sequence) == ("", "", None)
 
 
-def test_no_rows_are_no_work(database: Database) -> None:
+def test_insert_new_without_rows_returns_an_empty_set(database: Database) -> None:
     assert insert(database) == set()
 
 
-def test_thousands_are_told_apart(database: Database) -> None:
+def test_insert_new_returns_only_the_new_ids_among_thousands(database: Database) -> None:
     ids = [uuid4() for _ in range(2500)]
     insert(database, *ids[::2])
     assert insert(database, *ids) == set(ids[1::2])
 
 
-def test_the_caller_s_savepoint_takes_it_back(database: Database) -> None:
+def test_rolling_back_to_a_savepoint_removes_the_inbox_rows(database: Database) -> None:
     if not connection.features.uses_savepoints:
         pytest.skip("there are none")
     message_id = uuid4()
@@ -195,7 +195,7 @@ def test_concurrent_duplicates_wait_for_the_first(
 
 
 @BOTH_LEVELS
-def test_concurrent_batches_of_the_same_messages_are_each_new_once(
+def test_concurrent_batches_of_the_same_messages_insert_each_inbox_row_once(
     database: Database, isolation: str
 ) -> None:
     ids = sorted(uuid4() for _ in range(40))

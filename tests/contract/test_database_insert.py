@@ -19,7 +19,9 @@ pytestmark = on_every_database_and_mongodb
 
 
 @pytest.mark.parametrize("count", [1, 3])
-def test_the_result_is_what_the_database_filled_in(database: Database, count: int) -> None:
+def test_an_insert_returns_the_ids_and_timestamps_that_the_database_assigned(
+    database: Database, count: int
+) -> None:
     rows = [new_message() for _ in range(count)]
     inserted = write(database, *rows)
     stored = {row.message_id: row for row in OutboxMessage.objects.all()}
@@ -37,7 +39,7 @@ def test_the_result_is_what_the_database_filled_in(database: Database, count: in
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_known_message_id_is_left_out_and_the_transaction_goes_on(
+def test_a_duplicate_message_id_is_skipped_without_breaking_the_transaction(
     database: Database, count: int
 ) -> None:
     known = new_message(payload='{"first": true}')
@@ -53,7 +55,9 @@ def test_a_known_message_id_is_left_out_and_the_transaction_goes_on(
     assert OutboxMessage.objects.get(message_id=known.message_id).payload == {"first": True}
 
 
-def test_of_one_message_id_written_twice_the_first_wins(database: Database) -> None:
+def test_the_first_of_two_messages_with_the_same_id_in_one_insert_is_stored(
+    database: Database,
+) -> None:
     first = new_message(topic="first.one")
     second = new_message(topic="second.one", message_id=first.message_id)
     other = new_message()
@@ -80,7 +84,7 @@ def test_a_delay_is_added_to_the_database_s_clock(database: Database) -> None:
     assert written[fixed.message_id].available_at == due
 
 
-def test_due_times_differ_within_one_statement(database: Database) -> None:
+def test_messages_in_one_insert_keep_their_own_due_times(database: Database) -> None:
     rows = [
         new_message(),
         new_message(delay=timedelta(minutes=1)),
@@ -94,7 +98,7 @@ def test_due_times_differ_within_one_statement(database: Database) -> None:
     assert third.available_at == rows[2].available_at
 
 
-def test_ten_thousand_messages_are_ten_statements(database: Database) -> None:
+def test_ten_thousand_messages_are_inserted_with_ten_statements(database: Database) -> None:
     rows = [new_message() for _ in range(10_000)]
     with database.atomic(), CaptureQueriesContext(connection) as queries:
         inserted = database.insert_messages(rows)
@@ -104,7 +108,7 @@ def test_ten_thousand_messages_are_ten_statements(database: Database) -> None:
     assert ids == sorted(ids)
 
 
-def test_one_message_is_one_statement(database: Database) -> None:
+def test_one_message_is_inserted_with_one_statement(database: Database) -> None:
     with database.atomic(), CaptureQueriesContext(connection) as queries:
         database.insert_messages([new_message()])
     assert len(queries) == statements(1)
@@ -133,7 +137,9 @@ def test_any_text_and_number_is_stored_as_it_is(database: Database) -> None:
         assert stored.payload["text"] == 'ü " % {} \\ 😀'
 
 
-def test_another_error_than_a_known_message_id_is_raised(database: Database) -> None:
+def test_an_insert_raises_database_errors_other_than_a_duplicate_message_id(
+    database: Database,
+) -> None:
     # MongoDB takes any text, up to the size of a document.
     wrong = "no json" if database.vendor != "mongodb" else "x" * 17_000_000
     row = new_message(payload=wrong)
@@ -145,7 +151,9 @@ def test_another_error_than_a_known_message_id_is_raised(database: Database) -> 
     assert OutboxMessage.objects.count() == 0
 
 
-def test_rows_go_with_the_transaction_that_is_rolled_back(database: Database) -> None:
+def test_rolling_back_to_a_savepoint_removes_the_messages_inserted_after_it(
+    database: Database,
+) -> None:
     with database.atomic():
         kept = new_message()
         database.insert_messages([kept])

@@ -27,7 +27,7 @@ def try_elsewhere(database: Database, name: str) -> bool:
     return elsewhere(attempt).result(LONG)
 
 
-def test_only_one_does_the_named_work(database: Database) -> None:
+def test_a_named_lock_has_one_holder_at_a_time(database: Database) -> None:
     with database.one_at_a_time("prune") as mine:
         assert mine
         assert not try_elsewhere(database, "prune")
@@ -35,14 +35,14 @@ def test_only_one_does_the_named_work(database: Database) -> None:
     assert try_elsewhere(database, "prune")
 
 
-def test_who_did_not_get_it_does_not_end_it(database: Database) -> None:
+def test_a_failed_try_to_take_the_lock_does_not_release_it(database: Database) -> None:
     with database.one_at_a_time("prune") as mine:
         assert mine
         for _ in range(3):
             assert not try_elsewhere(database, "prune")
 
 
-def test_it_lasts_across_transactions(database: Database) -> None:
+def test_the_lock_is_held_across_transactions(database: Database) -> None:
     with database.one_at_a_time("prune") as mine:
         assert mine
         for _ in range(2):
@@ -51,14 +51,16 @@ def test_it_lasts_across_transactions(database: Database) -> None:
     assert OutboxMessage.objects.count() == 2
 
 
-def test_an_error_ends_it(database: Database) -> None:
+def test_an_exception_releases_the_lock(database: Database) -> None:
     with contextlib.suppress(LookupError), database.one_at_a_time("prune") as mine:
         assert mine
         raise LookupError
     assert try_elsewhere(database, "prune")
 
 
-def test_a_broken_transaction_ends_it_and_keeps_the_error(database: Database) -> None:
+def test_a_broken_transaction_raises_its_own_error_and_does_not_leave_the_lock_held(
+    database: Database,
+) -> None:
     with pytest.raises(DatabaseError) as raised:
         break_a_transaction(database)
     assert "no_such_table" in str(raised.value.__cause__)
@@ -75,7 +77,7 @@ def break_a_transaction(database: Database) -> None:
             cursor.execute("SELECT 1 FROM no_such_table")
 
 
-def test_the_thread_that_dies_lets_go(database: Database) -> None:
+def test_closing_the_holders_connection_releases_the_lock(database: Database) -> None:
     taken = threading.Event()
 
     def die() -> None:

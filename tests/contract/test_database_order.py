@@ -90,14 +90,14 @@ def test_messages_of_one_aggregate_are_claimed_together_in_order(database: Datab
     assert take(database) == "a1 b1 a2 -1 a3 b2"
 
 
-def test_while_one_is_in_flight_later_ones_of_its_aggregate_wait(database: Database) -> None:
+def test_a_message_in_flight_blocks_the_later_messages_of_its_aggregate(database: Database) -> None:
     put(database, "a1", "b1", "-1")
     assert take(database, limits(rows=1)) == "a1"
     put(database, "a2", "b2", "-2")
     assert take(database) == "b1 -1 b2 -2"
 
 
-def test_a_claim_that_passes_over_what_was_due_earlier_overtakes_none_of_it(
+def test_a_claim_with_due_since_does_not_overtake_messages_that_were_due_earlier(
     database: Database,
 ) -> None:
     """That may have been committed late, or requeued, after the claim before had ended."""
@@ -108,7 +108,9 @@ def test_a_claim_that_passes_over_what_was_due_earlier_overtakes_none_of_it(
     assert take(database, resumed) == "a1 -1 a2 b1 -2 b2"
 
 
-def test_a_retry_is_on_time_where_what_waits_for_it_is_passed_over(database: Database) -> None:
+def test_a_claim_with_due_since_finds_a_retry_whose_blocked_successor_was_due_earlier(
+    database: Database,
+) -> None:
     put(database, "a1", "a2")
     OutboxMessage.objects.update(available_at=DatabaseNow() - timedelta(hours=1))
     settle(database, database.claim(LIMITS, "host:1"), a1=Retry(AT_ONCE, "x"), a2=Released())
@@ -116,7 +118,7 @@ def test_a_retry_is_on_time_where_what_waits_for_it_is_passed_over(database: Dat
     assert take(database, resumed) == "a1"
 
 
-def test_one_that_backs_off_holds_back_its_aggregate_only(database: Database) -> None:
+def test_a_message_in_backoff_blocks_only_its_own_aggregate(database: Database) -> None:
     put(database, "a1", "a2", "b1")
     batch = database.claim(LIMITS, "host:1")
     settle(
@@ -132,7 +134,7 @@ def test_one_that_backs_off_holds_back_its_aggregate_only(database: Database) ->
     assert take(database) == "a1"
 
 
-def test_an_unroutable_message_holds_back_its_topic_only_where_the_claim_is_asked_for_that(
+def test_with_unroutable_apart_an_unroutable_message_blocks_only_its_own_topic(
     database: Database,
 ) -> None:
     put(database, "a1")
@@ -154,7 +156,9 @@ def test_an_unroutable_message_holds_back_its_topic_only_where_the_claim_is_aske
     assert take(database, apart) == "a4"
 
 
-def test_after_the_first_is_published_the_next_follow(database: Database) -> None:
+def test_the_next_message_of_an_aggregate_is_claimed_after_the_first_is_published(
+    database: Database,
+) -> None:
     put(database, "a1", "a2")
     batch = database.claim(limits(rows=1), "host:1")
     assert take(database) == ""
@@ -162,7 +166,9 @@ def test_after_the_first_is_published_the_next_follow(database: Database) -> Non
     assert take(database) == "a2"
 
 
-def test_what_a_dead_relay_left_behind_is_taken_up_from_the_first(database: Database) -> None:
+def test_after_a_lease_expires_only_the_first_message_of_the_aggregate_is_claimed(
+    database: Database,
+) -> None:
     put(database, "a1", "a2", "a3", "b1")
     assert take(database, limits(rows=2)) == "a1 a2"
     OutboxMessage.objects.exclude(lease_token=None).update(lease_expires_at=DatabaseNow())
@@ -170,14 +176,16 @@ def test_what_a_dead_relay_left_behind_is_taken_up_from_the_first(database: Data
     assert take(database) == ""
 
 
-def test_a_dead_message_lets_its_successors_pass(database: Database) -> None:
+def test_a_dead_message_does_not_block_its_aggregate_by_default(database: Database) -> None:
     put(database, "a1", "a2")
     batch = database.claim(limits(rows=1), "host:1")
     settle(database, batch, a1=Dead("x"))
     assert take(database) == "a2"
 
 
-def test_a_dead_message_of_a_blocking_topic_holds_them_back(database: Database) -> None:
+def test_a_dead_message_of_a_blocking_topic_blocks_its_aggregate_until_it_is_discarded(
+    database: Database,
+) -> None:
     blocking = limits(blocking=TopicSelection.only(["invoice.*"]))
     put(database, "a1", "b1")
     put(database, "c1", topic="mail.sent")
@@ -189,7 +197,7 @@ def test_a_dead_message_of_a_blocking_topic_holds_them_back(database: Database) 
     assert take(database, blocking) == "a2"
 
 
-def test_a_dead_message_of_a_blocking_topic_holds_back_all_topics_although_it_was_unroutable(
+def test_a_dead_message_of_a_blocking_topic_blocks_all_topics_even_if_it_was_unroutable(
     database: Database,
 ) -> None:
     apart = replace(limits(blocking=TopicSelection.only(["invoice.*"])), unroutable_apart=True)
@@ -207,7 +215,9 @@ def test_a_dead_message_of_a_blocking_topic_holds_back_all_topics_although_it_wa
     assert take(database, apart) == "a2"
 
 
-def test_topics_without_order_hold_nothing_back(database: Database) -> None:
+def test_a_retrying_message_of_an_unordered_topic_does_not_block_its_aggregate(
+    database: Database,
+) -> None:
     loose = limits(unordered=TopicSelection.only(["mail.#"]))
     put(database, "a1", "a2", topic="mail.sent")
     put(database, "b1", "b2", topic="invoice.issued")
@@ -225,7 +235,7 @@ def test_topics_without_order_hold_nothing_back(database: Database) -> None:
     assert take(database, loose) == "a2 a3 b3 a4"
 
 
-def test_without_any_order_everything_due_is_taken(database: Database) -> None:
+def test_if_every_topic_is_unordered_all_due_messages_are_claimed(database: Database) -> None:
     loose = limits(unordered=EVERY_TOPIC)
     put(database, "a1", "a2")
     batch = database.claim(loose, "host:1")
@@ -234,7 +244,7 @@ def test_without_any_order_everything_due_is_taken(database: Database) -> None:
     assert take(database, loose) == "a2 a3"
 
 
-def test_a_delayed_message_does_not_hold_back_its_aggregate(database: Database) -> None:
+def test_a_delayed_message_does_not_block_its_aggregate(database: Database) -> None:
     write(
         database, new_message(payload='"a1"', aggregate=("t", "a"), delay=timedelta(seconds=3600))
     )
@@ -242,7 +252,9 @@ def test_a_delayed_message_does_not_hold_back_its_aggregate(database: Database) 
     assert take(database) == "a2"
 
 
-def test_two_aggregates_are_the_same_only_with_type_and_id(database: Database) -> None:
+def test_aggregates_with_the_same_id_and_different_types_do_not_block_each_other(
+    database: Database,
+) -> None:
     write(
         database,
         new_message(payload='"x1"', aggregate=("x", "1")),
@@ -297,7 +309,9 @@ def test_only_the_selected_topics_are_claimed(
     assert claimed == [topic for topic in topics if topic in selection]
 
 
-def test_the_next_due_time_heeds_order_and_topics(database: Database) -> None:
+def test_seconds_until_due_ignores_blocked_messages_and_unselected_topics(
+    database: Database,
+) -> None:
     put(database, "a1")
     batch = database.claim(LIMITS, "host:1")
     put(database, "a2")
@@ -314,7 +328,7 @@ def test_the_next_due_time_heeds_order_and_topics(database: Database) -> None:
 
 
 @pytest.mark.parametrize("isolation", ["read committed", "repeatable read"], indirect=True)
-def test_relays_side_by_side_keep_the_order_of_every_aggregate(
+def test_concurrent_relays_keep_the_order_of_every_aggregate(
     database: Database,
     isolation: str,  # noqa: F811
 ) -> None:

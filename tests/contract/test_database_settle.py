@@ -25,7 +25,7 @@ def claim(database: Database) -> Batch:
     return batch
 
 
-def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> None:
+def test_a_settle_stores_each_outcome_and_clears_every_lease(database: Database) -> None:
     write(database, *(new_message() for _ in range(9)))
     batch = claim(database)
     ids = [claimed.row_id for claimed in batch.claimed]
@@ -65,7 +65,7 @@ def test_each_verdict_is_written_and_every_lease_ends(database: Database) -> Non
         assert before <= row.available_at - settlements[row.id].delay <= after
 
 
-def test_published_rows_are_deleted_where_nobody_wants_them(database: Database) -> None:
+def test_a_settle_with_delete_published_deletes_only_the_published_rows(database: Database) -> None:
     write(database, new_message(), new_message())
     batch = claim(database)
     ids = [claimed.row_id for claimed in batch.claimed]
@@ -86,7 +86,9 @@ def test_a_settle_waits_for_no_transaction_that_enqueues(database: Database) -> 
         assert settled.result(PATIENCE / 2) == set()
 
 
-def test_a_lost_lease_is_named_and_left_as_it_is(database: Database) -> None:
+def test_a_settle_returns_the_rows_whose_lease_was_lost_and_does_not_change_them(
+    database: Database,
+) -> None:
     write(database, *(new_message() for _ in range(5)))
     batch = claim(database)
     ids = [claimed.row_id for claimed in batch.claimed]
@@ -109,7 +111,9 @@ def test_a_lost_lease_is_named_and_left_as_it_is(database: Database) -> None:
     }
 
 
-def test_a_reason_of_any_length_and_kind_is_kept_as_far_as_it_fits(database: Database) -> None:
+def test_last_error_is_truncated_and_its_invalid_characters_are_replaced(
+    database: Database,
+) -> None:
     write(database, new_message(), new_message())
     batch = claim(database)
     ids = [claimed.row_id for claimed in batch.claimed]
@@ -121,7 +125,7 @@ def test_a_reason_of_any_length_and_kind_is_kept_as_far_as_it_fits(database: Dat
     assert kept[1] == "nul \ufffd and half a pair ? and 100 % {of} it's 'here' \\"
 
 
-def test_what_has_nowhere_to_go_keeps_its_attempts_its_place_and_the_time_since_when(
+def test_retries_of_an_unroutable_message_keep_its_attempts_and_its_unroutable_since(
     database: Database,
 ) -> None:
     write(database, new_message(), new_message())
@@ -159,5 +163,5 @@ def test_what_has_nowhere_to_go_keeps_its_attempts_its_place_and_the_time_since_
     assert first[0][1] <= now
 
 
-def test_settling_nothing_is_nothing(database: Database) -> None:
+def test_settling_no_messages_reports_no_lost_lease(database: Database) -> None:
     assert not database.settle(uuid4(), {})

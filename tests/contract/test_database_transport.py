@@ -61,7 +61,7 @@ def test_each_delivery_is_handled_once_and_recorded_in_the_inbox(options):
     assert states() == [("done", 1)] * 3
 
 
-def test_a_failing_consumer_retries_and_dies_without_delaying_another():
+def test_a_failing_consumer_retries_until_its_delivery_is_dead_without_delaying_another():
     ledger(failing={1})
     consumer("order.#", name="mail")(lambda message: book(message, "mail"))
     send(1, 2, aggregate="a")
@@ -106,7 +106,7 @@ def test_a_postponed_delivery_waits_for_its_delay_and_counts_no_attempt():
         ("order.blocking", RejectMessage("no"), [1]),
     ],
 )
-def test_a_failure_stops_the_rest_of_its_aggregate_only(options, topic, error, expected):
+def test_a_failed_delivery_blocks_only_its_own_aggregate(options, topic, error, expected):
     failing = {2}
     ledger(failing, error, **options)
     send(1, 2, 3, topic=topic, aggregate="a")
@@ -134,7 +134,9 @@ def test_a_batch_takes_the_messages_of_one_aggregate_in_order():
 
 
 @pytest.mark.parametrize("options", [{}, {"batch": 10}])
-def test_the_effect_is_rolled_back_if_another_worker_has_taken_over(options, monkeypatch):
+def test_a_handlers_changes_roll_back_if_another_worker_has_taken_over_its_lease(
+    options, monkeypatch
+):
     def start_and_lose(source, items, start=DatabaseSource.start):
         start(source, items)
         Delivery.objects.update(lease_token="0" * 32)
@@ -148,7 +150,7 @@ def test_the_effect_is_rolled_back_if_another_worker_has_taken_over(options, mon
     assert not ProcessedMessage.objects.exists()
 
 
-def test_a_topic_that_only_newer_code_handles_is_kept_for_that_code():
+def test_a_delivery_of_a_topic_that_only_newer_code_handles_stays_pending():
     consumer("order.placed", name="ledger", max_attempts=5)(book)
     store_consumers()
     Destination.objects.update(patterns=["order.paid", "order.placed"])
@@ -191,7 +193,7 @@ def test_a_claimed_delivery_that_is_cancelled_does_not_run():
 
 
 @pytest.mark.parametrize(("key", "expected"), [(Replace("k"), [2]), (Unique("k"), [1])])
-def test_a_key_applies_to_a_message_that_is_fanned_out(key, expected):
+def test_a_message_key_applies_to_a_message_that_already_has_deliveries(key, expected):
     ledger()
     send(1, key=key)
     fan_out()

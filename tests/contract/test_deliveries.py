@@ -82,7 +82,7 @@ def test_each_stored_consumer_of_a_topic_gets_its_own_delivery(store):
     assert 3500 < lanes(store)[0].due_in <= 3601
 
 
-def test_a_repeated_fan_out_changes_nothing(store):
+def test_publishing_a_message_again_does_not_repeat_its_finished_delivery(store):
     send(1, aggregate="a")
     [delivery] = claim(store)
     store.finish([delivery])
@@ -108,13 +108,13 @@ def test_an_older_worker_does_not_narrow_the_stored_patterns():
     assert stored.patterns == ["order.paid", "order.placed"]
 
 
-def test_the_message_stays_although_published_messages_are_not_kept(store, outbox_settings):
+def test_a_message_with_deliveries_is_kept_even_if_the_retention_is_zero(store, outbox_settings):
     outbox_settings(RETENTION={"published": 0})
     send(1)
     assert numbers(claim(store)) == [1]
 
 
-def test_a_delivery_whose_message_is_gone_is_claimed_without_it(store):
+def test_a_delivery_whose_message_was_deleted_is_claimed_with_no_message(store):
     send(1)
     OutboxMessage.objects.all().delete()
     assert [each.message for each in claim(store)] == [None]
@@ -126,7 +126,7 @@ def test_a_claim_is_limited_by_rows_and_bytes(store):
     assert numbers(claim(store, size=1)) == [3]
 
 
-def test_a_destination_that_has_to_wait_has_nothing_due(store):
+def test_no_delivery_is_claimed_before_its_destinations_not_before_time(store):
     send(1)
     Destination.objects.update(not_before=DatabaseNow() + HOUR)
     assert claim(store) == []
@@ -165,7 +165,7 @@ def test_a_successor_that_is_inserted_during_the_settle_is_not_left_blocked(stor
 
 
 @pytest.mark.parametrize(("topic", "following"), [("order.placed", [2]), ("order.blocking", [])])
-def test_a_dead_delivery_blocks_if_its_route_says_so(store, topic, following):
+def test_a_dead_delivery_blocks_its_aggregate_only_on_a_blocking_route(store, topic, following):
     send(1, 2, aggregate="a", topic=topic)
     store.end(claim(store)[0], DeliveryStatus.DEAD, 1, "rejected")
     assert numbers(claim(store)) == following
@@ -175,7 +175,7 @@ def test_a_dead_delivery_blocks_if_its_route_says_so(store, topic, following):
     ("change", "following"),
     [("requeue", 1), ("reset", 1), ("discard", 2), ("delete", 2)],
 )
-def test_changing_a_dead_delivery_keeps_the_order(store, change, following):
+def test_requeuing_or_discarding_a_dead_delivery_keeps_the_order(store, change, following):
     send(1, 2, 3, aggregate="a", topic="order.blocking")
     store.end(claim(store)[0], DeliveryStatus.DEAD, 1, "rejected")
     assert getattr(store, change)(Delivery.objects.dead()) == 1
@@ -196,7 +196,7 @@ def test_successors_can_be_claimed_with_their_predecessor(store):
     assert numbers(claim(store)) == [3]
 
 
-def test_only_the_started_delivery_is_charged_for_a_crash(store):
+def test_a_crash_counts_an_attempt_only_for_the_started_delivery(store):
     send(1, 2, 3)
     first, second, _ = claim(store)
     assert store.start([first])
@@ -232,7 +232,7 @@ def test_a_worker_that_lost_its_lease_changes_nothing(store):
     assert (store.still_leased([lost]), store.still_leased(taken)) == (set(), {lost.id})
 
 
-def test_only_what_never_started_can_be_cancelled(store):
+def test_only_a_delivery_that_never_started_can_be_cancelled(store):
     send(1, 2, 3)
     first, second, third = claim(store)
     store.start([first])
@@ -246,7 +246,7 @@ def test_only_what_never_started_can_be_cancelled(store):
     assert store.finish([first]) == (True, False)
 
 
-def test_a_fan_out_wakes_every_listener(store, database):
+def test_creating_deliveries_wakes_every_listener(store, database):
     if database.vendor != "postgresql":
         assert store.listener() is None
         return

@@ -142,7 +142,7 @@ def test_each_delivery_is_in_exactly_one_state():
 
 
 @on_postgresql_and_mysql
-def test_a_locked_delivery_is_restored_when_its_lock_ends():
+def test_a_paused_delivery_that_is_locked_during_a_resume_becomes_due_after_the_lock_ends():
     ledger()
     send(1, key=Unique("k"))
     Relay().drain()
@@ -159,7 +159,7 @@ def test_a_locked_delivery_is_restored_when_its_lock_ends():
 
 
 @on_every_database
-def test_a_delivery_that_an_earlier_release_left_parked_is_restored():
+def test_a_delivery_that_an_earlier_version_left_paused_is_resumed():
     ledger()
     send(1, topic="order.paid")
     send(2)
@@ -171,7 +171,7 @@ def test_a_delivery_that_an_earlier_release_left_parked_is_restored():
 
 
 @on_postgresql_and_mysql
-def test_a_loop_never_waits_for_a_locked_delivery_and_keeps_its_aggregate_in_order():
+def test_a_worker_skips_a_locked_delivery_and_keeps_its_aggregate_in_order():
     ledger()
     send(1, key=Unique("k"), aggregate="a")
     send(2, aggregate="a")
@@ -220,7 +220,7 @@ def test_unblocking_waits_for_a_fan_out_to_the_same_destination():
 
 
 @on_every_database
-def test_a_delivery_is_not_taken_for_done_before_its_transaction_commits():
+def test_a_delivery_is_due_again_if_the_transaction_that_acknowledged_it_rolls_back():
     ledger()
     send(1)
     Relay().drain()
@@ -236,7 +236,7 @@ def test_a_delivery_is_not_taken_for_done_before_its_transaction_commits():
 
 
 @on_every_database
-def test_pruning_does_not_make_a_partly_handled_message_look_untouched():
+def test_a_partly_handled_message_cannot_be_cancelled_or_deduplicated_after_pruning():
     ledger()
     ledger(name="mail")
     [message] = send(1, key=Unique("k"))
@@ -271,7 +271,9 @@ def unknown_version(**options):
 @on_every_database
 @pytest.mark.parametrize("options", [{}, {"batch": 10}], ids=["single", "batch"])
 @pytest.mark.parametrize("deploy", [unknown_topic, unknown_version])
-def test_unknown_work_waits_in_order_without_attempts_until_its_timeout(deploy, options):
+def test_a_delivery_that_no_worker_knows_waits_in_order_without_attempts_until_its_timeout(
+    deploy, options
+):
     deploy(max_attempts=1, retry=None, **options)
     send(2, aggregate="a")
     for _ in range(2):
@@ -288,7 +290,9 @@ def test_unknown_work_waits_in_order_without_attempts_until_its_timeout(deploy, 
 
 
 @pytest.mark.parametrize("deploy", [unknown_topic, unknown_version])
-def test_waiting_for_newer_code_is_not_shown_as_a_failure(deploy, monkeypatch):
+def test_a_delivery_that_waits_for_newer_code_is_shown_as_postponed_and_not_as_failed(
+    deploy, monkeypatch
+):
     counted = []
     monkeypatch.setattr(Activity, "count", lambda self, *outcome: counted.append(outcome))
     deploy()
@@ -300,7 +304,7 @@ def test_waiting_for_newer_code_is_not_shown_as_a_failure(deploy, monkeypatch):
 
 
 @on_every_database
-def test_a_worker_that_knows_the_topic_ends_the_wait():
+def test_a_worker_that_handles_the_topic_clears_the_unknown_to_workers_problem():
     unknown_topic()
     consume()
     make_due()
@@ -312,7 +316,7 @@ def test_a_worker_that_knows_the_topic_ends_the_wait():
 
 
 @on_every_database
-def test_unique_does_not_keep_a_message_from_a_consumer_that_is_newer_than_the_waiting_one():
+def test_unique_does_not_drop_a_message_if_a_consumer_was_added_after_the_waiting_one():
     ledger()
     send(1, key=Unique("k"))
     Relay().drain()

@@ -105,7 +105,7 @@ def test_a_replay_delivers_again_in_the_original_order():
     assert to("mail").open().count() == 3
 
 
-def test_a_replay_to_one_consumer_leaves_the_others_alone():
+def test_a_replay_to_one_consumer_does_not_affect_the_other_consumers():
     publish(1, 2)
     publish(3, topic="order.paid")
     end(Delivery.objects.all(), "done")
@@ -170,7 +170,9 @@ def test_a_message_is_pruned_only_after_its_deliveries(outbox_settings, keys):
     assert archived == ([str(each.message_id) for each in done] if "ARCHIVE" in keys else [])
 
 
-def test_dead_deliveries_follow_their_retention_and_then_block_no_more(outbox_settings):
+def test_dead_deliveries_are_pruned_after_their_retention_which_unblocks_their_aggregate(
+    outbox_settings,
+):
     outbox_settings(RETENTION={"dead": timedelta(days=30)})
     _, second = publish(1, 2, topic="order.blocking", aggregate=("order", 1))
     end(to("ledger")[:1], "dead", days_ago=31)
@@ -183,7 +185,7 @@ def test_dead_deliveries_follow_their_retention_and_then_block_no_more(outbox_se
     assert OutboxMessage.objects.get() == second
 
 
-def test_a_finished_delivery_is_kept_while_the_fan_out_can_be_repeated():
+def test_a_finished_delivery_is_not_pruned_while_its_message_is_pending():
     publish(1)
     end(Delivery.objects.all(), "done", days_ago=100)
     OutboxMessage.objects.update(status="pending", published_at=None)
@@ -192,14 +194,16 @@ def test_a_finished_delivery_is_kept_while_the_fan_out_can_be_repeated():
     assert (statuses("ledger"), prune().deliveries) == (["done"], 2)
 
 
-def test_what_has_just_finished_is_pruned_if_nothing_is_kept(outbox_settings):
+def test_a_message_whose_deliveries_just_finished_is_pruned_if_the_retention_is_zero(
+    outbox_settings,
+):
     outbox_settings(RETENTION={"published": 0})
     publish(1)
     Delivery.objects.update(status="done", finished_at=DatabaseNow())
     wait_until(lambda: prune() and not OutboxMessage.objects.exists(), "the message is pruned")
 
 
-def test_a_discarded_message_stays_for_its_open_delivery():
+def test_a_discarded_message_is_not_pruned_while_it_has_an_unfinished_delivery():
     publish(1)
     changes.REPLAY.apply(OutboxMessage.objects.all())
     changes.DISCARD.apply(OutboxMessage.objects.all())

@@ -50,7 +50,7 @@ def test_a_relay_does_not_extend_a_lease_that_it_lost(database):
     assert second["lease_expires_at"] > taken["lease_expires_at"] + timedelta(hours=23)
 
 
-def test_claimed_messages_are_sorted_in_whatever_order_the_database_returns_them(
+def test_claimed_messages_are_sorted_by_id_whatever_order_the_database_returns(
     database, monkeypatch
 ):
     write(database, *(new_message() for _ in range(3)))
@@ -94,7 +94,7 @@ def test_a_worker_does_not_extend_a_lease_that_it_lost(store):
     assert second["lease_expires_at"] > taken["lease_expires_at"] + timedelta(hours=23)
 
 
-def test_claimed_deliveries_are_sorted_in_whatever_order_the_database_returns_them(
+def test_claimed_deliveries_are_sorted_by_id_whatever_order_the_database_returns(
     store, monkeypatch
 ):
     def from_reversed(rows, token, convert=store_module.claimed_deliveries):

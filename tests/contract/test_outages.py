@@ -73,7 +73,7 @@ def problems():
 
 
 @on_every_database
-def test_an_outage_causes_only_the_first_calls_and_the_probes_and_keeps_the_order():
+def test_during_an_outage_only_probes_call_the_service_and_the_order_is_kept():
     service = Service(max_attempts=1)
     consumer("order.#", name="audit")(lambda message: book(message, "audit"))
     for number in range(12):
@@ -94,7 +94,7 @@ def test_an_outage_causes_only_the_first_calls_and_the_probes_and_keeps_the_orde
 
 
 @on_sqlite
-def test_held_deliveries_are_due_in_the_millisecond_in_which_the_hold_ends():
+def test_postponed_deliveries_are_due_in_the_millisecond_in_which_the_outage_ends():
     def stop_the_clock(execute, sql, *arguments):
         return execute(sql.replace("'NOW'", "'2020-01-01 12:00:00.745'"), *arguments)
 
@@ -107,7 +107,7 @@ def test_held_deliveries_are_due_in_the_millisecond_in_which_the_hold_ends():
 
 
 @pytest.mark.slow
-def test_a_large_backlog_is_held_back_without_being_started():
+def test_during_an_outage_a_large_backlog_is_postponed_without_being_started():
     service = Service()
     store_consumers()
     OutboxMessage.objects.bulk_create(
@@ -121,7 +121,7 @@ def test_a_large_backlog_is_held_back_without_being_started():
 
 
 @on_every_database
-def test_the_failures_of_one_message_count_only_while_others_succeed():
+def test_an_outage_error_counts_an_attempt_only_while_other_messages_succeed():
     service = Service(max_attempts=2, retry_on=KeyError)
     service.is_down, service.refused = False, {0}
     send(0)
@@ -139,7 +139,7 @@ def test_the_failures_of_one_message_count_only_while_others_succeed():
 
 
 @pytest.mark.slow
-def test_a_batch_is_not_split_to_the_end_during_an_outage():
+def test_a_failed_batch_is_not_split_into_single_messages_during_an_outage():
     service = Service(batch=64, max_attempts=1)
     send(*range(64))
     consume()
@@ -151,7 +151,7 @@ def test_a_batch_is_not_split_to_the_end_during_an_outage():
     assert states()[1] == ("dead", 1)
 
 
-def test_a_probe_that_is_discarded_is_replaced():
+def test_another_delivery_becomes_the_probe_if_the_probe_is_discarded():
     service = Service()
     send(*range(6))
     consume()
@@ -161,7 +161,7 @@ def test_a_probe_that_is_discarded_is_replaced():
     assert len(booked()) == 5
 
 
-def test_the_status_names_the_outage_and_a_command_tries_now():
+def test_the_status_reports_the_outage_and_its_advised_command_retries_at_once():
     service = Service()
     send(*range(5))
     consume()
@@ -208,7 +208,7 @@ def requeue(name):
         (TimeLimitExceeded("too long"), Cause.TIMED_OUT, {}),
     ],
 )
-def test_the_test_helper_runs_the_reaction_with_the_message_and_the_cause(error, cause, options):
+def test_drain_runs_on_give_up_with_the_message_and_the_cause(error, cause, options):
     causes = failing(error, **options)
     send(7)
     Outbox().drain(allow_failures=True)
@@ -251,7 +251,7 @@ def test_a_dead_letter_and_its_reaction_commit_together(monkeypatch):
     assert (len(causes), booked("failed")) == (1, [7])
 
 
-def test_a_crash_in_the_last_attempt_has_a_reaction():
+def test_on_give_up_runs_after_a_crash_in_the_last_attempt():
     causes = failing(ValueError())
     store_consumers()
     send(7)
@@ -263,14 +263,14 @@ def test_a_crash_in_the_last_attempt_has_a_reaction():
     assert causes == [Cause.CRASHED]
 
 
-def test_the_cause_of_a_handler_that_keeps_losing_its_connection_is_not_a_rejection(monkeypatch):
+def test_repeatedly_lost_connections_have_the_cause_raised_and_not_rejected(monkeypatch):
     monkeypatch.setattr(lost_connections, "_store", lambda *arguments: 1_000)
     with pytest.raises(RejectMessage) as raised:
         lost_connections.count_lost_connection("ledger", "default", [], ValueError(), 0)
     assert failure_of(raised.value, "default").cause == Cause.RAISED
 
 
-def test_the_cause_of_a_celery_task_without_retries_left_is_not_a_rejection():
+def test_a_celery_task_without_retries_left_has_the_cause_raised_and_not_rejected():
     task = pytest.importorskip("django_outbox.brokers.celery.task")
     from django_outbox.brokers.celery.republishing import rejection_of
 
@@ -279,7 +279,7 @@ def test_the_cause_of_a_celery_task_without_retries_left_is_not_a_rejection():
 
 
 @pytest.mark.parametrize("healthy", [range(40, 41), range(40, 60), range(18, 26)])
-def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy):
+def test_good_messages_are_handled_within_a_few_probes_although_many_others_always_fail(healthy):
     service = Service()
     numbers = range(max(healthy.stop, 40))
     service.is_down, service.refused = False, set(numbers) - set(healthy)
@@ -295,7 +295,7 @@ def test_healthy_messages_pass_many_that_always_fail_within_a_few_probes(healthy
     assert sorted(booked()) == list(healthy)
 
 
-def test_the_status_says_that_the_calls_of_waiting_messages_need_no_action():
+def test_the_status_says_that_unresolved_external_calls_need_no_action_during_an_outage():
     @consumer("order.#", name="ledger", mode="seen", outage_on=ConnectionError)
     def pay(message):
         def call(key):
@@ -322,7 +322,7 @@ def test_a_reaction_can_be_paused_before_its_first_dead_letter_but_not_replayed(
 
 
 @pytest.mark.parametrize("tries_now", [False, True])
-def test_the_wait_and_its_problem_end_after_outage_on_is_removed(tries_now):
+def test_an_outage_ends_after_outage_on_is_removed_from_the_consumer(tries_now):
     with isolated_registry():
         Service()
         send(*range(8))

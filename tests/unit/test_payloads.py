@@ -81,13 +81,13 @@ def test_a_payload_becomes_json_as_django_writes_it(payload, text):
         (object(), "type object"),
     ],
 )
-def test_what_is_not_json_is_refused_with_its_place(payload, place):
+def test_a_value_that_is_not_json_is_refused_and_its_path_is_named(payload, place):
     with pytest.raises(InvalidPayload, match=place) as refused:
         json_text("invoice.issued", payload)
     assert refused.value.field == "payload"
 
 
-def test_a_refusal_holds_neither_the_value_nor_a_key_that_may_be_one():
+def test_the_error_for_an_invalid_payload_shows_neither_values_nor_personal_keys():
     payload = {"by_email": {"jane@example.com": {"name": "Jane Doe\0"}}}
     with pytest.raises(InvalidPayload) as refused:
         json_text("customer.moved", payload)
@@ -96,7 +96,7 @@ def test_a_refusal_holds_neither_the_value_nor_a_key_that_may_be_one():
     assert refused.value.__context__ is None  # an error of json would hold the whole document
 
 
-def test_the_deepest_payload_that_is_taken_has_thirty_levels():
+def test_a_payload_thirty_levels_deep_is_accepted():
     assert json_text("a.b", nested(30)).count("[") == 30
 
 

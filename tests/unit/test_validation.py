@@ -50,20 +50,20 @@ def test_a_topic_from_an_enum_is_stored_as_its_value(topic):
         *("x" * 256, "é" * 128, "\udc80", 1, None, b"a"),
     ],
 )
-def test_what_is_no_topic_is_refused(topic):
+def test_an_invalid_topic_is_refused(topic):
     with pytest.raises(InvalidTopic) as refused:
         validation.topic_of(topic)
     assert refused.value.field == "topic"
 
 
-def test_bytes_are_counted_and_not_characters():
+def test_the_length_of_an_id_is_counted_in_bytes_and_not_in_characters():
     assert validation.identifier_of("a", "correlation_id", "é" * 127)
     with pytest.raises(InvalidIdentifier, match="256 bytes"):
         validation.identifier_of("a", "correlation_id", "é" * 128)
 
 
 @pytest.mark.parametrize("value", ["a\0", "a\r\nb", "\x85", "\udc80", 1.5, True, None, object()])
-def test_an_id_that_cannot_travel_is_refused(value):
+def test_an_id_that_cannot_be_sent_is_refused(value):
     with pytest.raises(InvalidIdentifier) as refused:
         validation.identifier_of("a", "causation_id", value)
     assert refused.value.field == "causation_id"
@@ -75,18 +75,18 @@ def test_ids_may_be_numbers_and_uuids():
     assert validation.aggregate_of("a", (OldTopic.ISSUED, "1"))[0] == "invoice.issued"
 
 
-def test_a_model_instance_is_its_label_and_primary_key():
+def test_a_model_instance_as_aggregate_becomes_its_label_and_primary_key():
     assert validation.aggregate_of("a", Invoice(pk=12)) == ("testapp.invoice", "12")
 
 
-def test_an_instance_that_was_deleted_is_not_to_be_saved():
+def test_the_error_for_a_deleted_instance_as_aggregate_mentions_delete():
     deleted = Invoice(pk=None)
     deleted._state.adding = False
     with pytest.raises(InvalidIdentifier, match=r"delete\(\)"):
         validation.aggregate_of("a", deleted)
 
 
-def test_no_aggregate_is_two_empty_strings():
+def test_a_missing_aggregate_becomes_two_empty_strings():
     assert validation.aggregate_of("a", None) == ("", "")
 
 
@@ -97,7 +97,7 @@ def test_no_aggregate_is_two_empty_strings():
         *(("a", "b", "c"), "invoice", 7, ("invoice", "x" * 256), ["invoice", "1"], (None, None)),
     ],
 )
-def test_what_is_no_aggregate_is_refused(aggregate):
+def test_an_invalid_aggregate_is_refused(aggregate):
     with pytest.raises(InvalidIdentifier) as refused:
         validation.aggregate_of("a", aggregate)
     assert refused.value.field.startswith("aggregate")
@@ -110,19 +110,19 @@ def test_a_message_id_may_be_given_as_text():
 
 
 @pytest.mark.parametrize("message_id", [uuid.UUID(int=0), "0" * 32, "x", "", 7, b"x" * 16])
-def test_what_is_no_message_id_is_refused(message_id):
+def test_an_invalid_message_id_is_refused(message_id):
     with pytest.raises(InvalidMessageId) as refused:
         validation.message_id_of("a", message_id)
     assert refused.value.field == "message_id"
 
 
 @pytest.mark.parametrize("sequence", [None, 0, 1, 2**63 - 1])
-def test_a_sequence_counts_from_0(sequence):
+def test_a_sequence_of_zero_or_more_is_accepted(sequence):
     assert validation.sequence_of("a", sequence) == sequence
 
 
 @pytest.mark.parametrize("sequence", [-1, 2**63, 1.0, "1", True])
-def test_a_sequence_that_no_reader_can_compare_is_refused(sequence):
+def test_an_invalid_sequence_is_refused(sequence):
     with pytest.raises(InvalidSequence):
         validation.sequence_of("a", sequence)
 
@@ -133,7 +133,7 @@ def test_a_schema_version_outside_of_its_column_is_refused(version):
         validation.schema_version_of("a", version)
 
 
-def test_a_header_is_copied_with_the_trace_of_the_caller():
+def test_headers_are_copied_including_the_callers_trace_context():
     headers = {
         "traceparent": "00-" + "a" * 32 + "-" + "b" * 16 + "-01",
         "tracestate": "x=1",
@@ -160,7 +160,7 @@ def test_a_header_that_amqp_cannot_carry_is_refused(headers):
     assert refused.value.field == "headers"
 
 
-def test_a_float_travels_as_text():
+def test_a_float_header_is_converted_to_text():
     assert validation.headers_of("a", {"n": 1.5}) == ({"n": "1.5"}, '{"n": "1.5"}')
 
 
@@ -198,7 +198,7 @@ def test_a_time_or_a_delay_says_when_a_message_is_due():
         (NOW, 5, "available_at"),
     ],
 )
-def test_what_is_no_due_time_is_refused(available_at, delay, field):
+def test_an_invalid_available_at_or_delay_is_refused(available_at, delay, field):
     with pytest.raises(InvalidSchedule) as refused:
         validation.due_of("a", available_at, delay)
     assert refused.value.field == field

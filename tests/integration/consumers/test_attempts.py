@@ -36,7 +36,9 @@ def leave_behind(record: AttemptRecord, attempt: int) -> None:
         raise SystemExit
 
 
-def test_an_attempt_with_a_result_leaves_no_record(database: Database) -> None:
+def test_the_record_of_an_attempt_is_deleted_when_the_attempt_returns_or_raises(
+    database: Database,
+) -> None:
     record = record_of(received(), Consumer(name="ledger", handler=ignore))
     with record.recorded(1):
         assert record.unfinished(3) is not None
@@ -47,14 +49,14 @@ def test_an_attempt_with_a_result_leaves_no_record(database: Database) -> None:
 
 
 @on_every_database
-def test_an_attempt_that_ended_its_process_has_failed(database: Database) -> None:
+def test_an_attempt_that_crashed_its_process_counts_as_failed(database: Database) -> None:
     record = record_of(received(), Consumer(name="ledger", handler=ignore))
     leave_behind(record, 2)
     assert record.unfinished(3) == (2, ENDED)
     assert record.unfinished(3) is None
 
 
-def test_an_attempt_that_ended_its_process_after_the_commit_has_succeeded(
+def test_an_attempt_that_crashed_its_process_after_the_commit_is_reported_as_a_duplicate(
     database: Database,
 ) -> None:
     message, ledger = received(), Consumer(name="ledger", handler=ignore)
@@ -66,7 +68,7 @@ def test_an_attempt_that_ended_its_process_after_the_commit_has_succeeded(
 
 @on_postgresql_and_mysql
 @pytest.mark.thorough
-def test_an_attempt_that_another_worker_still_makes_has_no_result_yet(database: Database) -> None:
+def test_a_message_is_postponed_while_another_worker_runs_its_attempt(database: Database) -> None:
     handling, go_on = threading.Event(), threading.Event()
 
     def wait(message: Message) -> None:
@@ -93,7 +95,7 @@ def test_an_attempt_that_another_worker_still_makes_has_no_result_yet(database: 
     assert record.unfinished(3) is None
 
 
-def test_where_nothing_is_locked_the_last_attempt_has_as_long_as_the_broker_waits(
+def test_in_seen_mode_an_unfinished_last_attempt_counts_as_crashed_after_the_brokers_timeout(
     database: Database,
 ) -> None:
     record = record_of(received(), Consumer(name="ledger", handler=ignore, mode=Mode.SEEN))
@@ -108,7 +110,7 @@ def test_where_nothing_is_locked_the_last_attempt_has_as_long_as_the_broker_wait
 
 
 @on_every_database
-def test_a_kept_record_is_as_old_as_its_last_attempt(database: Database) -> None:
+def test_a_new_attempt_renews_the_timestamp_of_a_kept_attempt_record(database: Database) -> None:
     ledger = Consumer(name="ledger", handler=ignore, mode=Mode.SEEN)
     record = replace(record_of(replace(received(), attempt=3), ledger), is_kept=True)
     leave_behind(record, 2)

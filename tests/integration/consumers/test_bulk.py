@@ -67,7 +67,7 @@ def test_a_batch_is_handled_in_one_call_and_one_transaction(database):
     assert len(inserts) == 2  # the inbox rows, and the effect
 
 
-def test_the_handler_gets_only_what_is_new_in_the_order_it_came(database):
+def test_a_batch_handler_gets_only_the_new_messages_in_their_order(database):
     messages = [received() for _ in range(10)]
     run(ledger(), messages[3:6])
     got: list[list[Message]] = []
@@ -76,7 +76,7 @@ def test_the_handler_gets_only_what_is_new_in_the_order_it_came(database):
     assert happened == [Processed.HANDLED] * 3 + [Processed.DUPLICATE] * 3 + [Processed.HANDLED] * 4
 
 
-def test_a_message_that_stands_twice_in_a_batch_is_handled_once(database):
+def test_a_message_that_occurs_twice_in_a_batch_is_handled_once(database):
     message = received()
     got: list[list[Message]] = []
     happened = run(ledger(got.append), [message, received(), message])
@@ -84,7 +84,7 @@ def test_a_message_that_stands_twice_in_a_batch_is_handled_once(database):
     assert len(got[0]) == 2
 
 
-def test_a_batch_of_known_messages_does_not_call_the_handler(database):
+def test_a_batch_of_duplicates_does_not_call_the_handler(database):
     messages = [received() for _ in range(3)]
     run(ledger(), messages)
     got: list[list[Message]] = []
@@ -93,7 +93,7 @@ def test_a_batch_of_known_messages_does_not_call_the_handler(database):
 
 
 @pytest.mark.parametrize("bad_at", [0, 7, 15])
-def test_only_the_bad_message_is_charged(database, bad_at):
+def test_only_the_bad_message_of_a_batch_fails(database, bad_at):
     messages = [received() for _ in range(16)]
     bad = messages[bad_at]
     told: list[tuple[Message, Exception, Failed]] = []
@@ -109,7 +109,7 @@ def test_only_the_bad_message_is_charged(database, bad_at):
     assert failed == happened[bad_at]
 
 
-def test_a_bad_message_is_found_by_halves(database):
+def test_a_failed_batch_is_split_in_halves_to_find_the_bad_message(database):
     calls: list[int] = []
     messages = [received() for _ in range(64)]
     run(ledger(refusing(messages[40], calls=calls)), messages)
@@ -117,14 +117,14 @@ def test_a_bad_message_is_found_by_halves(database):
     assert calls[0] == 64
 
 
-def test_several_bad_messages_are_each_charged(database):
+def test_each_bad_message_of_a_batch_fails_and_the_rest_are_handled(database):
     messages = [received() for _ in range(16)]
     happened = run(ledger(refusing(messages[2], messages[3], messages[11])), messages)
     assert [index for index, each in enumerate(happened) if isinstance(each, Failed)] == [2, 3, 11]
     assert len(booked()) == 13
 
 
-def test_a_batch_of_bad_messages_only_leaves_nothing(database):
+def test_a_batch_in_which_every_message_fails_leaves_no_effect_and_no_inbox_row(database):
     messages = [received() for _ in range(4)]
     happened = run(ledger(refusing(*messages)), messages)
     assert all(isinstance(each, Failed) for each in happened)
@@ -132,7 +132,7 @@ def test_a_batch_of_bad_messages_only_leaves_nothing(database):
     assert not ProcessedMessage.objects.exists()
 
 
-def test_in_order_only_a_message_that_comes_again_holds_back_those_behind_it(database):
+def test_in_an_ordered_batch_a_retry_blocks_later_messages_but_a_rejection_does_not(database):
     messages = [received() for _ in range(8)]
     rejected, failing = messages[1], messages[5]
 
@@ -151,7 +151,7 @@ def test_in_order_only_a_message_that_comes_again_holds_back_those_behind_it(dat
     assert booked() == {str(each.id) for each in messages[:5] if each is not rejected}
 
 
-def test_a_bad_message_succeeds_when_it_comes_again(database):
+def test_a_redelivered_batch_handles_only_the_message_that_had_failed(database):
     messages = [received() for _ in range(4)]
     run(ledger(refusing(messages[1])), messages)
     assert run(ledger(), messages) == [
@@ -163,7 +163,7 @@ def test_a_bad_message_succeeds_when_it_comes_again(database):
     assert len(booked()) == 4
 
 
-def test_a_message_without_identity_does_not_stop_its_neighbours(database):
+def test_a_message_with_a_nil_id_does_not_fail_the_rest_of_its_batch(database):
     from uuid import UUID
 
     messages = [received(), received(id=UUID(int=0)), received()]
@@ -173,7 +173,7 @@ def test_a_message_without_identity_does_not_stop_its_neighbours(database):
     assert len(booked()) == 2
 
 
-def test_more_messages_than_the_batch_size_are_several_batches(database):
+def test_messages_beyond_the_batch_size_are_handled_in_further_batches(database):
     calls: list[int] = []
     happened = run(ledger(refusing(calls=calls), batch=4), [received() for _ in range(10)])
     assert calls == [4, 4, 2]
@@ -215,7 +215,7 @@ def test_an_integrity_error_in_a_batch_leaves_the_callers_transaction_usable(dat
     assert LedgerEntry.objects.filter(account="after").exists()
 
 
-def test_a_batch_has_a_consumer_and_a_single_message_a_cause(database):
+def test_the_context_of_a_batch_has_a_causation_id_only_for_a_single_message(database):
     contexts = []
     consumer = ledger(lambda messages: contexts.append(current_context()))
     run(consumer, [received(), received()])
@@ -226,7 +226,7 @@ def test_a_batch_has_a_consumer_and_a_single_message_a_cause(database):
     assert (contexts[1].correlation_id, contexts[1].causation_id) == ("order-4711", str(alone.id))
 
 
-def test_a_half_that_is_tried_again_has_payloads_that_nobody_changed(database):
+def test_a_split_batch_gets_fresh_payloads_after_the_handler_changed_them(database):
     seen = []
 
     def spoil(messages: list[Message]) -> None:
@@ -241,13 +241,13 @@ def test_a_half_that_is_tried_again_has_payloads_that_nobody_changed(database):
     assert seen == [1] * 4
 
 
-def test_no_messages_are_no_work(database):
+def test_an_empty_batch_runs_no_query(database):
     with CaptureQueriesContext(connections["default"]) as queries:
         assert run(ledger(), []) == []
     assert len(queries) == 0
 
 
-def test_a_batch_whose_effect_is_undone_behind_its_back_is_taken_apart(database):
+def test_a_batch_is_split_if_its_handler_swallows_a_database_error(database):
     Balance.objects.create(account="taken")
     good, bad = received(), received()
 

@@ -68,7 +68,9 @@ def deliver(plant):
     ("queue", "error", "success"),
     [("dead", RejectMessage("no"), DeadLettered), ("retry.1s", ValueError(), Retry)],
 )
-def test_a_message_is_requeued_until_a_queue_takes_its_copy(plant, deliver, queue, error, success):
+def test_a_message_is_requeued_while_its_retry_or_dead_letter_queue_is_missing(
+    plant, deliver, queue, error, success
+):
     plant.broker.channel.queue_delete(f"{plant.queue}.{queue}")
     endings = [deliver(error) for _ in range(3)]
     assert [(type(each), getattr(each, "requeue", None)) for each in endings] == [
@@ -78,7 +80,7 @@ def test_a_message_is_requeued_until_a_queue_takes_its_copy(plant, deliver, queu
     assert type(deliver(error)) is success
 
 
-def test_a_late_confirmation_does_not_count_for_the_next_copy(plant, deliver):
+def test_a_late_confirm_does_not_count_for_the_next_dead_letter(plant, deliver):
     def wait(channel, methods, *args, original=Channel.wait, **kwargs):
         if methods == [spec.Basic.Ack, spec.Basic.Nack]:
             channels.append(channel)
@@ -99,11 +101,15 @@ def test_a_message_is_requeued_if_the_dead_letter_exchange_is_missing(plant, del
 
 
 @pytest.mark.parametrize("plant", ["quorum"], indirect=True)
-def test_a_quorum_queue_gets_the_message_back_to_dead_letter_it_later(plant, deliver):
+def test_on_a_quorum_queue_the_message_is_rejected_if_the_dead_letter_queue_is_missing(
+    plant, deliver
+):
     plant.broker.channel.queue_delete(plant.dead_letter_queue)
     assert [type(deliver(RejectMessage("no"))) for _ in range(2)] == [RejectMessage] * 2
 
 
 @pytest.mark.parametrize("header", [object(), "x" * 140_000], ids=["unencodable", "too large"])
-def test_a_message_that_can_never_be_copied_is_not_requeued(deliver, header):
+def test_a_message_whose_headers_cannot_be_republished_is_rejected_and_not_requeued(
+    deliver, header
+):
     assert type(deliver(RejectMessage("no"), odd=header)) is RejectMessage

@@ -68,7 +68,7 @@ def test_a_missing_queue_is_created_with_its_dead_letter_queue(start, name, rabb
     assert events(caplog) == []
 
 
-def test_a_worker_that_reads_nothing_else_creates_the_queue_too(start, name, rabbitmq):
+def test_a_worker_that_reads_only_the_consumer_queue_creates_it_too(start, name, rabbitmq):
     start("classic", [name])
     assert rabbitmq.count(name) == 0
 
@@ -88,7 +88,9 @@ def test_a_queue_that_cannot_be_created_does_not_stop_the_other_tasks(start, rab
         (["celery", "ledger"], ["celery", "ledger"], ["quorum_queue_shared"]),
     ],
 )
-def test_only_a_worker_that_names_a_quorum_queue_sees_it(start, name, caplog, option, read, logged):
+def test_a_worker_reads_a_quorum_queue_only_if_its_queues_option_names_it(
+    start, name, caplog, option, read, logged
+):
     app = start("quorum", option and [each.replace("ledger", name) for each in option])
     assert set(app.amqp.queues.consume_from) == {each.replace("ledger", name) for each in read}
     assert detect_quorum_queues(app, "amqp")[0] is ("ledger" in read)
@@ -126,7 +128,7 @@ def test_dead_letters_that_are_still_on_redis_are_counted(
     assert any(each.code == "dead_letters" for each in diagnose(stats)) is bool(number)
 
 
-def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
+def test_pikas_log_lines_from_declaring_queues_stay_out_of_the_workers_log(start, caplog):
     caplog.set_level("INFO")
     start("classic")
     logging.getLogger("pika.channel").info("of the project")
@@ -137,7 +139,7 @@ def test_our_requests_to_rabbitmq_stay_out_of_the_workers_log(start, caplog):
 
 @pytest.mark.parametrize("reported", [{}, {"celery": {"celery"}}])
 @pytest.mark.parametrize(("task", "is_reported"), [("own.book", True), ("foreign.book", False)])
-def test_an_unread_queue_is_reported_if_an_own_task_is_routed_to_it(
+def test_an_unread_queue_is_reported_if_a_consumer_task_of_this_project_is_routed_to_it(
     database, redis_server, monkeypatch, outbox_settings, reported, task, is_reported
 ):
     app = Celery(broker=redis_server.url, fixups=[], set_as_current=False)

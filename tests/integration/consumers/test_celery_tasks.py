@@ -58,7 +58,9 @@ def declared(app: Celery, **options: Any) -> tuple[Any, list[Message]]:
     return book, handled
 
 
-def test_called_with_a_message_it_is_handled_once(database: Database, app: Celery) -> None:
+def test_calling_a_consumer_task_twice_with_a_message_handles_it_once(
+    database: Database, app: Celery
+) -> None:
     book, handled = declared(app)
     message = received()
     assert [book(message), book(message)] == ["handled", "duplicate"]
@@ -66,7 +68,7 @@ def test_called_with_a_message_it_is_handled_once(database: Database, app: Celer
     assert ProcessedMessage.objects.get().consumer == "ledger.book"
 
 
-def test_in_a_test_it_is_called_with_what_a_drain_has_published(
+def test_a_test_can_call_a_consumer_task_with_a_message_that_drain_published(
     database: Database, app: Celery
 ) -> None:
     book, handled = declared(app)
@@ -81,7 +83,7 @@ def test_in_a_test_it_is_called_with_what_a_drain_has_published(
     ]
 
 
-def test_applied_eagerly_it_reads_the_event_and_its_headers(
+def test_an_eager_consumer_task_reads_the_event_and_its_headers(
     database: Database, app: Celery
 ) -> None:
     book, handled = declared(app)
@@ -95,7 +97,7 @@ def test_applied_eagerly_it_reads_the_event_and_its_headers(
     assert handled == [message]
 
 
-def test_without_headers_the_event_says_its_id_and_without_an_event_the_task(
+def test_without_headers_the_message_id_is_the_events_id_or_else_the_task_id(
     database: Database, app: Celery
 ) -> None:
     book, handled = declared(app)
@@ -108,7 +110,7 @@ def test_without_headers_the_event_says_its_id_and_without_an_event_the_task(
 
 
 @pytest.mark.parametrize("is_event", [True, False])
-def test_a_payload_with_half_a_surrogate_pair_is_handled_as_from_any_queue(
+def test_a_payload_with_an_unpaired_surrogate_is_handled(
     database: Database, app: Celery, is_event: bool
 ) -> None:
     """A text that its producer cut inside an emoji failed every attempt with a UnicodeEncodeError."""
@@ -119,7 +121,7 @@ def test_a_payload_with_half_a_surrogate_pair_is_handled_as_from_any_queue(
     assert handled[0].payload == {"text": "Grüße \ud83d"}
 
 
-def test_eagerly_it_is_tried_as_often_as_by_a_worker(
+def test_an_eager_consumer_task_is_retried_up_to_max_attempts(
     database: Database, app: Celery, outbox_settings: Any
 ) -> None:
     outbox_settings(CONSUMERS={"BACKOFF_BASE": 0.001, "BACKOFF_CAP": 0.001})
@@ -130,7 +132,7 @@ def test_eagerly_it_is_tried_as_often_as_by_a_worker(
     assert not ProcessedMessage.objects.exists()
 
 
-def test_a_retry_ends_the_attempt_whatever_it_is_asked_for(database: Database, app: Celery) -> None:
+def test_retry_ends_the_attempt_even_with_throw_false(database: Database, app: Celery) -> None:
     """A task that went on and returned would have its message noted as processed."""
     attempts = []
 
@@ -145,7 +147,7 @@ def test_a_retry_ends_the_attempt_whatever_it_is_asked_for(database: Database, a
     assert attempts == [1, 2, 3]
 
 
-def test_another_database_that_is_away_is_waited_for_as_the_task_asks(
+def test_retry_with_another_databases_error_follows_the_max_retries_of_the_call(
     database: Database, app: Celery
 ) -> None:
     attempts = []
@@ -162,14 +164,18 @@ def test_another_database_that_is_away_is_waited_for_as_the_task_asks(
 
 
 @pytest.mark.parametrize("arguments", [(), ({}, {})])
-def test_it_takes_one_argument(database: Database, app: Celery, arguments: Any) -> None:
+def test_a_consumer_task_refuses_anything_but_one_argument(
+    database: Database, app: Celery, arguments: Any
+) -> None:
     book, handled = declared(app, typing=False)
     with pytest.raises(MalformedMessage, match="one argument"):
         book.apply(arguments).get()
     assert handled == []
 
 
-def test_a_topic_that_it_does_not_take_is_refused(database: Database, app: Celery) -> None:
+def test_a_consumer_task_rejects_a_topic_that_it_does_not_handle(
+    database: Database, app: Celery
+) -> None:
     book, handled = declared(app, topics=["receipt.*"])
     with pytest.raises(RejectMessage, match="topic"):
         book.apply((event(received())[0],)).get()
@@ -185,7 +191,9 @@ def test_an_option_under_which_messages_would_be_lost_is_refused(
         book.name  # noqa: B018 - the task is made when the app is asked for it
 
 
-def test_a_class_of_ones_own_is_a_consumer(database: Database, app: Celery) -> None:
+def test_a_custom_task_class_with_consumer_mixin_is_a_consumer(
+    database: Database, app: Celery
+) -> None:
     class BookInvoice(ConsumerMixin, app.Task):  # type: ignore[misc, name-defined]
         name = "ledger.class"
         consumer_name = "invoices"
@@ -200,7 +208,7 @@ def test_a_class_of_ones_own_is_a_consumer(database: Database, app: Celery) -> N
     assert task.retry_policy.max_attempts == 5
 
 
-def test_an_attempt_that_ended_the_whole_worker_is_not_made_again_when_an_ack_is_lost(
+def test_an_attempt_that_crashed_the_worker_is_not_repeated_when_an_ack_is_lost(
     database: Database, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a pool of threads two poison messages lost each other's acks, and multiplied without end."""

@@ -28,7 +28,7 @@ def view(handled: list[int | None]) -> Consumer:
     )
 
 
-def test_what_arrives_late_is_recorded_and_passed_over(database):
+def test_a_stale_message_gets_an_inbox_row_and_is_skipped(database):
     handled: list[int | None] = []
     late = of(2)
     assert process_once(view(handled), of(1)) is Processed.HANDLED
@@ -40,13 +40,13 @@ def test_what_arrives_late_is_recorded_and_passed_over(database):
     assert AggregateCursor.objects.get().sequence == 3
 
 
-def test_the_same_sequence_again_is_stale(database):
+def test_a_second_message_with_the_same_sequence_is_stale(database):
     handled: list[int | None] = []
     process_once(view(handled), of(3))
     assert process_once(view(handled), of(3)) is Processed.STALE
 
 
-def test_gaps_are_no_reason_to_wait(database):
+def test_a_message_after_a_gap_in_the_sequence_is_handled(database):
     handled: list[int | None] = []
     for sequence in (1, 1000, 2**63 - 1):
         assert process_once(view(handled), of(sequence)) is Processed.HANDLED
@@ -54,11 +54,11 @@ def test_gaps_are_no_reason_to_wait(database):
 
 
 @pytest.mark.parametrize("sequence", [0, -1])
-def test_an_aggregate_may_begin_to_count_anywhere(database, sequence):
+def test_the_first_message_of_an_aggregate_may_have_any_sequence(database, sequence):
     assert process_once(view([]), of(sequence)) is Processed.HANDLED
 
 
-def test_a_message_without_a_sequence_passes(database):
+def test_a_message_without_a_sequence_or_an_aggregate_is_never_stale(database):
     handled: list[int | None] = []
     process_once(view(handled), of(5))
     assert process_once(view(handled), of(None)) is Processed.HANDLED
@@ -66,7 +66,7 @@ def test_a_message_without_a_sequence_passes(database):
     assert AggregateCursor.objects.get().sequence == 5
 
 
-def test_aggregates_and_consumers_are_counted_apart(database):
+def test_each_aggregate_and_consumer_has_its_own_cursor(database):
     process_once(view([]), of(5))
     assert process_once(view([]), of(1, ("shop.invoice", "8"))) is Processed.HANDLED
     assert process_once(view([]), of(1, ("shop.order", "7"))) is Processed.HANDLED
@@ -74,7 +74,7 @@ def test_aggregates_and_consumers_are_counted_apart(database):
     assert process_once(other, of(1)) is Processed.HANDLED
 
 
-def test_the_cursor_moves_only_with_the_effect(database):
+def test_the_cursor_does_not_advance_if_the_handler_fails(database):
     def fail(message: Message) -> None:
         raise Broken
 
@@ -93,7 +93,7 @@ def test_only_consumers_that_drop_stale_messages_keep_a_cursor(database):
     assert not AggregateCursor.objects.exists()
 
 
-def test_a_known_aggregate_costs_one_statement(database):
+def test_advancing_an_existing_cursor_takes_one_statement(database):
     process_once(view([]), of(1))
     with CaptureQueriesContext(connections["default"]) as queries, transaction.atomic():
         assert inbox.advance("default", "view", of(2))
@@ -101,7 +101,7 @@ def test_a_known_aggregate_costs_one_statement(database):
     assert len(statements) == 1
 
 
-def test_many_messages_at_once_are_judged_as_one_by_one(database):
+def test_a_batch_has_the_same_stale_messages_as_if_they_came_one_by_one(database):
     process_once(view([]), of(5))
     messages = [
         of(4),
@@ -124,7 +124,7 @@ def test_many_messages_at_once_are_judged_as_one_by_one(database):
     ) == {"7": 8, "8": 3}
 
 
-def test_many_messages_without_a_sequence_ask_the_database_nothing(database):
+def test_advancing_cursors_runs_no_query_for_messages_without_a_sequence(database):
     with CaptureQueriesContext(connections["default"]) as queries:
         assert inbox.advance_all("default", "view", [of(None)] * 3) == [True] * 3
     assert len(queries) == 0

@@ -46,7 +46,7 @@ def nothing_happened() -> bool:
 
 
 @on_every_database
-def test_what_is_handled_or_known_is_acknowledged(database):
+def test_a_handled_message_and_its_duplicate_are_both_acknowledged(database):
     consumer = Consumer(name="ledger", handler=book)
     message = received()
     assert deliver(consumer, message) == Ack(Processed.HANDLED)
@@ -54,7 +54,7 @@ def test_what_is_handled_or_known_is_acknowledged(database):
 
 
 @on_every_database
-def test_what_raises_is_rolled_back_and_tried_again_up_to_the_limit(database):
+def test_a_handler_that_raises_is_rolled_back_and_retried_up_to_max_attempts(database):
     consumer = raising(Broken())
     first = deliver(consumer, received(attempt=1))
     assert isinstance(first, RetryLater)
@@ -65,7 +65,7 @@ def test_what_raises_is_rolled_back_and_tried_again_up_to_the_limit(database):
     assert nothing_happened()
 
 
-def test_the_limit_comes_from_the_settings_where_the_consumer_names_none(database, settings):
+def test_max_attempts_comes_from_the_settings_if_the_consumer_sets_none(database, settings):
     settings.OUTBOX = {**settings.OUTBOX, "CONSUMERS": {"MAX_ATTEMPTS": 2}}
 
     def fail(message: Message) -> None:
@@ -89,7 +89,7 @@ def test_a_handler_can_postpone_a_message(database):
     assert nothing_happened()
 
 
-def test_a_keyboard_interrupt_is_not_taken_for_a_failure(database):
+def test_a_keyboard_interrupt_is_raised_and_not_treated_as_a_failed_attempt(database):
     def leave(message: Message) -> None:
         book(message)
         raise KeyboardInterrupt
@@ -100,7 +100,7 @@ def test_a_keyboard_interrupt_is_not_taken_for_a_failure(database):
 
 
 @on_every_database
-def test_neither_log_nor_reason_holds_what_the_exception_says(database, caplog):
+def test_neither_the_log_nor_the_reason_contains_the_exceptions_text(database, caplog):
     Balance.objects.create(account=SECRET)
 
     def duplicate(message: Message) -> None:
@@ -119,7 +119,7 @@ def test_neither_log_nor_reason_holds_what_the_exception_says(database, caplog):
     assert {record.consumer for record in caplog.records} == {"ledger"}
 
 
-def test_whoever_wants_the_exception_itself_gets_it_by_signal(database):
+def test_the_consumer_failed_signal_carries_the_exception(database):
     told = []
 
     def receive(sender: object, **kwargs: object) -> None:
@@ -138,7 +138,7 @@ def test_whoever_wants_the_exception_itself_gets_it_by_signal(database):
     assert told[0]["failed"].failure is Failure.RAISED
 
 
-def test_a_batch_has_a_disposition_for_each_message(database):
+def test_only_the_bad_message_of_a_batch_is_retried_and_signalled(database):
     messages = [received() for _ in range(5)]
 
     def handle(batch: list[Message]) -> None:
@@ -160,7 +160,7 @@ def test_a_batch_has_a_disposition_for_each_message(database):
 
 
 @on_postgresql_and_mysql
-def test_a_database_that_is_away_charges_nobody(database):
+def test_a_database_outage_postpones_messages_without_counting_an_attempt(database):
     consumer = Consumer(name="ledger", handler=book)
     batch = Consumer(name="ledger", handler=lambda messages: None, batch=10)
     message = received(attempt=1000)
@@ -233,7 +233,9 @@ def caught_at_a_save() -> None:
         caught_at_a_save,
     ],
 )
-def test_a_connection_lost_in_a_handler_is_no_attempt_although_the_database_answers(database, lose):
+def test_a_connection_lost_in_a_handler_counts_no_attempt_even_if_the_database_is_up(
+    database, lose
+):
     def handle(message: Message) -> None:
         lose()
 
@@ -253,7 +255,7 @@ def test_a_connection_lost_in_a_handler_is_no_attempt_although_the_database_answ
     assert deliver(Consumer(name="ledger", handler=book), received()) == Ack(Processed.HANDLED)
 
 
-def test_another_database_that_is_lost_in_a_handler_is_no_attempt_either(database):
+def test_a_lost_connection_to_another_database_never_counts_an_attempt(database):
     def handle(message: Message) -> None:
         book(message)
         cut("postgresql")
@@ -268,7 +270,7 @@ def test_another_database_that_is_lost_in_a_handler_is_no_attempt_either(databas
 
 @pytest.mark.slow
 @on_postgresql_and_mysql
-def test_a_message_that_loses_the_connection_each_time_comes_to_an_end(database):
+def test_a_message_that_loses_the_connection_every_time_is_dead_lettered(database):
     fatal, harmless = received(), received()
 
     def handle(messages: list[Message]) -> None:
@@ -285,7 +287,7 @@ def test_a_message_that_loses_the_connection_each_time_comes_to_an_end(database)
     assert handled == Ack(Processed.HANDLED)
 
 
-def test_inside_a_transaction_the_connection_is_left_alone(database):
+def test_probing_the_database_inside_a_transaction_does_not_close_the_connection(database):
     with transaction.atomic():
         Balance.objects.create(account="before")
         assert database_answers("default")
@@ -295,7 +297,7 @@ def test_inside_a_transaction_the_connection_is_left_alone(database):
 
 @pytest.mark.slow
 @on_postgresql_and_mysql
-def test_a_loss_that_the_handler_hides_comes_to_an_end_too(database):
+def test_a_message_is_dead_lettered_if_its_handler_keeps_swallowing_a_lost_connection(database):
     message = received()
 
     def handle(message: Message) -> None:
@@ -308,7 +310,7 @@ def test_a_loss_that_the_handler_hides_comes_to_an_end_too(database):
     assert isinstance(dispositions[-1], GiveUp)
 
 
-def test_a_cursor_that_is_used_after_its_end_is_the_handlers_mistake(database):
+def test_using_a_closed_cursor_counts_as_a_failed_attempt(database):
     def handle(message: Message) -> None:
         with connections["default"].cursor() as cursor:
             cursor.execute("SELECT 1")

@@ -108,7 +108,9 @@ def test_a_query_is_cancelled_at_the_time_limit(mode, in_thread):
 
 
 @on_postgresql
-def test_the_setting_limits_a_handler_that_computes_in_another_thread(outbox_settings):
+def test_the_timeout_setting_interrupts_a_cpu_bound_handler_outside_the_main_thread(
+    outbox_settings,
+):
     outbox_settings(CONSUMERS={"TIMEOUT": 0.2})
     assert_timed_out(elsewhere(lambda: run(book, computes)).result())
     assert run(lambda: time.sleep(0.3), book, timeout=PATIENCE) == Ack(Processed.HANDLED)
@@ -126,7 +128,9 @@ def test_a_handler_that_swallows_its_interruption_still_fails():
 
 
 @on_postgresql
-def test_an_interruption_can_be_caught_and_leaves_no_log_lock_or_cache_connection(monkeypatch):
+def test_an_interruption_can_be_caught_and_log_locks_and_cache_connections_are_released(
+    monkeypatch,
+):
     def locks_and_sleeps():
         monkeypatch.setattr(caches["default"], "close", lambda: steps.append("closed"))
         handler.acquire()
@@ -166,7 +170,9 @@ def test_only_the_message_that_hangs_fails_in_a_batch():
 
 
 @on_postgresql
-def test_a_thread_that_gets_an_overdue_message_from_a_broker_interrupts_the_other(outbox_settings):
+def test_a_worker_thread_that_receives_an_overdue_message_interrupts_its_running_handler(
+    outbox_settings,
+):
     outbox_settings(CONSUMERS={"CONSUMER_TIMEOUT": 0.01, "MAX_ATTEMPTS": 1})
     hangs = Consumer(name="ledger", patterns=("#",), handler=lambda _: (book(), computes()))
     first, second = workers = [Worker(InMemorySource(), [hangs]) for _ in range(2)]
@@ -218,7 +224,7 @@ def test_autocommit_that_a_statement_has_turned_off_is_restored():
 
 
 @on_every_database
-def test_autocommit_is_turned_on_again():
+def test_autocommit_is_restored_after_a_handler_turned_it_off():
     steps = (lambda: transaction.set_autocommit(False), book, transaction.commit)
     assert run(*steps, mode="seen") == Ack(Processed.HANDLED)
     assert transaction.get_autocommit()
@@ -259,7 +265,7 @@ def test_closing_the_connection_counts_as_an_attempt():
     version("psycopg").startswith("3.2."), reason="psycopg 3.2 may drop the server's last error"
 )
 @pytest.mark.parametrize("then", [book, lambda: None])
-def test_idling_out_counts_as_an_attempt(then):
+def test_an_idle_in_transaction_timeout_counts_as_an_attempt(then):
     impatient = "SET LOCAL idle_in_transaction_session_timeout = 50"
     disposition = run(book, lambda: sql(impatient), lambda: time.sleep(0.3), then)
     assert isinstance(disposition, RetryLater)
@@ -268,7 +274,7 @@ def test_idling_out_counts_as_an_attempt(then):
 
 @pytest.mark.slow
 @on_postgresql_and_mysql
-def test_idling_out_is_recognised_if_the_server_gives_no_reason(monkeypatch):
+def test_an_idle_timeout_counts_as_an_attempt_even_if_the_server_gives_no_reason(monkeypatch):
     options = connection.settings_dict.setdefault("OPTIONS", {})
     if connection.vendor == "mysql":
         monkeypatch.setitem(options, "init_command", "SET SESSION wait_timeout = 1")
@@ -281,7 +287,7 @@ def test_idling_out_is_recognised_if_the_server_gives_no_reason(monkeypatch):
 
 
 @on_postgresql
-def test_a_handler_without_a_transaction_is_not_repeated_if_its_session_has_idled_out():
+def test_a_handler_in_seen_mode_is_not_repeated_after_an_idle_session_timeout():
     steps = (lambda: sql("SET idle_session_timeout = 50"), lambda: time.sleep(0.3))
     assert run(*steps, mode="seen") == Ack(Processed.HANDLED)
 
@@ -306,7 +312,7 @@ def count_entries(_):
 
 @forks
 @on_postgresql
-def test_a_pool_of_processes_ends_and_leaves_the_transaction_alone():
+def test_a_handler_can_use_a_process_pool_without_affecting_its_transaction_or_worker():
     def in_pool():
         with multiprocessing.get_context("fork").Pool(2) as pool:
             assert pool.map(count_entries, range(2)) == [0, 0]

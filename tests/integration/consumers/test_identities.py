@@ -104,19 +104,19 @@ def process(request, outbox_settings):
 
 
 @pytest.mark.parametrize("event_id", [str(SHARED), "order-1", "заказ " * 100])
-def test_events_of_two_producers_with_one_id_are_two(database, process, event_id):
+def test_events_with_the_same_id_from_two_sources_are_not_duplicates(database, process, event_id):
     for source in ("/shop", "/warehouse"):
         assert process(event(source, event_id)) is Processed.HANDLED
         assert process(event(source, event_id)) is Processed.DUPLICATE
 
 
-def test_an_event_with_a_random_id_is_one_wherever_it_comes_from(database, process):
+def test_events_with_the_same_random_uuid_are_duplicates_whatever_their_source(database, process):
     event_id = str(uuid4())
     assert process(event("/shop", event_id)) is Processed.HANDLED
     assert process(event("/replay", event_id.upper())) is Processed.DUPLICATE
 
 
-def test_a_batch_may_hold_one_id_of_two_producers(database):
+def test_a_batch_handles_events_with_the_same_id_from_two_sources(database):
     handled: list[Message] = []
     declared = Consumer(name="ledger", batch=10, handler=handled.extend)
     messages = [event("/shop"), event("/warehouse"), event("/shop")]
@@ -125,7 +125,7 @@ def test_a_batch_may_hold_one_id_of_two_producers(database):
     assert [each.source for each in handled] == ["/shop", "/warehouse"]
 
 
-def test_an_event_is_the_same_whichever_way_it_arrives(database):
+def test_an_event_is_a_duplicate_whichever_transport_delivers_it_again(database):
     """Its own service may handle it without a broker, and get it back from one."""
     sent = Message(id=SHARED, topic="invoice.issued", body='{"n": 1}', source="/shop")
     handled: list[Message] = []
@@ -154,7 +154,7 @@ def test_an_event_is_the_same_whichever_way_it_arrives(database):
     assert ProcessedMessage.objects.get().message_id == handled[0].id
 
 
-def test_what_was_noted_without_a_source_counts_for_its_topic_until_it_is_pruned(database, process):
+def test_an_inbox_row_without_a_source_deduplicates_its_topic_until_it_is_pruned(database, process):
     if process is in_the_cache:
         pytest.skip("a cache knows no topic")
     ProcessedMessage.objects.create(consumer="ledger", message_id=SHARED, topic="invoice.issued")
@@ -165,7 +165,7 @@ def test_what_was_noted_without_a_source_counts_for_its_topic_until_it_is_pruned
     assert process(event("/shop")) is Processed.HANDLED
 
 
-def test_two_producers_have_a_call_each(database):
+def test_events_with_the_same_id_from_two_sources_each_get_an_external_call(database):
     keys: list[str] = []
     for source in ("/shop", "/warehouse", "/shop"):
         once_outside(event(source), keys.append)
@@ -173,7 +173,9 @@ def test_two_producers_have_a_call_each(database):
 
 
 @pytest.mark.parametrize("name", ["", "charge"])
-def test_a_call_that_was_noted_without_a_source_keeps_its_record_and_its_key(database, name):
+def test_an_external_call_stored_without_a_source_keeps_its_row_and_its_idempotency_key(
+    database, name
+):
     noted = {"consumer": "", "message_id": SHARED, "name": name}
     call = ExternalCall.objects.create(**noted, state=CallState.UNKNOWN)
     keys: list[str] = []
@@ -191,7 +193,7 @@ def test_a_call_that_was_noted_without_a_source_keeps_its_record_and_its_key(dat
     assert len(keys) == 2
 
 
-def test_the_subjects_of_two_producers_have_cursors_of_their_own(database):
+def test_aggregates_with_the_same_id_from_two_sources_have_separate_cursors(database):
     view = Consumer(name="view", drop_stale=True, handler=lambda m: None)
 
     def happens(source: str, sequence: int) -> Processed:
@@ -206,7 +208,7 @@ def test_the_subjects_of_two_producers_have_cursors_of_their_own(database):
     assert happens("/shop", 6) is Processed.HANDLED
 
 
-def test_an_event_that_follows_names_the_id_that_its_cause_has_at_its_producer(database):
+def test_the_causation_id_is_the_event_id_that_the_producer_sent(database):
     caused: list[Any] = []
     for event_id in (str(SHARED), "order-1"):
         process_once("ledger", event("/shop", event_id), lambda m: caused.append(current_context()))
@@ -224,7 +226,7 @@ UNFIT = {
 
 
 @pytest.mark.parametrize("what", UNFIT)
-def test_a_handlers_own_events_are_written_whatever_ids_its_message_came_with(database, what):
+def test_a_handler_can_enqueue_events_even_if_its_message_has_unstorable_ids(database, what):
     names = ("correlationid", "causationid", "subject", "aggregatetype")
     attributes = dict.fromkeys(names, UNFIT[what])
 
@@ -259,7 +261,9 @@ def test_a_handlers_own_events_are_written_whatever_ids_its_message_came_with(da
     ],
     ids=["sequence", "subject", "NUL", "surrogate", "one large header", "many large headers"],
 )
-def test_what_a_message_came_with_can_be_passed_on(database, attributes, body, headers, payload):
+def test_a_handler_can_enqueue_the_payload_and_attributes_of_a_received_message(
+    database, attributes, body, headers, payload
+):
     message = from_amqp(
         BasicProperties(
             message_id="1",
@@ -303,7 +307,7 @@ def test_similar_aggregates_have_cursors_of_their_own(database, part):
     assert AggregateCursor.objects.count() == len(ALIKE)
 
 
-def test_calls_with_similar_names_are_made_each(database):
+def test_external_calls_with_similar_names_are_not_duplicates(database):
     calls: list[str] = []
     message = received()
     for name, caller in permutations(ALIKE[:3], 2):

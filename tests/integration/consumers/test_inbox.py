@@ -48,7 +48,7 @@ def inbox() -> list[tuple[str, UUID]]:
     return list(ProcessedMessage.objects.values_list("consumer", "message_id"))
 
 
-def test_a_message_takes_effect_once_however_often_it_comes(database):
+def test_a_message_takes_effect_once_however_often_it_is_delivered(database):
     message = received()
     happened = [process_once(LEDGER, message) for _ in range(3)]
     assert happened == [Processed.HANDLED, Processed.DUPLICATE, Processed.DUPLICATE]
@@ -56,7 +56,7 @@ def test_a_message_takes_effect_once_however_often_it_comes(database):
     assert inbox() == [("ledger", message.id)]
 
 
-def test_the_inbox_row_tells_what_was_processed(database):
+def test_the_inbox_row_stores_the_topic_the_aggregate_and_the_sequence(database):
     message = received(aggregate_type="shop.invoice", aggregate_id="7", sequence=3)
     process_once(LEDGER, message)
     row = ProcessedMessage.objects.get()
@@ -69,14 +69,14 @@ def test_the_inbox_row_tells_what_was_processed(database):
     assert row.processed_at is not None
 
 
-def test_two_consumers_of_one_message_each_take_it(database):
+def test_two_consumers_each_handle_the_same_message(database):
     message = received()
     process_once(LEDGER, message)
     assert process_once(replace(LEDGER, name="mailer"), message) is Processed.HANDLED
     assert entries() == 2
 
 
-def test_what_a_handler_raises_rolls_back_effect_and_inbox_row(database):
+def test_an_exception_in_the_handler_rolls_back_its_changes_and_the_inbox_row(database):
     message = received()
     with pytest.raises(Broken):
         process_once(LEDGER, message, book_then_raise)
@@ -84,7 +84,7 @@ def test_what_a_handler_raises_rolls_back_effect_and_inbox_row(database):
     assert process_once(LEDGER, message) is Processed.HANDLED
 
 
-def test_inside_a_transaction_everything_belongs_to_it(database):
+def test_the_inbox_row_and_the_handlers_changes_roll_back_with_the_callers_transaction(database):
     message = received()
     with transaction.atomic():
         assert process_once(LEDGER, message) is Processed.HANDLED
@@ -122,7 +122,7 @@ def test_an_integrity_error_leaves_the_callers_transaction_usable(database):
     assert inbox() == []
 
 
-def test_an_integrity_error_that_the_handler_deals_with_costs_nothing(database):
+def test_a_handler_that_catches_an_integrity_error_around_a_savepoint_succeeds(database):
     Balance.objects.create(account="taken")
 
     def careful(message: Message) -> None:
@@ -147,14 +147,14 @@ def test_the_handler_runs_in_the_context_of_its_message(database):
     assert current_context().consumer == ""
 
 
-def test_a_message_without_a_correlation_id_begins_a_chain(database):
+def test_a_message_without_a_correlation_id_uses_its_own_id_as_one(database):
     seen = []
     message = received()
     process_once(LEDGER, message, lambda m: seen.append(current_context().correlation_id))
     assert seen == [str(message.id)]
 
 
-def test_what_the_handler_enqueues_names_its_cause_and_commits_with_it(database):
+def test_an_event_enqueued_by_a_handler_has_a_causation_id_and_commits_with_the_inbox_row(database):
     from django_outbox import enqueue
 
     def answer(message: Message) -> None:
@@ -174,19 +174,19 @@ def test_what_the_handler_enqueues_names_its_cause_and_commits_with_it(database)
     assert (row.correlation_id, row.causation_id) == ("order-4711", str(message.id))
 
 
-def test_a_declared_consumer_goes_by_its_name(database):
+def test_process_once_finds_a_declared_consumer_by_name(database):
     consumer("invoice.issued", name="declared")(book)
     assert process_once("declared", received()) is Processed.HANDLED
     assert entries() == 1
 
 
-def test_any_name_will_do_for_a_handler_that_is_given(database):
+def test_process_once_accepts_an_undeclared_name_if_a_handler_is_given(database):
     message = received()
     assert process_once("ad hoc", message, book) is Processed.HANDLED
     assert process_once("ad hoc", message, book) is Processed.DUPLICATE
 
 
-def test_a_name_without_a_handler_is_refused_and_nothing_recorded(database):
+def test_an_undeclared_name_without_a_handler_is_refused_and_gets_no_inbox_row(database):
     with pytest.raises(UnknownConsumer, match="'nobody'"):
         process_once("nobody", received())
     assert inbox() == []
@@ -197,7 +197,7 @@ def test_a_name_that_is_too_long_for_the_inbox_is_refused(database):
         process_once("x" * 101, received(), book)
 
 
-def test_the_nil_uuid_is_no_identity(database):
+def test_a_message_with_the_nil_uuid_is_malformed(database):
     with pytest.raises(MalformedMessage, match="nil UUID"):
         process_once(LEDGER, received(id=UUID(int=0)))
     assert (entries(), inbox()) == (0, [])
@@ -214,7 +214,7 @@ def test_an_identifier_fits_its_column_or_is_refused(database, field, bound):
     assert "ü" not in str(refused.value)
 
 
-def test_a_handler_that_turns_out_to_be_async_is_not_taken_for_done(database):
+def test_a_handler_that_returns_a_coroutine_is_refused_and_gets_no_inbox_row(database):
     async def later(message: Message) -> None:
         book(message)
 
@@ -224,7 +224,7 @@ def test_a_handler_that_turns_out_to_be_async_is_not_taken_for_done(database):
     assert inbox() == []
 
 
-def test_each_handler_has_a_payload_of_its_own(database):
+def test_each_handler_gets_its_own_copy_of_the_payload(database):
     seen = []
 
     def spoil(message: Message) -> None:
@@ -237,7 +237,7 @@ def test_each_handler_has_a_payload_of_its_own(database):
     assert seen == [1, 1]
 
 
-def test_a_consumer_that_takes_lists_gets_a_list_of_one(database):
+def test_process_once_gives_a_batch_consumer_a_list_of_one_message(database):
     got = []
     message = received()
     process_once(replace(LEDGER, batch=100, handler=got.append), message)
@@ -253,7 +253,7 @@ def test_a_consumer_may_have_its_inbox_in_another_database(database):
     assert ProcessedMessage.objects.using(alias).get().message_id == message.id
 
 
-def test_old_rows_can_be_told_from_new_ones(database):
+def test_older_than_selects_only_old_inbox_rows(database):
     from datetime import timedelta
 
     from django.db.models import F
@@ -268,7 +268,7 @@ def test_old_rows_can_be_told_from_new_ones(database):
     assert [row.message_id for row in rows] == [old.id]
 
 
-def test_it_works_inside_the_transaction_of_a_test_case(database):
+def test_process_once_works_inside_the_transaction_of_a_test_case(database):
     class Inside(TestCase):
         databases = {"default"}
 
@@ -310,7 +310,9 @@ def catch_it_in_a_savepoint(message: Message) -> None:
 @pytest.mark.parametrize(
     "handler", [catch_an_error_of_the_orm, catch_an_error_of_raw_sql, close_the_connection]
 )
-def test_a_handler_whose_effect_is_undone_behind_its_back_has_not_handled(database, handler):
+def test_a_handler_that_swallows_an_error_which_rolled_back_its_changes_raises_effect_undone(
+    database, handler
+):
     Balance.objects.create(account="taken")
     message = received()
     try:
@@ -325,14 +327,14 @@ def test_a_handler_whose_effect_is_undone_behind_its_back_has_not_handled(databa
         assert entries() == 1
 
 
-def test_an_error_that_is_caught_in_a_savepoint_undoes_nothing_else(database):
+def test_an_error_caught_around_a_savepoint_keeps_the_handlers_other_changes(database):
     Balance.objects.create(account="taken")
     consumer = Consumer(name="ledger", handler=catch_it_in_a_savepoint)
     assert process_once(consumer, received()) is Processed.HANDLED
     assert entries() == 1
 
 
-def test_the_caller_s_transaction_outlives_an_effect_that_was_undone(database):
+def test_the_callers_transaction_is_usable_after_effect_undone(database):
     Balance.objects.create(account="taken")
     with transaction.atomic():
         with pytest.raises(EffectUndone):

@@ -64,7 +64,7 @@ def start_second(consumer: Consumer, message: Message) -> Worker[Processed]:
 
 
 @on_every_database
-def test_a_concurrent_duplicate_waits_and_then_skips(database):
+def test_a_concurrent_duplicate_waits_for_the_first_commit_and_is_then_skipped(database):
     message = received()
     gate = Gate()
     first = Worker(process_once, Consumer(name="ledger", handler=gate), message)
@@ -76,7 +76,7 @@ def test_a_concurrent_duplicate_waits_and_then_skips(database):
 
 
 @on_every_database
-def test_when_the_first_rolls_back_the_second_runs(database):
+def test_a_concurrent_duplicate_is_handled_if_the_first_worker_rolls_back(database):
     message = received()
     gate = Gate(fails=True)
     first = Worker(process_once, Consumer(name="ledger", handler=gate), message)
@@ -109,7 +109,9 @@ def waits_as_before() -> object:
 
 
 @on_postgresql_and_mysql
-def test_who_stands_still_in_a_handler_does_not_hold_up_the_others(database, impatient):
+def test_other_workers_postpone_the_message_of_a_frozen_handler_and_handle_the_rest(
+    database, impatient
+):
     """A frozen process holds its message; the others postpone it, uncharged, and go on."""
     if database.vendor == "mysql" and not connections["default"].mysql_is_mariadb:
         pytest.skip("MySQL knows no lock time-out for one statement")
@@ -147,7 +149,9 @@ def test_who_stands_still_in_a_handler_does_not_hold_up_the_others(database, imp
     assert set(seen) == {before}
 
 
-def test_who_stands_still_at_an_aggregate_does_not_hold_up_its_next_message(database, monkeypatch):
+def test_the_next_message_of_a_frozen_handlers_aggregate_raises_message_in_progress(
+    database, monkeypatch
+):
     monkeypatch.setattr(type(database).lock_timeout, "__defaults__", (0.2,), raising=False)
     monkeypatch.setattr(type(database).lock_timeout.__wrapped__, "__defaults__", (0.2,))
 
@@ -166,7 +170,7 @@ def test_who_stands_still_at_an_aggregate_does_not_hold_up_its_next_message(data
 
 
 @on_postgresql_and_mysql
-def test_another_message_does_not_wait(database):
+def test_a_running_handler_does_not_block_a_different_message(database):
     gate = Gate()
     first = Worker(process_once, Consumer(name="ledger", handler=gate), received())
     wait_for(gate.entered, "the first worker handles")
@@ -177,7 +181,7 @@ def test_another_message_does_not_wait(database):
 
 
 @on_every_database
-def test_every_message_counts_once_whoever_handles_it(database):
+def test_concurrent_workers_handle_each_message_exactly_once(database):
     Balance.objects.create(account="sales", amount=0)
     connections["default"].close()
     messages = [received() for _ in range(40)]
@@ -206,7 +210,7 @@ def two_balances() -> threading.Barrier:
 
 @pytest.mark.slow
 @on_postgresql_and_mysql
-def test_a_handler_that_the_database_took_back_is_run_again(database):
+def test_a_handler_that_a_deadlock_rolled_back_is_run_again(database):
     crossing = two_balances()
     runs: list[str] = []
 
@@ -232,7 +236,7 @@ def test_a_handler_that_the_database_took_back_is_run_again(database):
 
 @pytest.mark.slow
 @on_postgresql_and_mysql
-def test_a_deadlock_that_a_handler_caught_leaves_no_half_of_its_effect(database):
+def test_a_handler_that_swallows_a_deadlock_commits_none_of_its_changes(database):
     crossing = two_balances()
 
     def transfer(order: tuple[str, str]) -> Processed | None:
@@ -256,7 +260,7 @@ def test_a_deadlock_that_a_handler_caught_leaves_no_half_of_its_effect(database)
 
 
 @on_every_database
-def test_messages_of_one_aggregate_take_their_turns_at_the_cursor(database):
+def test_an_older_message_waits_for_the_newer_ones_commit_and_is_then_stale(database):
     def of(sequence: int) -> Message:
         return received(aggregate_type="shop.invoice", aggregate_id="7", sequence=sequence)
 
@@ -289,7 +293,7 @@ def test_when_the_newer_message_rolls_back_the_older_one_is_not_stale(database):
 
 
 @on_every_database
-def test_an_aggregate_never_moves_backwards_under_concurrency(database):
+def test_an_aggregates_cursor_never_moves_backwards_under_concurrency(database):
     applied: list[int] = []
 
     def apply(message: Message) -> None:

@@ -91,7 +91,7 @@ def test_a_failed_on_commit_callback_does_not_fail_the_committed_message(databas
 
 
 @on_every_database_and_mongodb
-def test_every_database_tells_a_failed_callback_from_a_failed_handler(database):
+def test_a_failed_on_commit_callback_is_not_a_failed_attempt_on_any_database(database):
     consumer = ledger(lambda message: transaction.on_commit(lambda: 1 / 0), max_attempts=1)
     message = received()
     assert deliver(consumer, message) == HANDLED
@@ -124,7 +124,7 @@ def test_an_unreachable_key_provider_is_an_outage(database, handler):
     assert [(type(each), each.is_outage) for each in dispositions] == [(Postpone, True)] * 3
 
 
-def test_a_keyring_that_is_not_configured_is_no_outage(database, settings):
+def test_a_keyring_that_is_not_configured_is_a_failure_and_not_an_outage(database, settings):
     settings.OUTBOX_ENCRYPTION = {}
     assert isinstance(deliver(ledger(wrapping, max_attempts=1), received()), GiveUp)
 
@@ -135,7 +135,7 @@ def test_an_outage_of_the_key_provider_survives_pickling():
     assert provider_outage(pickle.loads(pickle.dumps(raised.value)))
 
 
-def test_a_seen_cache_that_is_down_counts_no_attempt(database, settings, outbox_settings):
+def test_an_outage_of_the_cache_in_seen_mode_counts_no_attempt(database, settings, outbox_settings):
     backend = "django.core.cache.backends.redis.RedisCache"
     settings.CACHES = {
         "default": {"BACKEND": backend, "LOCATION": f"redis://127.0.0.1:{free_port()}"}

@@ -162,7 +162,9 @@ def work():
 @pytest.mark.slow
 @pytest.mark.parametrize("is_local", [False, True], ids=["deliveries", "local"])
 @pytest.mark.parametrize("handler", ["consumer", "batch", "task"])
-def test_the_next_message_is_handled(is_local, handler, outbox_settings):
+def test_the_next_message_is_handled_whatever_a_handler_raises_or_returns(
+    is_local, handler, outbox_settings
+):
     if handler == "batch":
         consumer("odd", name="odd", batch=5)(lambda batch: [odd_consumer(m) for m in batch])
     else:
@@ -193,7 +195,7 @@ def test_the_next_message_is_handled(is_local, handler, outbox_settings):
 
 
 @pytest.mark.slow
-def test_a_celery_task_ends_with_an_ordinary_result(caplog):
+def test_a_celery_task_has_a_storable_result_whatever_its_handler_raises_or_returns(caplog):
     app = Celery("project", broker="memory://", set_as_current=False)
     odd = app.task(base=ConsumerTask, name="odd", shared=False)(odd_consumer)
 

@@ -58,7 +58,7 @@ async def react_later(message, cause):
         {"on_give_up": react, "name": "n" * 95},
     ],
 )
-def test_a_bad_option_is_named(options):
+def test_the_error_for_an_invalid_option_names_the_option(options):
     with pytest.raises(ImproperlyConfiguredOutbox, match=next(iter(options))):
         consumer("order.#", **{"name": "ledger", **options})(print)
 
@@ -72,11 +72,13 @@ def test_a_bad_option_is_named(options):
         ({"outage_on": OSError, "retry_on": ConnectionError}, RetryLater),
     ],
 )
-def test_the_nearest_base_class_decides(database, options, expected):
+def test_the_option_that_lists_the_nearest_base_class_of_an_exception_applies(
+    database, options, expected
+):
     assert isinstance(deliver(raising(ConnectionResetError(), **options), received()), expected)
 
 
-def test_on_a_broker_the_delays_grow_and_a_failure_counts_after_another_message_has_succeeded(
+def test_on_a_broker_outage_delays_grow_and_an_attempt_counts_once_another_message_succeeds(
     database,
 ):
     ledger, now = raising(ConnectionError(), outage_on=ConnectionError), datetime.now(UTC)
@@ -98,7 +100,7 @@ def test_the_status_shows_the_outage_that_a_brokers_worker_reports(database):
     assert (outage.name, outage.error, outage.holds_back) == ("ledger", "ConnectionError", False)
 
 
-def test_the_local_publisher_counts_no_attempt(database):
+def test_an_outage_counts_no_attempt_with_the_local_publisher(database):
     @consumer("order.#", name="ledger", outage_on=ConnectionError)
     def handle(message):
         raise ConnectionError
@@ -118,14 +120,16 @@ def celery_task(**options):
     return app.tasks["ledger.book"]
 
 
-def test_an_outage_comes_before_celerys_automatic_retries(database):
+def test_outage_on_takes_precedence_over_celerys_autoretry_for(database):
     task = celery_task(outage_on=ConnectionError, autoretry_for=(Exception,), max_retries=0)
     disposition = deliver(task.for_deliveries, received())
     assert (type(disposition), disposition.cause) == (Postpone, Cause.SERVICE_DOWN)
 
 
 @pytest.mark.parametrize("given", [react, lambda self, message, cause: cause])
-def test_a_celery_task_takes_a_function_or_a_method_and_needs_deliveries(outbox_settings, given):
+def test_on_give_up_of_a_celery_task_can_be_a_function_or_a_method_and_needs_deliveries(
+    outbox_settings, given
+):
     with pytest.raises(ImproperlyConfiguredOutbox, match="on_give_up"):
         celery_task(on_give_up=given, topics=["order.#"])
     outbox_settings(CELERY={"APP": "celery:current_app"})
@@ -134,7 +138,7 @@ def test_a_celery_task_takes_a_function_or_a_method_and_needs_deliveries(outbox_
 
 
 @pytest.mark.parametrize("kind", [RetryMessage, PostponeMessage])
-def test_a_delay_can_be_a_datetime_and_other_types_are_explained(kind):
+def test_a_delay_can_be_a_datetime_and_an_unsupported_type_is_a_type_error(kind):
     assert kind(datetime(2001, 1, 1, tzinfo=UTC), "early").delay == timedelta(0)
     assert kind(datetime(2999, 1, 1, tzinfo=UTC), "early").delay == kind(1e12, "early").delay
     with pytest.raises(TypeError, match="delay must be"):

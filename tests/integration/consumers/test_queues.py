@@ -32,7 +32,7 @@ def names(*queues: str, chosen: tuple[str, ...] = ()) -> list[str]:
     return [each.name for each in read_consumer_options(queues, chosen).consumers]
 
 
-def test_a_queue_that_names_its_consumers_is_for_no_others(
+def test_a_queue_that_lists_its_consumers_runs_only_those_consumers(
     three_consumers: None, outbox_settings: Callable[..., None]
 ) -> None:
     queues = {"ledger": {"CONSUMERS": ["ledger"]}, "search": {"CONSUMERS": ["search"]}, "all": {}}
@@ -55,7 +55,7 @@ def counted() -> Any:
 
 
 @pytest.mark.parametrize("option", ["acknowledge", "dead-letter"])
-def test_a_topic_that_no_consumer_wants_is_acknowledged_and_counted_where_the_queue_says_so(
+def test_an_unhandled_topic_is_acknowledged_or_dead_lettered_according_to_without_consumer(
     option: str,
     database: Any,
     rabbitmq: Broker,
@@ -107,7 +107,7 @@ def test_only_a_bounded_number_of_unhandled_topics_is_remembered(
 
 
 @pytest.mark.slow
-def test_what_another_process_takes_from_the_queue_is_not_acknowledged_here(
+def test_a_message_for_a_consumer_of_another_process_is_dead_lettered_and_not_dropped(
     database: Any,
     rabbitmq: Broker,
     outbox_settings: Callable[..., None],

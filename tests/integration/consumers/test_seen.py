@@ -36,7 +36,7 @@ def kept_in(request, settings, database):
     caches["seen"].clear()
 
 
-def test_a_message_is_handled_once_and_then_known(kept_in):
+def test_in_seen_mode_a_message_is_handled_once_and_its_duplicates_are_skipped(kept_in):
     handled: list[Message] = []
     message = received()
     happened = [process_once(seen(handled), message) for _ in range(3)]
@@ -45,7 +45,7 @@ def test_a_message_is_handled_once_and_then_known(kept_in):
     assert ProcessedMessage.objects.exists() is (kept_in == "table")
 
 
-def test_a_handler_that_raises_is_not_recorded(kept_in):
+def test_a_message_whose_handler_raises_is_not_recorded_as_seen(kept_in):
     def fail(message: Message) -> None:
         raise Broken
 
@@ -55,13 +55,13 @@ def test_a_handler_that_raises_is_not_recorded(kept_in):
     assert process_once(seen([]), message) is Processed.HANDLED
 
 
-def test_consumers_remember_for_themselves(kept_in):
+def test_each_consumer_has_its_own_record_of_seen_messages(kept_in):
     message = received()
     process_once(seen([], "one"), message)
     assert process_once(seen([], "two"), message) is Processed.HANDLED
 
 
-def test_a_cache_gets_keys_that_every_backend_takes(settings, database):
+def test_the_cache_keys_of_seen_messages_are_valid_for_memcached(settings, database):
     settings.CACHES = {"default": LOCMEM}
     settings.OUTBOX = {**settings.OUTBOX, "CONSUMERS": {"SEEN_IN": "cache"}}
     process_once(seen([], "a name with spaces, ü and " + "x" * 70), received())
@@ -82,7 +82,7 @@ def test_the_handler_runs_outside_of_any_transaction(database):
 
 
 @on_every_database
-def test_inside_a_transaction_of_the_caller_the_record_belongs_to_it(database):
+def test_the_record_of_a_seen_message_rolls_back_with_the_callers_transaction(database):
     message = received()
     with transaction.atomic():
         process_once(seen([]), message)
@@ -91,7 +91,7 @@ def test_inside_a_transaction_of_the_caller_the_record_belongs_to_it(database):
 
 
 @on_every_database
-def test_two_deliveries_at_once_may_both_run_and_leave_one_record(database):
+def test_concurrent_duplicates_may_both_run_in_seen_mode_and_leave_one_inbox_row(database):
     message = received()
     inner: list[Processed] = []
 

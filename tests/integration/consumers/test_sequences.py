@@ -55,7 +55,7 @@ def command(*arguments):
 
 
 @pytest.mark.parametrize("name", ["single", "batch"])
-def test_a_late_message_is_logged_and_a_repeated_sequence_is_an_error(name, caplog):
+def test_a_stale_message_is_logged_as_info_and_a_repeated_sequence_as_an_error(name, caplog):
     receive(name, 2, customer="bob")
     receive(name, 1, 3)
 
@@ -68,7 +68,7 @@ def test_a_late_message_is_logged_and_a_repeated_sequence_is_an_error(name, capl
 
 
 @pytest.mark.parametrize("name", ["single", "batch"])
-def test_after_a_reset_the_chosen_aggregates_start_again(name, handled):
+def test_reset_sequences_lets_the_selected_aggregates_accept_lower_sequences(name, handled):
     receive(name, 7)
     receive(name, 8, customer="bob")
 

@@ -115,7 +115,7 @@ def until(condition: Callable[[], bool]) -> None:
         time.sleep(0.01)
 
 
-def test_rows_that_somebody_works_on_are_passed_over_without_waiting(database: Database) -> None:
+def test_a_claim_skips_locked_rows_without_waiting(database: Database) -> None:
     write(database, *(new_message() for _ in range(6)))
     with transaction.atomic():
         locked = list(OutboxMessage.objects.select_for_update().order_by("id")[:2])
@@ -156,7 +156,7 @@ def test_a_claim_keeps_the_order_of_pending_rows_that_somebody_locks(database: D
 
 
 @BOTH_LEVELS
-def test_a_discard_that_is_taken_back_leaves_the_order_as_it_was(
+def test_a_discard_that_is_rolled_back_keeps_the_order_of_the_aggregate(
     database: Database, isolation: str
 ) -> None:
     write(database, *(new_message(aggregate=("t", "a"), payload=str(n)) for n in range(2)))
@@ -175,7 +175,7 @@ def test_a_discard_that_is_taken_back_leaves_the_order_as_it_was(
 
 
 @pytest.mark.slow
-def test_who_holds_a_row_that_is_to_be_discarded_holds_up_no_relay(
+def test_a_discard_that_waits_for_a_locked_row_does_not_block_a_relay(
     database: Database, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(postgresql, "CLAIM_LOCK_TIMEOUT", 2)
@@ -190,7 +190,9 @@ def test_who_holds_a_row_that_is_to_be_discarded_holds_up_no_relay(
     discarding.exception(LONG)
 
 
-def test_a_requeue_waits_for_no_row_that_it_is_not_about(database: Database) -> None:
+def test_a_requeue_does_not_wait_for_a_locked_row_that_it_did_not_select(
+    database: Database,
+) -> None:
     write(database, *(new_message() for _ in range(30)))
     *others, failed, in_flight = OutboxMessage.objects.order_by("id").values_list("pk", flat=True)
     OutboxMessage.objects.filter(pk__in=[failed, in_flight]).update(attempts=1)
@@ -201,7 +203,9 @@ def test_a_requeue_waits_for_no_row_that_it_is_not_about(database: Database) -> 
 
 
 @BOTH_LEVELS
-def test_the_clock_is_read_after_the_wait_for_the_lock(database: Database, isolation: str) -> None:
+def test_a_claim_sees_messages_that_became_due_while_it_waited_for_the_claim_lock(
+    database: Database, isolation: str
+) -> None:
     write(database, new_message())
     with held_claim(database) as (claiming, _running):
         second = elsewhere(lambda: database.claim(LIMITS, "second"))
@@ -253,7 +257,7 @@ def test_a_backlog_is_shared_by_two_relays(database: Database, isolation: str) -
 
 
 @pytest.mark.slow
-def test_a_claim_gives_up_on_a_claim_that_never_ends(
+def test_a_claim_times_out_and_logs_if_the_claim_lock_is_never_released(
     database: Database, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     for module in (base, mysql, postgresql):

@@ -24,7 +24,9 @@ pytestmark = on_postgresql
 LONG = 60.0
 
 
-def test_without_any_order_no_relay_waits_for_another(database: Database) -> None:
+def test_a_claim_does_not_wait_for_the_claim_lock_if_every_topic_is_unordered(
+    database: Database,
+) -> None:
     loose = Limits(rows=5, bytes=LIMITS.bytes, lease=LIMITS.lease, unordered=EVERY_TOPIC)
     write(database, *(new_message() for _ in range(10)))
     with transaction.atomic(), connection.cursor() as cursor:
@@ -35,7 +37,9 @@ def test_without_any_order_no_relay_waits_for_another(database: Database) -> Non
     assert len(batch) == 5
 
 
-def test_a_relay_that_freezes_in_its_claim_holds_up_nobody(database: Database) -> None:
+def test_a_relay_that_freezes_during_its_claim_does_not_block_another_relay(
+    database: Database,
+) -> None:
     write(database, new_message(), new_message())
     one = Limits(rows=1, bytes=LIMITS.bytes, lease=LIMITS.lease)
     stopped, thawed = threading.Event(), threading.Event()
@@ -82,7 +86,7 @@ def commits(database: Database) -> Iterator[list[str]]:
         cursor.execute("DROP FUNCTION tell_of_commit CASCADE")
 
 
-def test_a_claim_does_not_wait_for_the_disk_and_a_settle_does(
+def test_a_claim_commits_asynchronously_and_a_settle_synchronously(
     database: Database, commits: list[str]
 ) -> None:
     write(database, new_message())
@@ -94,7 +98,7 @@ def test_a_claim_does_not_wait_for_the_disk_and_a_settle_does(
 
 
 @pytest.mark.parametrize("binds", ["client", "server"])
-def test_the_server_plans_claims_once_where_it_can_be_listened_to(
+def test_claim_and_settle_reuse_prepared_statements_if_wakeup_is_notify(
     database: Database, outbox_settings: Callable[..., None], binds: str
 ) -> None:
     outbox_settings(WAKEUP="notify")
@@ -116,7 +120,7 @@ def test_the_server_plans_claims_once_where_it_can_be_listened_to(
         assert cursor.fetchall() == [(3,), (3,)]
 
 
-def test_a_plan_that_was_made_for_an_empty_table_is_right_for_a_full_one(
+def test_a_claim_plan_prepared_on_an_empty_table_is_efficient_on_a_full_one(
     database: Database, outbox_settings: Callable[..., None]
 ) -> None:
     outbox_settings(WAKEUP="notify")
@@ -144,7 +148,7 @@ def test_a_plan_that_was_made_for_an_empty_table_is_right_for_a_full_one(
     assert rounds == ["1"], "the rows to take were chosen again for each row of the table"
 
 
-def test_claims_go_on_when_the_table_is_altered(
+def test_prepared_claims_keep_working_after_the_table_is_altered(
     database: Database, outbox_settings: Callable[..., None]
 ) -> None:
     outbox_settings(WAKEUP="notify")
@@ -164,7 +168,7 @@ def test_claims_go_on_when_the_table_is_altered(
 
 
 @pytest.mark.slow
-def test_a_claim_that_failed_before_it_began_leaves_the_plans_to_the_next(
+def test_a_claim_that_times_out_on_a_table_lock_does_not_break_the_next_prepared_claim(
     database: Database,
     outbox_settings: Callable[..., None],
     monkeypatch: pytest.MonkeyPatch,
@@ -192,7 +196,7 @@ def test_a_claim_that_failed_before_it_began_leaves_the_plans_to_the_next(
     assert not caplog.records
 
 
-def test_a_relay_behind_a_pooler_goes_on_without_kept_plans(
+def test_a_relay_warns_once_and_keeps_claiming_if_a_pooler_loses_its_prepared_statements(
     database: Database, outbox_settings: Callable[..., None], caplog: pytest.LogCaptureFixture
 ) -> None:
     outbox_settings(WAKEUP="notify")

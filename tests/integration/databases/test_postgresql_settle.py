@@ -25,13 +25,15 @@ def settled(database: Database, *settlements: Settlement) -> list[str]:
     return [query["sql"].split()[0] for query in queries]
 
 
-def test_one_settlement_for_all_is_one_statement_and_committed(database: Database) -> None:
+def test_a_settle_with_one_outcome_for_all_messages_is_one_committed_statement(
+    database: Database,
+) -> None:
     assert settled(database, Published(), Published()) == ["UPDATE"]
     connection.close()
     assert set(OutboxMessage.objects.values_list("status", flat=True)) == {Status.PUBLISHED}
 
 
-def test_several_settlements_are_one_transaction(database: Database) -> None:
+def test_a_settle_with_different_outcomes_is_one_transaction(database: Database) -> None:
     assert settled(database, Published(), Dead("TooLarge")) == [
         "BEGIN",
         "UPDATE",
@@ -40,7 +42,7 @@ def test_several_settlements_are_one_transaction(database: Database) -> None:
     ]
 
 
-def test_in_a_transaction_of_the_caller_it_is_taken_back_with_it(database: Database) -> None:
+def test_a_settle_rolls_back_with_the_callers_transaction(database: Database) -> None:
     with transaction.atomic():
         settled(database, Published())
         transaction.set_rollback(True)

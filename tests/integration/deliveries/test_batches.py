@@ -62,7 +62,7 @@ def test_a_batch_is_started_by_its_claim_without_counting_an_attempt():
     assert [each.is_started for each in claim()] == [False], "a single one counts its attempt"
 
 
-def test_a_claim_starts_nothing_beside_deliveries_that_a_crash_interrupted():
+def test_a_claim_does_not_start_a_batch_that_contains_deliveries_interrupted_by_a_crash():
     deliver(1, 2)
     claim(hours=0)
     send(3)
@@ -71,7 +71,7 @@ def test_a_claim_starts_nothing_beside_deliveries_that_a_crash_interrupted():
     assert found == [(False, True, True), (False, True, True), (False, False, False)]
 
 
-def test_a_batch_that_is_given_back_can_still_be_cancelled():
+def test_a_released_batch_can_still_be_cancelled():
     sent = deliver(1, 2, 3)
     source = DatabaseSource(dispatcher())
     assert len(source.fetch(3, 0)) == 3
@@ -104,7 +104,9 @@ def test_each_delivery_of_an_aggregates_batch_counts_one_attempt():
     assert (sorted(booked()), states()) == ([1, 2, 3], [("done", 1)] * 3)
 
 
-def test_a_backlog_is_claimed_without_further_surveys_until_its_time_is_up(monkeypatch):
+def test_a_backlog_is_claimed_without_checking_other_consumers_until_its_time_slice_ends(
+    monkeypatch,
+):
     deliver(*range(9))
     consumer("order.urgent", name="mail")(print)
     claims = dispatcher("ledger", "mail")
@@ -117,7 +119,7 @@ def test_a_backlog_is_claimed_without_further_surveys_until_its_time_is_up(monke
     assert claims.claim(3, 0).consumer.name == "mail"
 
 
-def test_a_backlog_is_not_continued_while_another_consumer_waits(monkeypatch):
+def test_a_worker_alternates_between_two_consumers_that_both_have_a_backlog(monkeypatch):
     consumer("order.placed", name="mail", batch=3)(print)
     deliver(*range(9))
     claims = dispatcher("ledger", "mail")
@@ -126,7 +128,7 @@ def test_a_backlog_is_not_continued_while_another_consumer_waits(monkeypatch):
 
 
 @pytest.mark.parametrize("target", [{"consumer": "ledger"}, {"topic": "order.placed"}])
-def test_a_backlog_is_not_continued_after_a_pause(monkeypatch, target):
+def test_a_worker_stops_claiming_a_backlog_after_a_pause(monkeypatch, target):
     deliver(*range(9))
     claims = dispatcher()
     monkeypatch.setattr(dispatch, "SLICE", 3600)
@@ -137,7 +139,7 @@ def test_a_backlog_is_not_continued_after_a_pause(monkeypatch, target):
     assert untouched() == 6
 
 
-def test_the_handler_runs_with_the_sessions_own_settings():
+def test_a_claims_database_settings_do_not_leak_into_the_handler():
     names = ("lock_timeout", "enable_seqscan", "plan_cache_mode")
     sql = "SELECT " + ", ".join(f"current_setting('{each}')" for each in names)
 

@@ -35,7 +35,7 @@ def break_after_a_transaction():
         connection.set_autocommit(True)
 
 
-def test_a_transaction_reports_an_outage_and_not_a_wrong_setting(database):
+def test_a_broken_connection_is_reported_as_an_outage_and_not_as_a_wrong_setting(database):
     break_after_a_transaction()
 
     with pytest.raises(DatabaseError) as raised, database.transaction():
@@ -44,7 +44,7 @@ def test_a_transaction_reports_an_outage_and_not_a_wrong_setting(database):
     assert is_disconnect(raised.value)
 
 
-def test_a_worker_reconnects(database):
+def test_a_worker_reconnects_after_its_connection_broke(database):
     consumer("order.placed", name="ledger")(book)
     store_consumers()
     send(1)

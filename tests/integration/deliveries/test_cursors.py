@@ -38,7 +38,7 @@ def test_a_query_cache_can_see_which_tables_each_handlers_transaction_changes(mo
         assert f'UPDATE "{Delivery._meta.db_table}"' in seen[n + 1]
 
 
-def test_a_savepoint_rollback_beside_psycopgs_prepared_statements_repeats_nothing():
+def test_a_savepoint_rollback_repeats_no_handler_if_psycopg_prepares_statements():
     calls = []
 
     @consumer("order.#", name="ledger")

@@ -22,7 +22,7 @@ def chain():
     consumer("order.paid", name="ledger")(book)
 
 
-def test_drain_runs_deliveries_and_what_they_enqueue(database):
+def test_drain_runs_deliveries_and_publishes_the_events_that_their_handlers_enqueue(database):
     chain()
     with database.rolled_back():
         send(1)
@@ -76,7 +76,9 @@ def test_short_postponements_do_not_keep_a_drain_from_ending():
     assert states() == [("pending", 0)]
 
 
-def test_the_runner_of_an_app_takes_turns_with_the_others(monkeypatch):
+def test_a_drain_runs_an_apps_registered_runner_and_handles_the_events_that_it_enqueues(
+    monkeypatch,
+):
     class Sender:
         left = 1
 

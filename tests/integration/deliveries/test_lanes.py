@@ -102,7 +102,7 @@ def pages_for_an_event(dispatcher, **options):
 @pytest.mark.slow
 @pytest.mark.parametrize("dispatcher", [("auto", 0), ("poll", 0)], indirect=True)
 @pytest.mark.parametrize("aggregate", [None, "a"])
-def test_an_event_costs_the_same_after_many_have_passed_under_a_snapshot(
+def test_an_event_reads_few_pages_even_if_an_old_snapshot_keeps_many_dead_rows(
     dispatcher, aggregate, monkeypatch
 ):
     monkeypatch.setattr(lanes, "_LATE_COMMIT", 0)
@@ -120,7 +120,7 @@ def test_an_event_costs_the_same_after_many_have_passed_under_a_snapshot(
     connections["postgresql"].close()
 
 
-def test_no_other_index_competes_with_that_of_an_aggregates_deliveries():
+def test_no_other_index_offers_an_incremental_sort_for_the_next_delivery_of_an_aggregate():
     # Half of the order would be enough for an incremental sort, which reads every blocked row.
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("DROP INDEX django_outbox_delivery_order")
@@ -132,7 +132,7 @@ def test_no_other_index_competes_with_that_of_an_aggregates_deliveries():
 
 @pytest.mark.slow
 @pytest.mark.parametrize("dispatcher", [("auto", 300)], indirect=True)
-def test_idle_consumers_add_nothing_to_the_cost_of_an_event(dispatcher):
+def test_idle_consumers_do_not_increase_the_pages_read_for_an_event(dispatcher):
     assert pages_for_an_event(dispatcher) < 150
 
 
@@ -148,7 +148,9 @@ def test_a_delivery_that_commits_late_is_found(dispatcher):
     assert [*work(dispatcher), *work(dispatcher)] == [1, 2]
 
 
-def test_a_process_that_is_woken_in_vain_stops_waiting_for_notifications(dispatcher, monkeypatch):
+def test_a_worker_that_keeps_losing_claims_stops_listening_until_it_finds_work(
+    dispatcher, monkeypatch
+):
     def loses_a_race():
         send(1)
         Relay().drain()
@@ -172,7 +174,7 @@ def test_a_process_that_is_woken_in_vain_stops_waiting_for_notifications(dispatc
         assert listens()
 
 
-def test_an_idle_worker_claims_what_a_notification_names_without_a_survey(dispatcher):
+def test_an_idle_worker_claims_a_notified_delivery_without_scanning_all_consumers(dispatcher):
     wait_until(
         lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lane_finder._watched, "idle"
     )
@@ -182,7 +184,7 @@ def test_an_idle_worker_claims_what_a_notification_names_without_a_survey(dispat
         assert work(dispatcher) == [1]
 
 
-def test_an_announced_lane_is_offered_once_and_only_if_nothing_else_needs_a_look():
+def test_a_notified_lane_is_offered_once_and_only_if_no_scan_is_needed():
     watching = lanes.LaneFinder(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
     watching.is_listening = True
     watching.lanes(["ledger"])
@@ -258,7 +260,7 @@ def test_a_retry_is_found_when_it_is_due(dispatcher):
     assert work(dispatcher) == [1]
 
 
-def test_the_next_full_survey_finds_an_expired_lease(dispatcher, monkeypatch):
+def test_the_next_full_scan_finds_a_delivery_whose_lease_expired(dispatcher, monkeypatch):
     send(1)
     Relay().drain()
     claimed_by_another_worker()
@@ -272,7 +274,7 @@ def test_the_next_full_survey_finds_an_expired_lease(dispatcher, monkeypatch):
 
 
 @pytest.mark.parametrize("payload", ["", "from a later release", "[[1]]", "7"])
-def test_a_notification_that_names_no_lane_brings_the_next_full_survey_forward(payload):
+def test_a_notification_that_names_no_lane_makes_a_full_scan_due_at_once(payload):
     watching = lanes.LaneFinder(store_for(), lambda lane: True, interval=3600, clock=lambda: 0.0)
     watching.is_listening = True
     watching.lanes(["ledger"])
@@ -282,7 +284,7 @@ def test_a_notification_that_names_no_lane_brings_the_next_full_survey_forward(p
     assert watching.seconds_to_survey == 0
 
 
-def test_a_fan_out_to_many_consumers_is_several_statements(monkeypatch):
+def test_deliveries_for_many_consumers_are_inserted_in_several_statements_in_order(monkeypatch):
     monkeypatch.setattr(lifecycle, "INSERT_ROWS", 4)
     store_consumers([Consumer(name=name, patterns=("#",), handler=print) for name in "abc"])
     send(1, 2, 3, aggregate="a")

@@ -26,7 +26,9 @@ pytestmark = [
     ],
     ids=["cancel", "rolled back", "replace", "unique"],
 )
-def test_a_waiting_delivery_is_cancelled_replaced_or_kept(key, commits, expected):
+def test_cancel_and_message_keys_apply_to_a_waiting_delivery_with_autocommit_off(
+    key, commits, expected
+):
     consumer("order.#", name="ledger")(book)
     store_consumers()
     [first] = send(1, aggregate="a", key=Replace("k"))

@@ -101,7 +101,7 @@ def test_a_consumer_that_hangs_in_every_thread_does_not_stop_another(monkeypatch
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("large_claims")
-def test_a_consumer_with_a_backlog_takes_turns_with_another():
+def test_a_consumer_with_a_backlog_does_not_starve_another_consumer():
     calls = []
     consumer("order.many", name="busy")(lambda message: calls.append("busy"))
     consumer("order.placed", name="ledger")(lambda message: calls.append("ledger"))
@@ -114,7 +114,7 @@ def test_a_consumer_with_a_backlog_takes_turns_with_another():
 @pytest.mark.slow
 @on_postgresql_and_mysql
 @pytest.mark.usefixtures("large_claims")
-def test_a_slow_handler_keeps_its_lease_and_releases_what_waits_behind_it(
+def test_a_slow_handlers_lease_is_extended_and_the_other_claimed_deliveries_are_released(
     monkeypatch, outbox_settings
 ):
     monkeypatch.setattr(source, "LONGEST_HOLD", 0.05)
@@ -238,7 +238,9 @@ def test_a_claimed_delivery_that_a_request_has_locked_waits_without_delaying_oth
 
 
 @on_postgresql
-def test_an_outage_of_a_consumers_own_database_counts_no_attempt_and_delays_nobody(monkeypatch):
+def test_an_outage_of_one_consumers_database_leaves_its_deliveries_pending_and_others_run(
+    monkeypatch,
+):
     connections["sqlite"].close()
     monkeypatch.setitem(connections["sqlite"].settings_dict, "NAME", "/no/such/folder/db.sqlite3")
     consumer("order.#", name="elsewhere", database="sqlite")(print)
@@ -392,7 +394,7 @@ def test_the_last_attempt_of_an_interrupted_delivery_runs_alone_and_is_counted()
         (["--queue", "q", "--no-tasks"], "--no-tasks"),
     ],
 )
-def test_wrong_options_are_refused(arguments, named):
+def test_outbox_consume_refuses_invalid_options(arguments, named):
     consumer("order.#", name="ledger")(book)
     with pytest.raises(CommandError, match=named):
         call_command("outbox_consume", "--once", *arguments, stderr=StringIO())

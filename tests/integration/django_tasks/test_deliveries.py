@@ -105,7 +105,7 @@ def test_a_task_costs_one_transaction_and_two_statements():
 
 
 @pytest.mark.parametrize("seal", [False, True])
-def test_the_signals_describe_each_task_of_a_claim_at_that_moment(project, seal):
+def test_task_signals_carry_each_tasks_status_at_the_time_they_are_sent(project, seal):
     project(SEAL=seal)
     seen = []
 
@@ -228,7 +228,7 @@ def test_a_non_atomic_task_runs_without_a_transaction_and_only_once():
     assert ProcessedMessage.objects.count() == 1
 
 
-def test_a_task_that_is_fanned_out_can_be_replaced_and_cancelled():
+def test_a_task_that_already_has_a_delivery_can_be_replaced_and_cancelled():
     first = enqueue_with_key(tasks.book, Replace("k"), "ledger", 1).result
     Relay().drain()
     second = enqueue_with_key(tasks.book, Replace("k"), "ledger", 2)
@@ -305,7 +305,7 @@ def test_a_relay_is_not_alive_while_a_task_exceeds_the_consumer_timeout(
 
 
 @on_every_database
-def test_long_numbers_reach_a_task_and_come_back_unchanged():
+def test_long_numbers_in_a_tasks_arguments_and_result_are_unchanged():
     numbers = [20 * 10**18 + 1, 0.9999999999999999, 0.21291890726713458]
     result = take_first.enqueue([numbers])
     consume()
@@ -339,7 +339,9 @@ def test_a_task_that_only_newer_code_knows_waits_without_an_attempt(newer, setti
 
 @on_every_database
 @pytest.mark.parametrize("earlier_attempts", [0, 1])
-def test_a_worker_that_was_frozen_leaves_a_final_result_alone(monkeypatch, earlier_attempts):
+def test_a_worker_that_lost_its_lease_does_not_overwrite_a_final_result(
+    monkeypatch, earlier_attempts
+):
     result, start, final = take_first.enqueue([]), DatabaseSource.start, []
     for _ in range(earlier_attempts):
         consume(), make_due()

@@ -32,7 +32,7 @@ pytestmark = pytest.mark.usefixtures("project")
 SECRET = "Zyxwvut-Qrstu"
 
 
-def test_the_result_is_known_from_the_start_and_says_what_was_called():
+def test_a_result_is_available_right_after_enqueue_with_the_task_and_its_arguments():
     result = tasks.book.enqueue("ledger", amount=3)
     assert (result.status, result.args, result.kwargs) == (READY, ["ledger"], {"amount": 3})
     assert (result.task, result.is_finished, result.attempts) == (tasks.book, False, 0)
@@ -44,20 +44,20 @@ def test_the_result_is_known_from_the_start_and_says_what_was_called():
 
 
 @pytest.mark.parametrize("result_id", ["123", "", "00000000-0000-7000-8000-000000000000"])
-def test_an_unknown_result_does_not_exist(result_id):
+def test_an_unknown_result_id_raises_task_result_does_not_exist(result_id):
     with pytest.raises(TaskResultDoesNotExist):
         default_task_backend.get_result(result_id)
     with pytest.raises(TaskResultDoesNotExist):
         async_to_sync(default_task_backend.aget_result)(result_id)
 
 
-def test_the_result_of_another_task_is_a_mismatch():
+def test_getting_another_tasks_result_raises_task_result_mismatch():
     result = tasks.book.enqueue("ledger")
     with pytest.raises(TaskResultMismatch):
         tasks.charge.get_result(result.id)
 
 
-def test_a_task_knows_its_result_and_others_see_that_it_runs():
+def test_a_running_task_sees_its_result_id_its_attempt_and_the_status_running():
     described, status = tasks.describe.enqueue("a"), tasks.own_status.enqueue()
     relay_all()
     described.refresh()
@@ -76,7 +76,7 @@ def test_a_task_knows_its_result_and_others_see_that_it_runs():
     ],
     ids=["raises", "raises outside of a transaction", "exits", "returns no JSON"],
 )
-def test_a_failure_names_the_error_and_its_place_and_no_value(
+def test_a_failed_result_has_the_error_class_and_traceback_but_no_values(
     task, arguments, error, outbox_settings, caplog
 ):
     outbox_settings(MAX_ATTEMPTS=1)
@@ -94,7 +94,7 @@ def test_a_failure_names_the_error_and_its_place_and_no_value(
     assert SECRET not in result.errors[0].traceback + caplog.text
 
 
-def test_with_details_a_failure_shows_its_message(outbox_settings, caplog):
+def test_with_show_error_details_a_failure_includes_the_exceptions_text(outbox_settings, caplog):
     outbox_settings(MAX_ATTEMPTS=1, SHOW_ERROR_DETAILS=True)
     result = tasks.book_and_fail.enqueue(SECRET)
     relay_all()
@@ -104,7 +104,7 @@ def test_with_details_a_failure_shows_its_message(outbox_settings, caplog):
 
 
 @on_postgresql
-def test_an_outage_of_the_database_is_no_failure_of_the_task(database, outbox_settings):
+def test_a_database_outage_does_not_fail_the_task(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1)
     result = tasks.lose_the_connection_once.enqueue()
     relay_all()
@@ -116,7 +116,7 @@ def test_an_outage_of_the_database_is_no_failure_of_the_task(database, outbox_se
     assert (result.status, result.attempts) == (SUCCESSFUL, 2)
 
 
-def test_a_task_is_announced_when_it_is_enqueued_begins_and_ends():
+def test_signals_are_sent_when_a_task_is_enqueued_starts_and_finishes():
     heard = []
 
     def hear(signal, task_result, **kwargs):
@@ -170,13 +170,13 @@ def test_a_result_is_pruned_after_its_message(outbox_settings):
     assert kept.status == SUCCESSFUL
 
 
-def test_where_published_messages_are_not_kept_no_results_are_promised(outbox_settings):
+def test_supports_get_result_is_false_if_the_retention_is_zero(outbox_settings):
     assert default_task_backend.supports_get_result
     outbox_settings(RETENTION={"published": 0})
     assert not default_task_backend.supports_get_result
 
 
-def test_sealed_arguments_and_results_are_readable_for_callers_and_in_no_table(project):
+def test_with_seal_arguments_and_results_are_encrypted_in_tables_and_decrypted_for_callers(project):
     project(SEAL=True)
     result = tasks.describe.enqueue(SECRET)
     assert result.args == [SECRET]

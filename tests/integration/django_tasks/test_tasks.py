@@ -74,7 +74,7 @@ def test_a_rolled_back_transaction_leaves_no_task():
     assert relay_all().claimed == 0
 
 
-def test_outside_of_a_transaction_a_task_is_a_row_of_its_own():
+def test_a_task_can_be_enqueued_outside_of_a_transaction():
     tasks.book.enqueue("ledger")
     with transaction.atomic():
         transaction.on_commit(lambda: tasks.book.enqueue("ledger"))
@@ -88,7 +88,7 @@ def test_async_code_enqueues_in_the_transaction_that_it_is_called_in():
     assert OutboxMessage.objects.count() == 0
 
 
-def test_a_task_waits_for_its_time():
+def test_a_task_does_not_run_before_run_after():
     later = timezone.now() + timedelta(hours=1)
     result = tasks.book.using(run_after=later).enqueue("ledger")
     assert relay_all().claimed == 0
@@ -100,7 +100,7 @@ def test_a_task_waits_for_its_time():
     assert tasks.book.get_result(result.id).task == result.task
 
 
-def test_without_time_zones_a_task_waits_for_its_time_as_well(settings):
+def test_run_after_works_with_use_tz_off(settings):
     settings.USE_TZ = False
     later = datetime.now() + timedelta(hours=1)  # noqa: DTZ005 - as such projects have it
     result = tasks.book.using(run_after=later).enqueue("ledger")
@@ -137,7 +137,7 @@ def test_tasks_need_no_event_type(outbox_settings):
     ],
     ids=["a date", "bytes", "no number", "NUL", "a key", "huge"],
 )
-def test_arguments_that_json_cannot_hold_are_refused_and_the_transaction_goes_on(argument, error):
+def test_arguments_that_are_not_json_are_refused_without_breaking_the_transaction(argument, error):
     with transaction.atomic():
         with pytest.raises(error):
             tasks.book.enqueue(argument)
@@ -164,7 +164,7 @@ def test_a_task_that_no_route_sends_is_refused(outbox_settings):
         tasks.book.enqueue("ledger")
 
 
-def test_a_misspelt_option_lets_nothing_out_unsealed(project):
+def test_a_misspelt_seal_option_is_refused_and_no_task_is_stored_in_plaintext(project):
     project(SEALED=True)
     with pytest.raises(ImproperlyConfiguredOutbox, match=r"\['SEALED'\].*Did you mean 'SEAL'"):
         tasks.book.enqueue("ledger")
@@ -174,7 +174,7 @@ def test_a_misspelt_option_lets_nothing_out_unsealed(project):
 # How it runs.
 
 
-def test_a_process_runs_tasks_where_the_settings_name_the_backend(settings):
+def test_the_task_consumer_is_registered_only_if_the_settings_name_our_backend(settings):
     with isolated_registry():
         apps.get_app_config("django_outbox").ready()
         assert is_registered("django-tasks")
@@ -206,7 +206,7 @@ def test_an_async_task_writes_in_the_transaction_as_well(outbox_settings):
     assert booked() == ["ledger"]
 
 
-def test_a_message_that_comes_again_runs_its_task_once():
+def test_a_redelivered_message_runs_its_task_once():
     tasks.book.enqueue("ledger")
     tasks.charge.enqueue("card")
     Outbox().drain(twice=True)
@@ -234,13 +234,13 @@ def test_a_priority_stays_valid_after_a_move_to_a_broker(settings):
     assert booked() == ["after", "before"]
 
 
-def test_a_priority_is_taken_where_tests_keep_messages_in_memory(settings):
+def test_a_priority_is_accepted_with_the_in_memory_publisher(settings):
     backend = f"{LocMemPublisher.__module__}.{LocMemPublisher.__name__}"
     settings.OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": backend}}}
     assert tasks.book.using(priority=3).enqueue("ledger").task.priority == 3
 
 
-def test_a_relay_for_tasks_runs_those_of_its_queues():
+def test_a_relay_for_tasks_runs_only_the_tasks_of_its_queues():
     tasks.book.using(queue_name="urgent").enqueue("urgent")
     tasks.book.enqueue("default")
     call_command("outbox_relay", "--once", "--tasks", "urgent")
@@ -249,14 +249,14 @@ def test_a_relay_for_tasks_runs_those_of_its_queues():
     assert booked() == ["default", "urgent"]
 
 
-def test_a_task_runs_outside_of_a_transaction_where_it_says_so():
+def test_a_non_atomic_task_runs_outside_of_a_transaction():
     result = tasks.charge.enqueue("card")
     relay_all()
     result.refresh()
     assert result.return_value is False
 
 
-def test_work_outside_of_a_transaction_is_not_repeated_for_a_result_that_cannot_be_stored():
+def test_a_non_atomic_task_is_not_repeated_if_its_result_cannot_be_stored():
     result = tasks.charge_and_return_an_object.enqueue("card")
     assert relay_all().published == 1
     result.refresh()
@@ -264,7 +264,7 @@ def test_work_outside_of_a_transaction_is_not_repeated_for_a_result_that_cannot_
     assert booked() == ["card"]
 
 
-def test_two_workers_that_get_the_same_call_run_it_once():
+def test_concurrent_workers_that_get_the_same_task_message_run_it_once():
     tasks.book.enqueue("ledger")
     (row,) = OutboxMessage.objects.all()
     message = Message(id=row.message_id, topic=row.topic, body=connection_text(row))
@@ -287,7 +287,7 @@ def connection_text(row: OutboxMessage) -> str:
     return str(text)
 
 
-def test_tasks_are_run_by_whoever_receives_from_rabbitmq(plant: Plant, settings):
+def test_a_task_published_to_rabbitmq_is_run_by_a_worker_of_that_queue(plant: Plant, settings):
     settings.OUTBOX = plant.outbox
     result = tasks.describe.enqueue(key="value")
     assert relay_all().published == 1
@@ -297,7 +297,7 @@ def test_tasks_are_run_by_whoever_receives_from_rabbitmq(plant: Plant, settings)
     assert result.return_value == {"id": result.id, "attempt": 1, "key": "value"}
 
 
-def test_a_task_that_a_consumer_gives_up_has_failed(plant: Plant, settings):
+def test_a_task_that_a_worker_dead_letters_has_the_status_failed(plant: Plant, settings):
     settings.OUTBOX = {**plant.outbox, "CONSUMERS": {"MAX_ATTEMPTS": 1}}
     result = tasks.book_and_fail.enqueue("ledger")
     relay_all()
@@ -307,7 +307,9 @@ def test_a_task_that_a_consumer_gives_up_has_failed(plant: Plant, settings):
     assert (result.status, len(result.errors)) == (FAILED, 1)
 
 
-def test_a_task_that_is_given_up_before_its_relay_has_stamped_it_has_failed(plant: Plant, settings):
+def test_a_task_dead_lettered_before_the_relay_marks_it_as_published_has_the_status_failed(
+    plant: Plant, settings
+):
     settings.OUTBOX = plant.outbox
     result = tasks.reject.enqueue("ledger")
     (row,) = OutboxMessage.objects.all()

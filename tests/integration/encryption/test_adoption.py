@@ -67,7 +67,7 @@ def write_clear(pk: int, value: str) -> None:
         cursor.execute("UPDATE encryptionapp_adopted SET tax_id = %s WHERE id = %s", [value, pk])
 
 
-def test_an_index_over_a_field_that_is_encrypted_later_is_refused_with_the_way_out(
+def test_adding_a_blind_index_before_its_field_is_encrypted_is_refused_with_the_fix(
     clear_table: ProjectState,
 ):
     with pytest.raises(FieldError, match=r"AlterField.*AddField"):
@@ -75,7 +75,7 @@ def test_an_index_over_a_field_that_is_encrypted_later_is_refused_with_the_way_o
 
 
 @pytest.mark.parametrize("rows", [1_000, pytest.param(10_000, marks=pytest.mark.deep)])
-def test_a_table_in_clear_becomes_sealed_and_unique_while_writes_go_on(
+def test_a_plaintext_column_becomes_encrypted_and_unique_during_concurrent_writes(
     rows: int, clear_table: ProjectState, rings: Any
 ):
     clear = clear_table.apps.get_model(APP, "Adopted")
@@ -133,7 +133,9 @@ def test_a_table_in_clear_becomes_sealed_and_unique_while_writes_go_on(
     assert (census.total, census.keyless, census.untagged) == (rows, 0, 0)
 
 
-def test_after_adoption_a_clear_value_is_an_error_again(clear_table: ProjectState, rings: Any):
+def test_a_plaintext_value_is_an_error_once_allow_plaintext_is_removed(
+    clear_table: ProjectState, rings: Any
+):
     clear = clear_table.apps.get_model(APP, "Adopted")
     row = clear.objects.create(tax_id="123")
     rings(ALLOW_PLAINTEXT=[CONTEXT])
@@ -146,7 +148,9 @@ def test_after_adoption_a_clear_value_is_an_error_again(clear_table: ProjectStat
         adopted.objects.get(pk=row.pk)
 
 
-def test_a_data_migration_seals_through_the_historical_model(clear_table: ProjectState, rings: Any):
+def test_a_data_migration_encrypts_through_the_historical_model(
+    clear_table: ProjectState, rings: Any
+):
     """Adding an encrypted column beside a clear one, and filling it from Python."""
     clear = clear_table.apps.get_model(APP, "Adopted")
     clear.objects.bulk_create([clear(tax_id=f"{n}") for n in range(20)])
@@ -187,7 +191,7 @@ def test_a_data_migration_seals_through_the_historical_model(clear_table: Projec
     assert (outcome.changed, outcome.left) == (20, 0)
 
 
-def test_a_field_is_renamed_by_making_its_index_anew():
+def test_a_field_can_be_renamed_by_removing_its_blind_index_and_adding_it_again():
     field = EncryptedCharField(max_length=20, null=True, context=CONTEXT)
     columns = [("id", models.BigAutoField(primary_key=True)), ("tax_id", field)]
     index = ("tax_id_index", BlindIndexField("tax_id", unique=True))

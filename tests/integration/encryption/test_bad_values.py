@@ -83,7 +83,7 @@ WAYS = [
 
 
 @pytest.mark.parametrize("how", [*WAYS, "clear", "clear and empty"])
-def test_reading_raises_with_model_field_and_pk_and_without_the_value(how: str):
+def test_reading_a_bad_value_raises_an_error_with_model_field_and_pk_but_not_the_value(how: str):
     row = Customer.objects.create(tax_id=SECRET, name="n")
     changed = damage(row, how)
     error = PlaintextFound if how.startswith("clear") else DecryptionFailed
@@ -109,7 +109,7 @@ def test_reading_raises_with_model_field_and_pk_and_without_the_value(how: str):
     ("state", "error"),
     [(None, UnknownKey), ("disabled", KeyDisabled), ("destroyed", KeyDestroyed)],
 )
-def test_a_key_that_may_not_open_is_named(
+def test_the_error_for_an_unknown_disabled_or_destroyed_key_names_the_key_and_the_row(
     state: str | None, error: type[EncryptionError], rings: Any
 ):
     row = Customer.objects.create(tax_id=SECRET)
@@ -125,7 +125,7 @@ def test_a_key_that_may_not_open_is_named(
     assert Customer.objects.get().tax_id == SECRET
 
 
-def test_another_key_under_the_same_id_opens_nothing(rings: Any):
+def test_a_different_key_with_the_same_id_fails_to_decrypt(rings: Any):
     Customer.objects.create(tax_id=SECRET)
     rings(default=[wrong_entry("a")])
     with pytest.raises(DecryptionFailed):
@@ -156,7 +156,7 @@ def test_a_sentinel_shows_a_mask_and_saves_back_unchanged(how: str, rings: Any, 
 
 
 @pytest.mark.parametrize("broken", ["", "nonsense"])
-def test_without_a_keyring_a_sentinel_hides_nothing(broken: str, settings: Any):
+def test_a_broken_keyring_raises_even_in_sentinel_mode(broken: str, settings: Any):
     Customer.objects.create(tax_id=SECRET)
     keyrings = {**settings.OUTBOX_ENCRYPTION["KEYRINGS"], "default": broken}
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": keyrings, "ON_ERROR": "sentinel"}
@@ -164,7 +164,7 @@ def test_without_a_keyring_a_sentinel_hides_nothing(broken: str, settings: Any):
         Customer.objects.get()
 
 
-def test_a_sentinel_fits_no_other_field(rings: Any):
+def test_a_sentinel_cannot_be_written_to_another_encrypted_field(rings: Any):
     row = Customer.objects.create(tax_id=SECRET)
     damage(row, "cut off")
     rings(ON_ERROR="sentinel")
@@ -191,7 +191,7 @@ def test_a_form_keeps_an_unreadable_value_and_takes_a_new_one(rings: Any):
     assert Customer.objects.get(pk=row.pk).tax_id == "777"
 
 
-def test_a_formset_does_not_take_two_unreadable_values_for_the_same(rings: Any):
+def test_a_formset_does_not_treat_two_unreadable_values_as_duplicates(rings: Any):
     """``tax_id`` is unique, and both of its masks come back: from inlines, or a list that can be edited."""
     rows = [Customer.objects.create(tax_id=str(number)) for number in range(2)]
     before = [stored(row, "tax_id") for row in rows]
@@ -208,7 +208,7 @@ def test_a_formset_does_not_take_two_unreadable_values_for_the_same(rings: Any):
     assert Customer.objects.filter(name="new").count() == 2
 
 
-def test_a_form_never_changes_what_it_could_not_show(rings: Any):
+def test_a_form_masks_unreadable_values_of_every_type_and_saves_them_unchanged(rings: Any):
     """A checkbox, a number input or a split time would post a value of its own."""
     values = {"email": "a@b.tr", "integer": 1, "boolean": True, "json": {"a": 1}}
     times = {"date": date(2026, 1, 2), "datetime": datetime(2026, 1, 2, tzinfo=UTC)}
@@ -234,7 +234,7 @@ def test_a_form_never_changes_what_it_could_not_show(rings: Any):
     assert Everything.objects.get().email == "c@d.tr"
 
 
-def test_a_form_field_of_the_projects_own_does_not_save_what_its_widget_made_of_the_mask(
+def test_a_custom_form_field_does_not_overwrite_an_unreadable_value_unless_it_is_edited(
     rings: Any,
 ):
     class OwnFields(forms.ModelForm):
@@ -256,7 +256,9 @@ def test_a_form_field_of_the_projects_own_does_not_save_what_its_widget_made_of_
     assert Everything.objects.get().integer == 0
 
 
-def test_a_form_made_while_the_key_was_away_changes_nothing_when_it_is_back(rings: Any):
+def test_a_form_rendered_while_the_key_was_missing_changes_nothing_after_the_key_is_back(
+    rings: Any,
+):
     """What the browser sends back is the mask, whatever the type, and the value can be read again."""
     values = {
         "char": "x",
@@ -296,7 +298,7 @@ def test_a_form_made_while_the_key_was_away_changes_nothing_when_it_is_back(ring
     assert {name: getattr(read, name) for name in values} == values
 
 
-def test_the_mask_as_text_is_refused_and_the_value_opens_once_its_key_is_back(rings: Any):
+def test_saving_the_mask_as_text_is_refused_and_the_value_decrypts_once_its_key_is_back(rings: Any):
     """It may come from a client, a template or JSON: nothing tells it from a value any more."""
     row = Customer.objects.create(notes=SECRET, name="n")
     rings(default=[entry("b")], ON_ERROR="sentinel")
@@ -327,7 +329,9 @@ def test_the_mask_as_text_is_refused_and_the_value_opens_once_its_key_is_back(ri
     assert Customer.objects.get(pk=row.pk).notes == SECRET
 
 
-def test_an_unreadable_value_can_be_copied_and_opens_in_both_rows(rings: Any):
+def test_an_unreadable_value_can_be_copied_to_other_rows_and_decrypts_once_its_key_is_back(
+    rings: Any,
+):
     Customer.objects.create(notes=SECRET, name="n")
     rings(default=[entry("b")], ON_ERROR="sentinel")
     read = Customer.objects.get()
@@ -341,7 +345,7 @@ def test_an_unreadable_value_can_be_copied_and_opens_in_both_rows(rings: Any):
     assert [c.notes for c in Customer.objects.all()] == [SECRET] * 3
 
 
-def test_a_mask_that_was_saved_before_it_was_refused_can_be_saved_back(rings: Any):
+def test_a_stored_value_that_equals_the_mask_can_be_read_and_saved_in_sentinel_mode(rings: Any):
     Customer.objects.create(notes=MASK)
     rings(ON_ERROR="sentinel")
     read = Customer.objects.get()
@@ -363,7 +367,7 @@ def as_in_the_admin(field: Any, **options: Any) -> Any:
     return field.formfield(**options)
 
 
-def test_what_opens_but_is_none_of_the_type_is_an_error():
+def test_a_value_that_decrypts_to_the_wrong_type_is_an_error_that_hides_the_value():
     row = Everything.objects.create(integer=5)
     field = Everything._meta.get_field("integer")
     from django_outbox.encryption.conf import keyring
@@ -386,7 +390,7 @@ def put_clear(values: list[str | None]) -> list[Legacy]:
     return rows
 
 
-def test_clear_values_are_read_and_found_where_they_are_allowed(rings: Any):
+def test_plaintext_values_are_read_and_found_if_allow_plaintext_lists_the_field(rings: Any):
     rings(ALLOW_PLAINTEXT=["encryptionapp.legacy.tax_id"])
     clear, _null, empty, _sealed = put_clear(["123", None, "", None])
     sealed = Legacy.objects.create(tax_id="456")
@@ -404,7 +408,7 @@ def test_clear_values_are_read_and_found_where_they_are_allowed(rings: Any):
     assert Legacy.objects.get(tax_id="123") == clear
 
 
-def test_a_value_stays_unique_while_some_are_still_clear(rings: Any):
+def test_a_unique_value_cannot_duplicate_one_that_is_still_plaintext(rings: Any):
     from django.db import IntegrityError, transaction
 
     rings(ALLOW_PLAINTEXT=["encryptionapp.legacy.tax_id"])
@@ -416,7 +420,7 @@ def test_a_value_stays_unique_while_some_are_still_clear(rings: Any):
     assert Legacy.objects.get_or_create(tax_id="123")[1] is False
 
 
-def test_a_context_with_capitals_is_allowed_as_it_is_written(rings: Any):
+def test_allow_plaintext_matches_a_context_with_capital_letters(rings: Any):
     rings(ALLOW_PLAINTEXT=["Legacy.taxId"])
     put_clear(["123"])
     with isolate_apps("tests.encryptionapp"):
@@ -433,7 +437,7 @@ def test_a_context_with_capitals_is_allowed_as_it_is_written(rings: Any):
     assert (outcome.changed, outcome.left) == (1, 0)
 
 
-def test_one_allowed_field_allows_no_other(rings: Any):
+def test_allow_plaintext_applies_only_to_the_fields_that_it_lists(rings: Any):
     rings(ALLOW_PLAINTEXT=["encryptionapp.customer.notes"])
     put_clear(["123"])
     with pytest.raises(PlaintextFound, match="ALLOW_PLAINTEXT"):
@@ -452,7 +456,7 @@ LIKE_TOKENS = [
 ]
 
 
-def test_a_clear_value_that_looks_like_a_token_is_a_value_like_any_other(rings: Any):
+def test_plaintext_that_looks_like_a_token_is_read_found_and_encrypted_as_plaintext(rings: Any):
     """Read, found, counted and sealed as what somebody wrote."""
     other_column = stored(Customer.objects.create(notes="secret"), "notes") or ""
     written = {Customer.objects.create(): text for text in [*LIKE_TOKENS, other_column]}
@@ -483,7 +487,7 @@ def test_a_clear_value_that_looks_like_a_token_is_a_value_like_any_other(rings: 
     assert_all_are_there()
 
 
-def test_a_value_whose_key_is_not_at_hand_is_not_taken_for_a_clear_one(rings: Any):
+def test_a_token_whose_key_is_unavailable_is_not_treated_as_plaintext(rings: Any):
     row = Customer.objects.create(surname="x")
     before = stored(row, "surname")
     allowed = ["encryptionapp.customer.surname"]
@@ -501,7 +505,7 @@ def test_a_value_whose_key_is_not_at_hand_is_not_taken_for_a_clear_one(rings: An
 
 
 @pytest.mark.usefixtures("sql")
-def test_clear_values_of_other_types_are_read_as_each_database_writes_them(rings: Any):
+def test_plaintext_values_of_other_types_are_read_in_each_databases_text_format(rings: Any):
     """What a column of the plain type becomes when it is altered to text."""
     rings(
         ALLOW_PLAINTEXT=[
@@ -559,7 +563,7 @@ def test_clear_values_of_other_types_are_read_as_each_database_writes_them(rings
     assert (stored(row, "boolean") or "").startswith("ob1.g.")
 
 
-def test_a_clear_value_that_is_none_of_the_type_is_an_error_without_it(rings: Any):
+def test_plaintext_of_the_wrong_type_is_an_error_that_hides_the_value(rings: Any):
     rings(ALLOW_PLAINTEXT=["encryptionapp.everything.integer", "encryptionapp.everything.binary"])
     row = Everything.objects.create()
     for name in ("integer", "binary"):

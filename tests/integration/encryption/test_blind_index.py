@@ -120,13 +120,13 @@ def assert_twins_agree() -> None:
             model.objects.create(tax_id="11111111110")
 
 
-def test_every_question_is_answered_as_in_clear():
+def test_blind_index_lookups_return_the_same_rows_as_on_a_plaintext_model():
     put_both(TAX_IDS)
     assert_twins_agree()
 
 
 @pytest.mark.slow
-def test_every_question_is_answered_alike_all_through_an_index_key_rotation(rings: Any):
+def test_blind_index_lookups_stay_correct_throughout_an_index_key_rotation(rings: Any):
     put_both(TAX_IDS[:4])
     rings(index=[entry("i2"), entry("i1", "retired")])
     put_both(TAX_IDS[4:])
@@ -156,7 +156,7 @@ def test_half_way_through_a_rotation_a_value_is_still_unique(rings: Any):
     assert Customer.objects.filter(tax_id="11111111110").count() == 1
 
 
-def test_a_duplicate_during_a_rotation_is_in_no_local_variable(rings):
+def test_the_error_for_a_duplicate_during_a_rotation_has_the_value_in_no_local_variable(rings):
     Customer.objects.create(tax_id="11111111110")
     rings(index=[entry("i2"), entry("i1", "retired")])
     with pytest.raises(IntegrityError) as caught:
@@ -182,7 +182,7 @@ def test_half_way_through_a_rotation_an_upsert_is_refused_and_writes_no_value_tw
     assert (found, is_new, Customer.objects.count()) == (old, False, 1)
 
 
-def test_the_index_follows_whatever_writes_the_value():
+def test_the_blind_index_is_updated_by_update_bulk_update_and_raw_sql():
     row = Customer.objects.create(tax_id="1", surname="a")
     Customer.objects.filter(pk=row.pk).update(tax_id="2")
     assert Customer.objects.get(tax_id="2") == row
@@ -203,7 +203,9 @@ def test_the_index_follows_whatever_writes_the_value():
     ("stored_value", "asked"),
     [("Işık", "IŞIK"), ("İpek", " ipek "), ("I\u0307pek", "ipek"), ("Şükrü", "Şu\u0308kru\u0308")],
 )
-def test_the_normalisers_apply_to_both_sides(stored_value: str, asked: str):
+def test_normalisers_apply_to_both_the_stored_value_and_the_lookup_value(
+    stored_value: str, asked: str
+):
     row = Customer.objects.create(surname=stored_value)
     assert Customer.objects.get(surname=asked) == row
     assert Customer.objects.get(surname__iexact=asked) == row
@@ -211,12 +213,12 @@ def test_the_normalisers_apply_to_both_sides(stored_value: str, asked: str):
     assert row.surname == stored_value
 
 
-def test_full_width_digits_are_digits():
+def test_full_width_digits_match_ascii_digits():
     row = Customer.objects.create(tax_id="１２３ 456")
     assert Customer.objects.get(tax_id="123456") == row
 
 
-def test_numbers_and_addresses_can_be_indexed():
+def test_integers_and_email_addresses_can_have_a_blind_index():
     row = Everything.objects.create(integer=0, email="Ayse@Example.com")
     assert Everything.objects.get(integer=0) == row
     assert Everything.objects.get(integer__in=[0, 1]) == row
@@ -229,7 +231,7 @@ def test_iexact_needs_a_normaliser_that_folds_case():
         Customer.objects.filter(tax_id__iexact="1").exists()
 
 
-def test_other_lookups_say_what_works():
+def test_an_unsupported_lookup_raises_an_error_that_lists_the_supported_ones():
     for name in ("contains", "startswith", "gt", "range", "regex", "icontains"):
         with pytest.raises(FieldError, match="isnull, exact, in"):
             Customer.objects.filter(**{f"tax_id__{name}": "1"}).exists()
@@ -247,12 +249,12 @@ def test_other_lookups_say_what_works():
         ).filter(other="1"),
     ],
 )
-def test_a_value_is_compared_with_plain_values_only(ask: Any):
+def test_comparing_an_encrypted_field_with_an_expression_is_refused(ask: Any):
     with pytest.raises(FieldError, match="is encrypted"):
         ask().exists()
 
 
-def test_a_taken_value_is_an_error_of_the_field_that_was_filled_in():
+def test_a_duplicate_value_is_a_validation_error_on_the_encrypted_field():
     row = Customer.objects.create(tax_id="123")
     for taken in (Customer(tax_id="1 2 3"), Customer(pk=row.pk + 1, tax_id="123")):
         with pytest.raises(ValidationError) as caught:
@@ -267,7 +269,7 @@ def test_a_taken_value_is_an_error_of_the_field_that_was_filled_in():
 @pytest.mark.parametrize(
     "save", [Customer.save, lambda row: Customer.objects.bulk_update([row], ["tax_id"])]
 )
-def test_a_value_that_was_given_up_may_be_taken_by_another_row(save: Callable[[Customer], Any]):
+def test_a_unique_value_can_be_reused_after_its_row_has_changed(save: Callable[[Customer], Any]):
     Customer.objects.create(tax_id="1")
     row = Customer.objects.get()
     row.tax_id = "2"
@@ -277,7 +279,7 @@ def test_a_value_that_was_given_up_may_be_taken_by_another_row(save: Callable[[C
     assert row.tax_id_index == Customer.objects.get(tax_id="2").tax_id_index
 
 
-def test_a_value_that_is_taken_together_with_another_field():
+def test_a_blind_index_can_be_unique_together_with_another_field():
     row = Branch.objects.create(tenant="a", account="TR 1")
     Branch(tenant="b", account="tr 1").full_clean()
     with pytest.raises(ValidationError) as caught:
@@ -305,7 +307,7 @@ def branches(tenant: Any, **constraint: Any) -> Any:
         return type("Other", (models.Model,), {"__module__": __name__, "Meta": meta, **columns})
 
 
-def test_a_value_that_must_be_unique_under_a_condition(rings: Any):
+def test_a_conditional_unique_constraint_on_a_blind_index_is_enforced_during_a_rotation(rings: Any):
     only_open = {"fields": ["account_index"], "condition": Q(tenant="open")}
     model = branches(models.CharField(max_length=20, null=True, blank=True), **only_open)
     model.objects.create(tenant="open", account="TR 1")
@@ -323,7 +325,7 @@ def test_a_value_that_must_be_unique_under_a_condition(rings: Any):
     model(tenant=None, account="tr 1").full_clean()  # no index has rows for which it is unknown
 
 
-def test_a_condition_may_look_at_a_foreign_key_by_its_column():
+def test_the_condition_of_a_unique_constraint_can_name_a_foreign_key_by_its_id_attribute():
     company = models.ForeignKey(Customer, models.DO_NOTHING, db_column="tenant", null=True)
     only_theirs = {"fields": ["account_index"], "condition": Q(tenant_id__isnull=False)}
     model = branches(company, **only_theirs)
@@ -334,7 +336,7 @@ def test_a_condition_may_look_at_a_foreign_key_by_its_column():
     assert list(caught.value.message_dict) == ["account"]
 
 
-def test_another_field_of_the_constraint_that_is_invalid_reports_itself():
+def test_an_invalid_other_field_of_a_unique_constraint_gets_the_only_validation_error():
     model = branches(models.IntegerField(), fields=["tenant", "account_index"])
     with pytest.raises(ValidationError) as caught:
         model(tenant="none", account="TR 1").full_clean()
@@ -360,7 +362,9 @@ def test_a_lookup_uses_the_index(django_assert_num_queries: Any):
         assert f"{name}_index" in plan, plan
 
 
-def test_tags_of_any_value_in_any_context(rings: Any, database: Any):
+def test_tag_of_and_tags_of_compute_tags_for_any_context_and_every_index_key(
+    rings: Any, database: Any
+):
     one = tag_of("Ayşe", context="outbox.customer", normalisers=["casefold"], using="default")
     assert one in tags_of(
         "AYŞE", context="outbox.customer", normalisers=["casefold"], using="default"
@@ -372,7 +376,7 @@ def test_tags_of_any_value_in_any_context(rings: Any, database: Any):
     assert one in tags
 
 
-def test_other_normalisers_need_another_index_key(rings: Any):
+def test_changed_normalisers_find_old_rows_after_reindexing_with_a_new_index_key(rings: Any):
     """The way that the guide names: what is stored has the tags of the old ones."""
     row = Branch.objects.create(tenant="a", account="TR 1")
     index = Branch._meta.get_field("account_index")

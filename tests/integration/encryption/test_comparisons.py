@@ -39,7 +39,7 @@ def chosen_notes() -> Case:
     return Case(When(pk__gt=0, then=F("notes")))
 
 
-def test_what_hands_values_on_opens_them():
+def test_expressions_subqueries_and_unions_that_select_an_encrypted_field_decrypt_it():
     Customer.objects.bulk_create([Customer(tax_id="1", notes="n"), Customer(name="Ada")])
     rows = Customer.objects.order_by("pk")
     itself = Customer.objects.filter(pk=OuterRef("pk")).values("tax_id")
@@ -61,7 +61,7 @@ def test_what_hands_values_on_opens_them():
     assert all(token.startswith("ob1.g.") for token in rows.values_list(text, flat=True))
 
 
-def test_rows_are_grouped_by_a_related_one_and_told_with_its_values():
+def test_rows_grouped_by_a_foreign_key_can_select_the_related_rows_encrypted_field():
     ada, bea = (Customer.objects.create(notes="the same") for _ in range(2))
     Order.objects.bulk_create([Order(number=n, customer=c) for n, c in enumerate([ada, bea, ada])])
     by_customer = Order.objects.values("customer", "customer__notes").order_by("customer")
@@ -127,7 +127,7 @@ def answer(ask: Callable[[], Any]) -> str:
         return str(error)
 
 
-def test_what_compares_tokens_is_refused():
+def test_a_query_that_would_compare_ciphertexts_is_refused():
     Order.objects.create(number=1, customer=Customer.objects.create(tax_id="1", notes="n"))
     Everything.objects.create()
     assert [said for said in map(answer, REFUSED) if "is encrypted" not in said] == []
@@ -142,7 +142,7 @@ def test_what_compares_tokens_is_refused():
         lambda numbers: Order.objects.exclude(twin__tax_id=Subquery(numbers[:1])),
     ],
 )
-def test_rows_are_not_deleted_because_a_clear_value_equals_no_token(ask: Any):
+def test_a_delete_that_compares_a_plaintext_column_with_an_encrypted_subquery_is_refused(ask: Any):
     customer = Customer.objects.create(name="Ada", tax_id="1")
     Order.objects.create(number=1, twin=Twin.objects.create(name="Ada", tax_id="1"))
     with pytest.raises(FieldError, match=r"Customer.tax_id is encrypted.*Fetch them first: list"):
@@ -156,7 +156,7 @@ def test_rows_are_not_deleted_because_a_clear_value_equals_no_token(ask: Any):
 
 
 @pytest.mark.parametrize("ordering", [["customer__tax_id"], ["number", "-customer__notes"]])
-def test_an_ordering_that_is_the_models_own_is_refused_too(
+def test_a_meta_ordering_by_an_encrypted_field_is_refused(
     ordering: list[str], monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(Order._meta, "ordering", ordering)
@@ -166,7 +166,7 @@ def test_an_ordering_that_is_the_models_own_is_refused_too(
     assert Order.objects.count() == 0
 
 
-def test_a_lookup_without_a_blind_index_says_what_works():
+def test_the_error_for_a_lookup_without_a_blind_index_suggests_isnull_and_a_blind_index():
     for name in ("exact", "in", "iexact", "contains", "gt", "startswith", "regex", "range"):
         with pytest.raises(
             FieldError, match=r"Customer.notes is encrypted.*isnull.*BlindIndexField"
@@ -174,7 +174,7 @@ def test_a_lookup_without_a_blind_index_says_what_works():
             Customer.objects.filter(**{f"notes__{name}": ["a", "b"]}).exists()
 
 
-def test_transforms_are_refused():
+def test_transforms_of_an_encrypted_field_are_refused():
     for name in ("datetime__year", "datetime__date__gt", "datetime__month__in", "json__key"):
         with pytest.raises(FieldError, match=r"(datetime|json) is encrypted"):
             Everything.objects.filter(**{name: 1}).exists()

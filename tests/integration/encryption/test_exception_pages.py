@@ -72,7 +72,9 @@ def keys_in(text: str) -> list[str]:
 
 
 @pytest.mark.parametrize("wrong", RINGS)
-def test_the_page_of_a_wrong_keyring_shows_no_key(wrong: str, settings: Any, tmp_path: Path):
+def test_the_debug_page_for_an_invalid_keyring_shows_no_key(
+    wrong: str, settings: Any, tmp_path: Path
+):
     ring = RINGS[wrong]
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": ring}}
     assert keys_in(page(keyring)) == []
@@ -88,7 +90,7 @@ def test_the_page_of_a_wrong_keyring_shows_no_key(wrong: str, settings: Any, tmp
         assert keys_in(page(keyring)) == []
 
 
-def test_the_page_of_a_key_made_of_secret_key_shows_neither(settings: Any):
+def test_the_debug_page_for_a_key_that_equals_secret_key_does_not_show_it(settings: Any):
     settings.SECRET_KEY = "0123456789abcdefghijklmnopqrstuv"
     ring = f"a:primary:{base64.b64encode(settings.SECRET_KEY.encode()).decode()}"
     settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": ring}}
@@ -145,7 +147,7 @@ def test_a_query_that_fails_names_its_columns_and_none_of_its_values(
 
 
 @on_postgresql
-def test_a_table_is_known_however_a_query_spells_it(database: Any, monkeypatch: Any):
+def test_query_errors_are_masked_however_the_table_name_is_spelt(database: Any, monkeypatch: Any):
     assert SECRET not in failure(in_capitals, "%s ORDR")[1]
     monkeypatch.setattr(Customer._meta, "db_table", '"public"."encryptionapp_customer"')
     monkeypatch.setattr(debug, "_personal_tables", debug._personal_tables.__wrapped__)
@@ -153,7 +155,7 @@ def test_a_table_is_known_however_a_query_spells_it(database: Any, monkeypatch: 
 
 
 @on_postgresql
-def test_what_a_database_says_of_a_row_or_a_value_is_masked(database: Any):
+def test_row_contents_and_values_in_database_errors_are_masked(database: Any):
     def without_name() -> None:
         Customer.objects.create(name=None, notes="x", surname="y")
 
@@ -199,7 +201,9 @@ def test_an_apostrophe_in_a_value_does_not_end_its_mask(database: Any, value: st
     assert SECRET not in str(error)
 
 
-def test_the_log_of_a_statement_keeps_its_structure(database: Any, caplog: Any, monkeypatch: Any):
+def test_the_query_log_masks_values_but_keeps_limit_and_offset(
+    database: Any, caplog: Any, monkeypatch: Any
+):
     caplog.set_level(logging.DEBUG, "django.db.backends")
     monkeypatch.setattr(connection, "force_debug_cursor", True)
     list(Customer.objects.filter(pk=98765).values("pk").order_by("pk")[7:12])
@@ -208,7 +212,9 @@ def test_the_log_of_a_statement_keeps_its_structure(database: Any, caplog: Any, 
     assert statement.count(MASK) == 1
 
 
-def test_a_longer_name_is_personal_unless_it_is_another_table_or_column(monkeypatch: Any):
+def test_a_table_name_with_a_suffix_is_masked_unless_it_is_another_table_or_a_column(
+    monkeypatch: Any,
+):
     monkeypatch.setattr(debug, "_personal_tables", lambda: {"user"})
     assert not debug._is_personal("SELECT user_id FROM auth_user_groups")
     assert debug._is_personal('SELECT user_id FROM "user"')
@@ -216,7 +222,7 @@ def test_a_longer_name_is_personal_unless_it_is_another_table_or_column(monkeypa
 
 
 @on_postgresql
-def test_errors_of_other_tables_stay_as_they_are(database: Any):
+def test_errors_of_tables_without_encrypted_fields_are_not_masked(database: Any):
     with pytest.raises(DatabaseError, match=r"LINE 1: .*'clear'"), connection.cursor() as cursor:
         cursor.execute("SELECT %s FROM no_such_table", ["clear"])
 

@@ -52,7 +52,7 @@ VALUES: dict[str, list[Any]] = {
 
 
 @pytest.mark.parametrize("name", VALUES)
-def test_values_come_back_as_they_were_and_are_not_in_the_column(name: str):
+def test_values_of_every_type_are_stored_encrypted_and_read_back_unchanged(name: str):
     for value in VALUES[name]:
         row = Everything.objects.create(**{name: value})
         read = getattr(Everything.objects.get(pk=row.pk), name)
@@ -73,12 +73,12 @@ class Colour(str, Enum):  # noqa: UP042 - str() of a StrEnum's member is its val
     RED = "#f00"
 
 
-def test_a_member_of_an_enum_is_sealed_as_its_value():
+def test_an_enum_member_is_encrypted_as_its_value():
     Customer.objects.create(notes=Colour.RED, surname=Colour.RED)
     assert Customer.objects.get(surname="#f00").notes == "#f00"
 
 
-def test_one_value_is_never_stored_twice_alike():
+def test_equal_values_get_different_ciphertexts():
     rows = Everything.objects.bulk_create([Everything(text="same") for _ in range(50)])
     assert len({stored(row, "text") for row in Everything.objects.filter()}) == len(rows)
 
@@ -100,7 +100,7 @@ def test_bulk_create_and_two_bulk_updates_leave_every_value_readable():
     assert all(len(stored(row, "text") or "") < 100 for row in rows)
 
 
-def test_bulk_update_to_null_and_falsy_values():
+def test_bulk_update_stores_null_and_falsy_values():
     row = Everything.objects.create(text="x", integer=5, boolean=True)
     row.text, row.integer, row.boolean = None, 0, False
     Everything.objects.bulk_update([row], ["text", "integer", "boolean"])
@@ -110,7 +110,7 @@ def test_bulk_update_to_null_and_falsy_values():
 
 
 @pytest.mark.usefixtures("sql")
-def test_an_upsert_seals_the_new_value():
+def test_an_upsert_encrypts_the_new_value():
     if connection.vendor == "mysql":
         conflict: dict[str, Any] = {}
     else:
@@ -144,7 +144,7 @@ def test_update_takes_values_nulls_and_the_field_itself():
     assert Customer.objects.get().tax_id_index is None
 
 
-def test_case_and_when_seal_their_values():
+def test_values_in_case_and_when_are_encrypted():
     one, two, three = (Customer.objects.create(tax_id=n, notes=f"{n}") for n in "123")
     Customer.objects.update(
         notes=Case(
@@ -158,7 +158,7 @@ def test_case_and_when_seal_their_values():
         assert (stored(row, "notes") or "").startswith("ob1.g.")
 
 
-def test_an_expression_can_be_inserted():
+def test_a_value_expression_is_encrypted_on_insert():
     row = Customer.objects.create(notes=Value("secret"), tax_id=Value("123"))
     assert (stored(row, "notes") or "").startswith("ob1.g.")
     assert Customer.objects.get(tax_id="123").notes == "secret"
@@ -178,7 +178,7 @@ def test_an_expression_can_be_inserted():
     ],
     ids=lambda e: type(e).__name__,
 )
-def test_what_the_database_would_compute_is_refused(expression: Any):
+def test_writing_an_expression_that_the_database_would_compute_is_refused(expression: Any):
     row = Customer.objects.create(name="clear name", notes="secret", surname="s")
     before = stored(row, "notes")
     with pytest.raises(FieldError, match="notes is encrypted"):
@@ -189,7 +189,7 @@ def test_what_the_database_would_compute_is_refused(expression: Any):
     assert stored(row, "notes") == before
 
 
-def test_values_values_list_only_and_defer():
+def test_values_values_list_only_defer_and_raw_return_decrypted_values():
     Customer.objects.create(tax_id="123", notes="secret", name="n")
     assert list(Customer.objects.values("tax_id", "name")) == [{"tax_id": "123", "name": "n"}]
     assert list(Customer.objects.values_list("notes", flat=True)) == ["secret"]
@@ -202,7 +202,7 @@ def test_values_values_list_only_and_defer():
         assert Customer.objects.raw("SELECT * FROM encryptionapp_customer")[0].notes == "secret"
 
 
-def test_related_rows_are_opened_too():
+def test_encrypted_fields_of_related_rows_are_decrypted():
     customer = Customer.objects.create(notes="secret")
     Order.objects.create(customer=customer, number=1)
     assert Order.objects.select_related("customer").get().customer.notes == "secret"
@@ -264,12 +264,12 @@ def test_a_value_of_the_wrong_type_is_refused_without_being_shown():
 
 
 @pytest.mark.parametrize(("given", "kept"), [("1.005", "1.01"), ("-0.125", "-0.13"), ("2", "2")])
-def test_decimals_are_rounded_as_money_is(given: str, kept: str):
+def test_decimals_are_rounded_half_up_to_their_decimal_places(given: str, kept: str):
     Everything.objects.create(decimal=Decimal(given))
     assert Everything.objects.get().decimal == Decimal(kept)
 
 
-def test_times_come_back_in_their_zone(settings: Any):
+def test_datetimes_are_read_in_utc_or_in_local_time_according_to_use_tz(settings: Any):
     east = datetime(2026, 1, 1, 12, 0, tzinfo=timezone(timedelta(hours=3)))
     row = Everything.objects.create(datetime=east)
     row.refresh_from_db()
@@ -285,7 +285,7 @@ def test_times_come_back_in_their_zone(settings: Any):
     assert row.datetime == east
 
 
-def test_a_naive_time_is_taken_as_the_projects_with_a_warning_that_shows_no_value():
+def test_a_naive_datetime_gets_the_default_time_zone_and_a_warning_without_the_value():
     with pytest.warns(RuntimeWarning, match="naive datetime") as caught:
         row = Everything.objects.create(datetime=datetime(2026, 1, 1, 12, 0))  # noqa: DTZ001
     assert "2026" not in str(caught[0].message)
@@ -303,7 +303,7 @@ def test_a_pickled_row_and_a_pickled_query_work():
     assert pickle.loads(pickle.dumps(Customer.objects.all()))[0].tax_id == "123"
 
 
-def test_length_and_validators_look_at_the_clear_text():
+def test_max_length_and_validators_apply_to_the_plaintext():
     Everything(char="x" * 50, email="a@example.com").full_clean()
     with pytest.raises(ValidationError) as caught:
         Everything(char="x" * 51, email="none", decimal="1.234", integer="a", text="x").full_clean()
@@ -311,7 +311,7 @@ def test_length_and_validators_look_at_the_clear_text():
     assert "'a'" not in str(caught.value)
 
 
-def test_what_validation_says_holds_no_value():
+def test_validation_errors_do_not_contain_the_value():
     choice = EncryptedCharField(max_length=9, choices=[("a", "A")])
     with pytest.raises(ValidationError) as caught:
         choice.clean("secret", None)
@@ -342,7 +342,7 @@ def test_the_field_survives_deconstruction_as_it_is():
                 assert kwargs["context"] == f"{model._meta.label_lower}.{field.name}"
 
 
-def test_stored_values_are_carried_through_unopened(rings: Any):
+def test_stored_values_reads_and_saves_ciphertext_without_decrypting_it(rings: Any):
     row = Customer.objects.create(tax_id="123", notes="secret")
     before = stored(row, "tax_id")
     with stored_values():
@@ -356,7 +356,7 @@ def test_stored_values_are_carried_through_unopened(rings: Any):
         read.save()
 
 
-def test_a_query_shows_no_clear_value(django_assert_num_queries: Any):
+def test_the_sql_of_a_lookup_contains_no_plaintext(django_assert_num_queries: Any):
     Customer.objects.create(tax_id="1")
     query = Customer.objects.filter(Q(tax_id="98765432109") | Q(surname="Kıvılcım"))
     assert "98765432109" not in str(query.query)
@@ -366,7 +366,7 @@ def test_a_query_shows_no_clear_value(django_assert_num_queries: Any):
     assert "98765432109" not in captured.captured_queries[0]["sql"]
 
 
-def test_a_binary_field_that_is_left_blank_holds_no_bytes(database):
+def test_the_default_of_a_blank_binary_field_is_empty_bytes(database):
     field = EncryptedBinaryField(blank=True)
     of_a_migration = database.connection.SchemaEditorClass._effective_default(field)
     assert field.to_plaintext(of_a_migration) == field.to_plaintext(field.get_default()) == b""

@@ -29,7 +29,9 @@ def recorded() -> set[tuple[str, str]]:
     return set(KeyFingerprint.objects.values_list("ring", "kid"))
 
 
-def test_the_first_value_records_its_keys_and_the_next_asks_no_more(django_assert_num_queries: Any):
+def test_the_first_write_records_the_key_fingerprints_and_later_writes_add_no_query(
+    django_assert_num_queries: Any,
+):
     Customer.objects.create(tax_id="1")
     assert recorded() == {("default", "a"), ("index", "i1")}
     with django_assert_num_queries(1):
@@ -46,7 +48,7 @@ def test_within_one_transaction_a_new_key_is_looked_up_once(django_assert_num_qu
 
 
 @pytest.mark.usefixtures("sql")
-def test_a_savepoint_rolled_back_takes_the_record_along_too():
+def test_a_fingerprint_that_a_savepoint_rolled_back_is_recorded_again():
     with transaction.atomic():
         with transaction.atomic():
             Customer.objects.create(notes="x")
@@ -58,7 +60,7 @@ def test_a_savepoint_rolled_back_takes_the_record_along_too():
 
 
 @pytest.mark.usefixtures("sql")
-def test_a_key_is_recorded_in_a_transaction_that_is_managed_by_hand():
+def test_a_fingerprint_is_recorded_with_autocommit_off():
     with managed_by_hand(commits=False):
         Customer.objects.create(notes="x")
     assert not recorded()
@@ -67,7 +69,7 @@ def test_a_key_is_recorded_in_a_transaction_that_is_managed_by_hand():
     assert recorded() == {("default", "a")}
 
 
-def test_a_rolled_back_first_value_takes_its_record_along_and_the_next_makes_it_again(
+def test_a_fingerprint_that_a_transaction_rolled_back_is_recorded_by_the_next_write(
     database: Any,
 ):
     with suppress(LookupError), database.atomic():
@@ -80,7 +82,7 @@ def test_a_rolled_back_first_value_takes_its_record_along_and_the_next_makes_it_
 
 
 @pytest.mark.parametrize("ring", ["default", "index"])
-def test_a_wrong_key_under_a_known_id_writes_nothing(ring: str, rings: Any):
+def test_a_wrong_key_under_a_known_key_id_is_refused_before_any_write(ring: str, rings: Any):
     Customer.objects.create(tax_id="1", name="first")
     rings(**{ring: [wrong_entry("a" if ring == "default" else "i1")]})
     for write in (
@@ -116,7 +118,7 @@ def a_minute_passes() -> None:
         fingerprints._verified[use] -= fingerprints.KNOWN_FOR
 
 
-def test_a_destroyed_key_that_comes_back_writes_nothing(rings: Any):
+def test_a_destroyed_key_cannot_encrypt_even_if_it_is_back_in_the_keyring(rings: Any):
     Customer.objects.create(notes="x")
     give_up("default", "a")
     rings()
@@ -125,7 +127,7 @@ def test_a_destroyed_key_that_comes_back_writes_nothing(rings: Any):
 
 
 @pytest.mark.parametrize(("ring", "kid"), [("default", "a"), ("index", "i1")])
-def test_a_process_with_an_old_keyring_notices_within_a_minute_that_its_key_was_given_up(
+def test_a_process_with_an_old_keyring_notices_within_a_minute_that_its_key_was_destroyed(
     ring: str, kid: str
 ):
     Customer.objects.create(tax_id="1")
@@ -137,7 +139,9 @@ def test_a_process_with_an_old_keyring_notices_within_a_minute_that_its_key_was_
     assert Customer.objects.only("tax_id").get().tax_id == "1"
 
 
-def test_a_retired_key_that_was_given_up_searches_until_it_is_taken_out(rings: Any):
+def test_a_destroyed_key_still_finds_and_decrypts_values_while_the_keyring_has_it_as_retired(
+    rings: Any,
+):
     Customer.objects.create(tax_id="1")
     rings(default=[entry("b"), entry("a", "retired")], index=[entry("i2"), entry("i1", "retired")])
     give_up("index", "i1")
@@ -145,7 +149,7 @@ def test_a_retired_key_that_was_given_up_searches_until_it_is_taken_out(rings: A
     assert Customer.objects.get(tax_id="1").tax_id == "1"
 
 
-def test_a_key_in_use_is_looked_at_once_a_minute(django_assert_num_queries: Any):
+def test_the_fingerprint_of_a_key_in_use_is_checked_once_a_minute(django_assert_num_queries: Any):
     Customer.objects.create(notes="x")
     a_minute_passes()
     with django_assert_num_queries(2):
@@ -154,7 +158,7 @@ def test_a_key_in_use_is_looked_at_once_a_minute(django_assert_num_queries: Any)
         Customer.objects.update(notes="z")
 
 
-def test_no_query_comes_on_top_in_a_test_case(django_assert_num_queries: Any):
+def test_the_fingerprint_check_adds_no_query_inside_a_test_case(django_assert_num_queries: Any):
     Customer.objects.create(notes="x")
     a_minute_passes()
     block = transaction.atomic()
@@ -164,7 +168,7 @@ def test_no_query_comes_on_top_in_a_test_case(django_assert_num_queries: Any):
 
 
 @pytest.mark.usefixtures("sql")
-def test_a_known_key_goes_on_sealing_where_the_table_cannot_be_asked(
+def test_a_verified_key_keeps_encrypting_if_the_fingerprint_table_cannot_be_read(
     monkeypatch: pytest.MonkeyPatch,
 ):
     notes = Customer._meta.get_field("notes")
@@ -183,7 +187,7 @@ def test_a_known_key_goes_on_sealing_where_the_table_cannot_be_asked(
         Customer.objects.create(notes="y")
 
 
-def test_a_damaged_canary_is_a_wrong_key(rings: Any):
+def test_a_damaged_canary_raises_wrong_key(rings: Any):
     Customer.objects.create(notes="x")
     KeyFingerprint.objects.filter(ring="default").update(canary="ob1.g.a.AAAA")
     rings()
@@ -191,20 +195,20 @@ def test_a_damaged_canary_is_a_wrong_key(rings: Any):
         Customer.objects.create(notes="y")
 
 
-def test_migrate_records_the_keys(rings: Any):
+def test_migrate_records_the_fingerprint_of_every_key(rings: Any):
     rings(default=[entry("b"), entry("a", "retired")])
     call_command("migrate", "django_outbox_encryption", verbosity=0)
     assert recorded() == {("default", "b"), ("default", "a"), ("index", "i1")}
 
 
-def test_migrate_leaves_wrong_keys_to_the_checks(rings: Any):
+def test_migrate_with_skip_checks_does_not_fail_on_wrong_keys(rings: Any):
     Customer.objects.create(notes="x")
     rings(default=[wrong_entry("a")], index=["nonsense"])
     call_command("migrate", "django_outbox_encryption", verbosity=0, skip_checks=True)
     assert ("default", "a") in recorded()
 
 
-def test_threads_that_write_first_agree_on_one_record(database: Any):
+def test_concurrent_first_writes_record_one_fingerprint(database: Any):
     def write(number: int) -> None:
         try:
             with transaction.atomic():
@@ -219,7 +223,7 @@ def test_threads_that_write_first_agree_on_one_record(database: Any):
 
 
 @pytest.mark.usefixtures("sql")
-def test_without_the_table_the_error_says_what_to_run(rings: Any):
+def test_a_missing_fingerprint_table_raises_an_error_that_says_to_run_migrate(rings: Any):
     table = KeyFingerprint._meta.db_table
     KeyFingerprint._meta.db_table = "not_migrated"
     try:

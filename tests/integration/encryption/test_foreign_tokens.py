@@ -32,7 +32,7 @@ def row(database, rings):
     return row
 
 
-def test_reencrypting_leaves_the_token_and_encrypts_the_plaintext_beside_it(row):
+def test_reencrypt_skips_another_librarys_token_and_encrypts_the_plaintext_rows(row):
     plain = Customer.objects.create()
     put_stored(plain, "notes", "gAAAAA is only text")
     errors = StringIO()
@@ -44,7 +44,7 @@ def test_reencrypting_leaves_the_token_and_encrypts_the_plaintext_beside_it(row)
     assert stored(plain, "notes").startswith("ob1.")
 
 
-def test_reading_and_saving_do_not_make_the_token_the_value(row, rings):
+def test_another_librarys_token_is_not_read_or_saved_as_plaintext(row, rings):
     with pytest.raises(PlaintextFound) as caught:
         Customer.objects.get()
     assert (caught.value.place, caught.value.pk) == (NOTES, row.pk)
@@ -55,7 +55,7 @@ def test_reading_and_saving_do_not_make_the_token_the_value(row, rings):
     assert stored(row, "notes") == TOKEN
 
 
-def test_a_dump_does_not_make_the_token_the_value(row):
+def test_loading_a_dump_does_not_encrypt_another_librarys_token_as_plaintext(row):
     with stored_values():
         [loaded] = serializers.deserialize(
             "python", serializers.serialize("python", Customer.objects.all())
@@ -65,7 +65,7 @@ def test_a_dump_does_not_make_the_token_the_value(row):
     assert stored(row, "notes") == TOKEN
 
 
-def test_a_setting_says_that_the_tokens_are_the_values(row, rings):
+def test_allow_foreign_tokens_treats_another_librarys_token_as_plaintext(row, rings):
     rings(ALLOW_PLAINTEXT=[NOTES], ALLOW_FOREIGN_TOKENS=[NOTES])
     assert Customer.objects.get().notes == TOKEN
     call_command("outbox_reencrypt", NOTES, stdout=StringIO())
@@ -73,6 +73,6 @@ def test_a_setting_says_that_the_tokens_are_the_values(row, rings):
     assert Customer.objects.get().notes == TOKEN
 
 
-def test_a_token_can_be_saved_as_a_new_value(row):
+def test_another_librarys_token_can_be_saved_as_a_new_value(row):
     new = Customer.objects.create(notes=TOKEN)
     assert Customer.objects.get(pk=new.pk).notes == TOKEN

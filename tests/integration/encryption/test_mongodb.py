@@ -24,7 +24,7 @@ pytestmark = [
 ]
 
 
-def test_a_literal_in_an_expression_is_sealed_or_refused() -> None:
+def test_a_literal_in_an_expression_is_encrypted_or_refused() -> None:
     row = Customer.objects.create(tax_id=Value("no. 1"))
     assert Customer.objects.get(tax_id="1").tax_id_index == row.tax_id_index
     Customer.objects.update(tax_id=Cast(Value("no. 2"), models.TextField()))
@@ -35,7 +35,7 @@ def test_a_literal_in_an_expression_is_sealed_or_refused() -> None:
 
 
 @pytest.mark.parametrize("name", ["tax_id", "surname"])
-def test_a_look_up_reads_the_index_unique_or_not(name: str) -> None:
+def test_a_blind_index_lookup_uses_an_index_scan_whether_unique_or_not(name: str) -> None:
     plan = Customer.objects.filter(**{name: "1"}).explain()
     assert "IXSCAN" in plan
     assert "COLLSCAN" not in plan
@@ -74,7 +74,7 @@ def test_values_are_found_after_migrations_that_write_them_or_their_index() -> N
     assert "a secret" not in str([*connection.get_collection("shop_card").find()])
 
 
-def test_a_literal_of_a_new_row_is_a_value_like_any_other() -> None:
+def test_a_row_created_with_a_value_expression_can_be_saved_again_and_null_is_refused() -> None:
     Customer.objects.create(notes=Value("once")).save()
     assert Customer.objects.get().notes == "once"
     with pytest.raises(IntegrityError):
@@ -82,7 +82,9 @@ def test_a_literal_of_a_new_row_is_a_value_like_any_other() -> None:
 
 
 @pytest.mark.parametrize("name", ["name", "tax_id"])
-def test_an_update_without_stages_as_queryable_encryption_sends_it(name: str) -> None:
+def test_a_plain_set_update_as_queryable_encryption_sends_it_updates_the_blind_index(
+    name: str,
+) -> None:
     row = Customer.objects.create(tax_id="1")
     query = UpdateQuery(Customer)
     query.add_update_values({name: "2"})
@@ -113,7 +115,7 @@ def test_without_the_app_for_mongodb_encrypted_fields_are_refused(settings: Any)
     assert "Add 'django_outbox.mongodb'" in refusals()
 
 
-def test_only_text_is_sealed_in_its_place(rings: Any) -> None:
+def test_allow_plaintext_is_refused_for_a_field_that_is_not_text(rings: Any) -> None:
     rings(ALLOW_PLAINTEXT=["encryptionapp.everything.email"])
     assert not refusals()
     rings(ALLOW_PLAINTEXT=["encryptionapp.everything.date"])

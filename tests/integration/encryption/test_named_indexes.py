@@ -48,7 +48,7 @@ def reindex(name):
 
 
 @on_every_database_and_mongodb
-def test_each_kind_of_part_finds_its_rows(members):
+def test_each_kind_of_partial_blind_index_finds_the_matching_rows(members):
     first = {"email": "Ada@Example.COM", "born": date(1990, 5, 17), "phone": "(030) 1"}
     Member.objects.create(city="a", tax_id="123-45-6789", **first)
     Member.objects.create(city="b", tax_id="6789 1234", email="example.com@b.org", phone="30 1")
@@ -95,7 +95,7 @@ def test_lookups_use_the_index_of_the_database(members):
 
 
 @on_every_database_and_mongodb
-def test_every_way_of_writing_renews_all_tags(members):
+def test_every_way_of_writing_updates_all_tags(members):
     [row] = Member.objects.bulk_create([Member(city="a", tax_id="10000001")])
     row = Member.objects.get(tax_id__last4="0001")
     Member.objects.update(tax_id="20000002")
@@ -205,14 +205,14 @@ def test_a_part_can_be_unique_and_blank_values_never_collide(members, rings):
 @pytest.mark.parametrize(
     ("emails", "is_valid"), [(["", ""], True), (["x@b.org", "y@b.org"], False)]
 )
-def test_a_formset_compares_the_parts(members, emails, is_valid):
+def test_a_formset_detects_duplicates_by_the_indexed_part(members, emails, is_valid):
     data = {"form-TOTAL_FORMS": 2, "form-INITIAL_FORMS": 0}
     for number, email in enumerate(emails):
         data |= {f"form-{number}-city": "a", f"form-{number}-email": email}
     assert modelformset_factory(Member, fields=["city", "email"])(data).is_valid() is is_valid
 
 
-def test_a_failing_function_is_named_without_the_value(members):
+def test_the_error_of_a_failing_part_function_names_it_and_hides_the_value(members):
     secret = "6" * 3
     with pytest.raises(ValueError, match=r"area_code.*KeyError") as failed:
         Member.objects.create(phone=secret)
@@ -251,7 +251,7 @@ def test_a_query_that_an_index_cannot_answer_is_refused(members, query):
         ({"index_name": "own", "part": len}, "part"),
     ],
 )
-def test_a_wrong_option_is_refused_at_once(options, named):
+def test_an_invalid_blind_index_option_is_refused_at_declaration(options, named):
     with pytest.raises(ValueError, match=f"tax_id.*{named}"):
         BlindIndexField("tax_id", **options)
 
@@ -283,7 +283,7 @@ def test_checks_report_repeated_names_unsuitable_parts_and_conditions():
 
 
 @on_every_database_and_mongodb
-def test_none_finds_null_without_a_blind_index(members):
+def test_a_lookup_for_none_finds_null_without_a_blind_index(members):
     Member.objects.create(city="a", born=date(1990, 1, 1))
     Member.objects.create(city="b")
     assert cities(born=None) == cities(born__iexact=None) == {"b"}

@@ -37,7 +37,7 @@ class Pages(pagination.CursorPagination):
     "ordering_fields", [None, "__all__", ["number", "customer__tax_id", "copy"]]
 )
 @pytest.mark.parametrize("pages", [None, Pages])
-def test_rest_framework_skips_the_field(ordering_fields, pages):
+def test_rest_framework_ignores_an_encrypted_field_in_the_ordering(ordering_fields, pages):
     class View(generics.ListAPIView):
         queryset = Order.objects.annotate(copy=F("customer__notes"))
         serializer_class = OrderSerializer
@@ -50,7 +50,7 @@ def test_rest_framework_skips_the_field(ordering_fields, pages):
     assert [row["number"] for row in (data["results"] if pages else data)] == [2, 1, 0]
 
 
-def test_django_filter_skips_the_field():
+def test_django_filter_ignores_an_encrypted_field_in_the_ordering():
     class Filters(django_filters.FilterSet):
         ordering = django_filters.OrderingFilter(fields={"tax_id": "vat", "name": "name"})
 
@@ -63,7 +63,7 @@ def test_django_filter_skips_the_field():
 
 
 @pytest.mark.parametrize("column", [1, 2, 3])
-def test_the_admin_skips_the_column(column):
+def test_the_admin_ignores_an_encrypted_column_in_the_ordering(column):
     class OrderAdmin(admin.ModelAdmin):
         list_display = ["number", "customer__tax_id", "by_name", "by_expression"]
         actions = None

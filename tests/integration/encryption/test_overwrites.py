@@ -52,7 +52,7 @@ def assert_refused(write):
         ("binary", lambda old: str(old).encode()),
     ],
 )
-def test_a_derived_value_is_not_saved(row, restore_key, name, derive):
+def test_saving_a_value_derived_from_an_unreadable_one_is_refused(row, restore_key, name, derive):
     setattr(row, name, derive(getattr(row, name)))
     assert_refused(row.save)
     assert_refused(lambda: row.save(update_fields=[name]))
@@ -64,7 +64,9 @@ def test_a_derived_value_is_not_saved(row, restore_key, name, derive):
     assert Everything.objects.values(*VALUES).get() == VALUES
 
 
-def test_a_derived_value_can_be_displayed_while_other_fields_are_saved(row, restore_key):
+def test_a_value_derived_from_an_unreadable_one_does_not_prevent_saving_other_fields(
+    row, restore_key
+):
     row.text = row.text or "not available"
     assert_refused(row.full_clean)
     row.char = "new"
@@ -73,7 +75,7 @@ def test_a_derived_value_can_be_displayed_while_other_fields_are_saved(row, rest
     assert Everything.objects.values_list("text", "char").get() == ("notes", "new")
 
 
-def test_a_value_can_be_replaced_on_purpose(row):
+def test_an_unreadable_value_can_be_replaced_by_assigning_a_new_one(row):
     row.text, row.boolean, row.integer = "new", False, None
     row.save()
     assert Everything.objects.values_list("text", "boolean", "integer").get() == (
@@ -83,7 +85,9 @@ def test_a_value_can_be_replaced_on_purpose(row):
     )
 
 
-def test_a_refreshed_instance_can_be_changed_again(row, restore_key):
+def test_an_unreadable_field_can_be_changed_after_its_key_is_back_and_the_row_is_refreshed(
+    row, restore_key
+):
     assert not any([row.text, row.integer])
     Everything.objects.update(integer=1)
     restore_key()
@@ -94,7 +98,7 @@ def test_a_refreshed_instance_can_be_changed_again(row, restore_key):
     assert Everything.objects.values_list("text", "integer").get() == ("notes; called", 2)
 
 
-def test_a_mask_that_comes_back_inside_a_text_is_refused(row, restore_key):
+def test_saving_a_text_that_contains_the_mask_is_refused(row, restore_key):
     sent = f"{row.text}; called"
     form_class = modelform_factory(Everything, fields=["text"])
     for _ in range(2):
@@ -109,7 +113,7 @@ def test_a_mask_that_comes_back_inside_a_text_is_refused(row, restore_key):
     assert Everything.objects.get().text == "notes"
 
 
-def test_bullets_are_a_value_if_nothing_can_be_lost(row):
+def test_text_with_mask_characters_is_saved_if_it_overwrites_no_unreadable_value(row):
     card = Everything(text=f"{MASK}1234")
     card.full_clean()
     card.save()
@@ -124,7 +128,7 @@ def test_bullets_are_a_value_if_nothing_can_be_lost(row):
     assert Everything.objects.values("text", "char").get(pk=card.pk) == sent
 
 
-def test_an_upsert_or_a_rotation_in_between_does_not_let_a_derived_value_through(row, rings):
+def test_a_derived_value_is_also_refused_in_an_upsert_and_after_a_key_rotation(row, rings):
     row.integer = (row.integer or 0) + 1
     upsert = {"update_conflicts": True, "update_fields": ["integer"]}
     if connection.features.supports_update_conflicts_with_target:

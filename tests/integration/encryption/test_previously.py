@@ -70,7 +70,9 @@ def check_ids(**options):
 @pytest.mark.slow
 @on_every_database_and_mongodb
 @pytest.mark.parametrize("library", DECRYPTORS)
-def test_every_value_of_the_library_is_read_and_converted(database, previously, library, settings):
+def test_every_value_that_the_previous_library_wrote_is_read_and_converted(
+    database, previously, library, settings
+):
     settings.TIME_ZONE = "Asia/Tokyo"
     expected = []
     for vector in LIBRARIES[library]["vectors"]:
@@ -93,7 +95,7 @@ def test_every_value_of_the_library_is_read_and_converted(database, previously, 
 
 
 @on_every_database_and_mongodb
-def test_lookups_are_refused_until_they_are_right(row, previously):
+def test_blind_index_lookups_are_refused_until_previously_is_removed(row, previously):
     name = VECTOR["clear"]
     for rows in (
         Customer.objects.filter(surname=name),
@@ -120,14 +122,14 @@ def test_a_write_during_the_conversion_is_not_overwritten(row, monkeypatch):
     assert Customer.objects.get().surname == "newer"
 
 
-def test_saving_converts_the_value(row):
+def test_saving_a_row_converts_the_previous_librarys_ciphertext(row):
     Customer.objects.get().save()
     assert "|ob1." in stored(row, "surname")
     assert Customer.objects.get().surname == VECTOR["clear"]
 
 
 @pytest.mark.parametrize("text", ["rev:bad", "plain", VECTOR["stored"][:-8] + "AAAAAAA="])
-def test_a_value_that_no_decryptor_reads_is_never_the_value(row, rings, text):
+def test_a_value_that_no_decryptor_reads_is_an_error_and_is_left_unchanged(row, rings, text):
     put_stored(row, "surname", text)
     with pytest.raises(DecryptionFailed) as raised:
         Customer.objects.get()
@@ -142,7 +144,7 @@ def test_a_value_that_no_decryptor_reads_is_never_the_value(row, rings, text):
     assert stored(row, "surname") == text
 
 
-def test_plaintext_may_be_allowed_beside_the_old_values(row, rings):
+def test_allow_plaintext_can_be_combined_with_previously(row, rings):
     rings(ALLOW_PLAINTEXT=[SURNAME])
     for text in ("plain", "rev:adA"):
         put_stored(Customer.objects.create(), "surname", text)
@@ -166,7 +168,7 @@ def test_a_dump_has_no_plaintext_and_can_be_loaded(row, rings, allowed, text, cl
     assert Customer.objects.get().surname == clear
 
 
-def test_old_keys_of_the_libraries_are_tried(settings):
+def test_decryptors_try_the_previous_librarys_fallback_keys(settings):
     field = EncryptedTextField()
     secret, salts, key = settings.SECRET_KEY, settings.SALT_KEY, settings.FIELD_ENCRYPTION_KEY
     settings.SECRET_KEY, settings.SECRET_KEY_FALLBACKS = "newer", [secret]
@@ -178,7 +180,9 @@ def test_old_keys_of_the_libraries_are_tried(settings):
             assert decryptor.decrypt(vector["stored"], field) == vector["clear"]
 
 
-def test_checks_follow_the_move(row, previously, settings):
+def test_system_checks_report_each_stage_of_the_move_from_another_library(
+    row, previously, settings
+):
     models = {"tags": [checks.Tags.models]}
     database = {"tags": [checks.Tags.database], "databases": ["default"]}
     assert check_ids(**models) == {"W060"}
@@ -195,12 +199,12 @@ def test_checks_follow_the_move(row, previously, settings):
 
 
 @pytest.mark.parametrize("wrong", [EncryptedModelFields(), [EncryptedModelFields], ["key"]])
-def test_the_option_must_be_a_list_of_decryptors(database, wrong):
+def test_previously_must_be_a_list_of_decryptors(database, wrong):
     with pytest.raises(TypeError, match="previously"):
         EncryptedTextField(previously=wrong)
 
 
-def test_the_commands_output_cannot_control_the_terminal(database, monkeypatch):
+def test_outbox_reencrypt_prints_no_terminal_control_characters(database, monkeypatch):
     pk = "a\n\x1b[2J\u202e"
     result = rotation.Result(left=1, failures={pk: str(DecryptionFailed("damaged", pk=pk))})
     monkeypatch.setattr(rotation, "reencrypt", lambda *arguments: result)

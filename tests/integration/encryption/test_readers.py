@@ -79,7 +79,7 @@ def open_here(token: str) -> str:
 
 
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member[:12])
-def test_jwcrypto_opens_what_is_sealed_here(member: str):
+def test_jwcrypto_decrypts_our_tokens(member: str):
     key = jwcrypto_jwk.JWK(**jwe.exported_jwk(ring(), PLACE["topic"]))
     token = jwcrypto_jwe.JWE()
     token.deserialize(seal(member), key)
@@ -89,13 +89,13 @@ def test_jwcrypto_opens_what_is_sealed_here(member: str):
 
 @pytest.mark.parametrize("kid", ["a", "b"])
 @pytest.mark.parametrize("member", MEMBERS, ids=lambda member: member[:12])
-def test_what_jwcrypto_seals_opens_here(member: str, kid: str):
+def test_tokens_that_jwcrypto_encrypts_are_decrypted(member: str, kid: str):
     key = jwcrypto_jwk.JWK(**jwe.exported_jwk(ring(), PLACE["topic"], kid))
     token = jwcrypto_jwe.JWE(member.encode(), protected=json.dumps(header(kid)), recipient=key)
     assert open_here(token.serialize(compact=True)) == member
 
 
-def test_the_key_of_another_topic_opens_nothing():
+def test_jwcrypto_cannot_decrypt_a_token_with_the_key_of_another_topic():
     key = jwcrypto_jwk.JWK(**jwe.exported_jwk(ring(), "invoice.issued"))
     with pytest.raises(jwcrypto_jwe.InvalidJWEData):
         jwcrypto_jwe.JWE().deserialize(seal('"x"'), key)
@@ -126,14 +126,14 @@ def _path_of(exported: Any) -> str:
 
 
 @pytest.mark.slow
-def test_jose_under_node_opens_what_is_sealed_here(tmp_path: Path):
+def test_jose_under_node_decrypts_our_tokens(tmp_path: Path):
     jwk = jwe.exported_jwk(ring(), PLACE["topic"])
     answer = run_node(tmp_path, jwk=jwk, tokens=[seal(member) for member in MEMBERS])
     assert answer["opened"] == [[member, header()] for member in MEMBERS]
 
 
 @pytest.mark.slow
-def test_what_jose_under_node_seals_opens_here(tmp_path: Path):
+def test_tokens_that_jose_under_node_encrypts_are_decrypted_only_at_their_own_path(tmp_path: Path):
     jwk = jwe.exported_jwk(ring(), PLACE["topic"])
     answer = run_node(tmp_path, jwk=jwk, plaintexts=MEMBERS)
     assert [open_here(token) for token in answer["sealed"]] == MEMBERS

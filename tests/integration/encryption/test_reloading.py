@@ -83,7 +83,7 @@ def test_an_unchanged_keyring_costs_no_query(database, path, clock, django_asser
         Customer.objects.create()
 
 
-def test_a_column_under_an_unknown_key_is_read_at_once(database, path):
+def test_an_unknown_key_in_a_column_reloads_the_keyring_at_once(database, path):
     row = Customer.objects.create()
     path.write_text(ROTATED)
     put_stored(row, "notes", token_of_b("encryptionapp.customer.notes"))
@@ -91,7 +91,7 @@ def test_a_column_under_an_unknown_key_is_read_at_once(database, path):
 
 
 @pytest.mark.parametrize("is_exported", [False, True])
-def test_a_payload_under_an_unknown_key_is_read_at_once(path, settings, is_exported):
+def test_an_unknown_key_in_a_payload_reloads_the_keyring_at_once(path, settings, is_exported):
     def text(ring):
         return json.dumps(jwe.exported_jwk(parse_keyring(ring), PLACE["topic"]))
 
@@ -130,7 +130,7 @@ def test_reloading_can_be_turned_off(path, clock, settings):
         keyring().opening("b")
 
 
-def test_unknown_ids_cause_only_a_few_reloads(remote, clock):
+def test_unknown_key_ids_cause_only_a_few_reloads(remote, clock):
     for kid in ["same"] * 10 + [f"junk{number}" for number in range(50)]:
         with pytest.raises(UnknownKey):
             keyring().opening(kid)
@@ -147,7 +147,7 @@ def test_threads_that_meet_a_new_key_share_one_reload(remote):
     assert remote.loads == 2
 
 
-def test_a_silent_provider_does_not_block_a_process_that_has_keys(remote, clock):
+def test_a_hanging_key_provider_does_not_block_a_process_that_has_keys(remote, clock):
     before, remote.text = keyring(), ROTATED
     remote.answers.clear()
     for _ in range(3):
@@ -177,7 +177,7 @@ def test_a_process_that_forks_during_a_reload_reloads_again(remote, clock):
     assert os.waitpid(child, 0)[1] == 0
 
 
-def test_an_idle_process_waits_for_the_reload(remote, clock, monkeypatch):
+def test_a_process_that_was_idle_waits_for_the_keyring_reload(remote, clock, monkeypatch):
     monkeypatch.setattr(reloading, "_WAIT_BRIEFLY", 60)
     keyring()
     remote.text = ROTATED
@@ -185,7 +185,7 @@ def test_an_idle_process_waits_for_the_reload(remote, clock, monkeypatch):
     assert keyring().primary.kid == "b"
 
 
-def test_an_unknown_key_during_an_outage_is_an_outage(remote):
+def test_an_unknown_key_counts_as_an_outage_while_the_key_provider_is_down(remote):
     ring, remote.text = keyring(), None
     for _ in range(2):
         with pytest.raises(UnknownKey) as raised:

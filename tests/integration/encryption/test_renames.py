@@ -124,7 +124,7 @@ class Customer(models.Model):
     project.run("$ migrate", CHANGED, read, "$ migrate crm 0001", "$ migrate", read)
 
 
-def test_fields_of_a_history_table_and_of_an_abstract_parent_are_renamed_with_one_line(
+def test_fields_of_a_history_table_and_of_an_abstract_parent_are_renamed_with_one_context(
     project: SmallProject,
 ):
     project.env["APPS"] += ",django.contrib.contenttypes,django.contrib.auth,simple_history"
@@ -181,7 +181,9 @@ assert Visitor.objects.get().document == "v"
 
 
 @with_every_project_database
-def test_a_field_goes_together_with_its_index_whatever_their_names(project: SmallProject):
+def test_a_field_and_its_blind_index_are_removed_together_whatever_their_names(
+    project: SmallProject,
+):
     rest = """
 class Customer(models.Model):
     name = models.CharField(max_length=9)
@@ -225,7 +227,7 @@ class Customer(models.Model):
 
 
 @pytest.mark.parametrize("table", ["crm_customer", "billing_customer"])
-def test_a_model_that_moves_to_another_app_is_told_what_its_values_are_sealed_for(
+def test_moving_a_model_to_another_app_fails_with_the_context_to_declare(
     project: SmallProject, table: str
 ):
     project.write("crm/models.py", HEAD + CUSTOMER)
@@ -264,7 +266,9 @@ assert state.apps.get_model("billing", "Customer").objects.get().tax_id == "123-
     project.run("$ makemigrations billing", "$ migrate", CHANGED, read, historical)
 
 
-def test_squashed_migrations_and_data_migrations_know_a_renamed_field(project: SmallProject):
+def test_squashed_migrations_and_data_migrations_use_the_context_of_a_renamed_field(
+    project: SmallProject,
+):
     project.write("crm/models.py", HEAD + CUSTOMER)
     project.run("$ makemigrations crm")
     renamed = CUSTOMER.replace("tax_id", "vat_number")
@@ -296,7 +300,7 @@ class Migration(migrations.Migration):
 
 
 @with_every_project_database
-def test_other_normalisers_are_noticed_before_they_serve_and_a_command_makes_them_right(
+def test_changed_normalisers_fail_migrate_until_the_advised_reencrypt_has_run(
     project: SmallProject,
 ):
     project.write("crm/models.py", HEAD + CUSTOMER.replace("digits", "strip"))
@@ -311,7 +315,7 @@ def test_other_normalisers_are_noticed_before_they_serve_and_a_command_makes_the
 
 
 @pytest.mark.parametrize("project", ["postgresql"], indirect=True)
-def test_a_clear_column_becomes_sealed_and_indexed_in_one_migration(project: SmallProject):
+def test_a_plaintext_column_becomes_encrypted_and_indexed_in_one_migration(project: SmallProject):
     project.write(
         "crm/models.py", f"{HEAD}\nclass Customer(models.Model):\n    a = models.TextField()\n"
     )

@@ -85,7 +85,7 @@ def before_each_update(do: Callable[[int], None]) -> Iterator[None]:
         yield
 
 
-def test_every_value_gets_the_primary_key_and_stays_what_it_was(rings: Any):
+def test_reencrypt_moves_every_value_to_the_primary_key_without_changing_it(rings: Any):
     put_customers(25)
     Customer.objects.create(tax_id=None, notes="")
     rings(default=[entry("b"), entry("a", "retired")])
@@ -101,7 +101,7 @@ def test_every_value_gets_the_primary_key_and_stays_what_it_was(rings: Any):
     assert rotation.reencrypt(source(), Task()).changed == 0
 
 
-def test_the_census_finds_the_longest_ids_and_takes_no_other_text_for_one(rings: Any):
+def test_counting_by_key_recognises_the_longest_key_ids_and_no_similar_plaintext(rings: Any):
     kid, index_kid = "k" * 32, "i" * 32
     rings(default=[entry(kid)], index=[entry(index_kid)])
     assert source().census("default") == rotation.Census()
@@ -114,7 +114,7 @@ def test_the_census_finds_the_longest_ids_and_takes_no_other_text_for_one(rings:
     assert source().remaining(Task(index=True)) == len(keyless) + 1
 
 
-def test_new_tags_are_made_only_when_asked_for(rings: Any):
+def test_reencrypt_recomputes_tags_only_with_the_index_option(rings: Any):
     put_customers(5)
     rings(default=[entry("b"), entry("a", "retired")], index=[entry("i2"), entry("i1", "retired")])
     assert rotation.reencrypt(source(), Task()).changed == 5
@@ -125,7 +125,7 @@ def test_new_tags_are_made_only_when_asked_for(rings: Any):
     assert Customer.objects.only("pk").get(tax_id="3")
 
 
-def test_values_sealed_before_there_was_an_index_are_indexed(rings: Any):
+def test_values_encrypted_before_the_blind_index_existed_are_indexed(rings: Any):
     row = Customer.objects.create()
     context = Customer._meta.get_field("tax_id").seal_context
     put_stored(row, "tax_id", seal(b"123", keyring().primary, context))
@@ -135,7 +135,7 @@ def test_values_sealed_before_there_was_an_index_are_indexed(rings: Any):
     assert Customer.objects.get(tax_id="123") == row
 
 
-def test_a_dry_run_opens_everything_and_writes_nothing(rings: Any):
+def test_a_dry_run_decrypts_every_value_and_writes_nothing(rings: Any):
     put_customers(5)
     rows = list(Customer.objects.order_by("pk"))
     put_stored(rows[2], "tax_id", "ob1.g.a.AAAA")
@@ -146,7 +146,7 @@ def test_a_dry_run_opens_everything_and_writes_nothing(rings: Any):
     assert beginnings() == {"i1 a", "a"}
 
 
-def test_a_value_written_meanwhile_is_never_overwritten(rings: Any):
+def test_reencrypt_does_not_overwrite_a_concurrent_write(rings: Any):
     put_customers(3)
     rows = list(Customer.objects.order_by("pk"))
     rings(default=[entry("b"), entry("a", "retired")])
@@ -163,7 +163,7 @@ def test_a_value_written_meanwhile_is_never_overwritten(rings: Any):
 
 
 @pytest.mark.parametrize("now", ["ALI 1", "ali 1 "])
-def test_a_clear_value_that_changed_in_case_or_spaces_alone_is_not_overwritten(
+def test_reencrypt_does_not_overwrite_a_concurrent_change_of_only_case_or_spaces(
     now: str, rings: Any
 ):
     rings(ALLOW_PLAINTEXT=["encryptionapp.legacy.tax_id"])
@@ -183,7 +183,7 @@ def test_a_clear_value_that_changed_in_case_or_spaces_alone_is_not_overwritten(
 
 
 @pytest.mark.usefixtures("sql")
-def test_a_batch_that_a_deadlock_took_back_is_tried_again(rings: Any):
+def test_a_batch_that_a_deadlock_rolled_back_is_retried(rings: Any):
     put_customers(4)
     rings(default=[entry("b"), entry("a", "retired")])
 
@@ -199,7 +199,7 @@ def test_a_batch_that_a_deadlock_took_back_is_tried_again(rings: Any):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("sql")
-def test_killed_in_the_middle_everything_is_readable_and_the_next_run_ends_it(rings: Any):
+def test_after_a_killed_reencrypt_every_value_is_readable_and_the_next_run_finishes(rings: Any):
     put_customers(40)
     before = {c.pk: c.tax_id for c in Customer.objects.all()}
     default, index = (
@@ -217,7 +217,7 @@ def test_killed_in_the_middle_everything_is_readable_and_the_next_run_ends_it(ri
     assert {c.pk: c.tax_id for c in Customer.objects.all()} == before
 
 
-def test_others_write_all_the_while(rings: Any):
+def test_reencrypt_finishes_and_loses_no_write_while_other_threads_keep_writing(rings: Any):
     put_customers(300)
     pks = list(Customer.objects.order_by("pk").values_list("pk", flat=True))
     rings(default=[entry("b"), entry("a", "retired")], index=[entry("i2"), entry("i1", "retired")])
@@ -252,7 +252,7 @@ def test_others_write_all_the_while(rings: Any):
         assert Customer.objects.get(tax_id=value).pk == pk
 
 
-def test_it_is_not_done_while_one_value_is_left(rings: Any):
+def test_outbox_reencrypt_fails_while_any_value_could_not_be_reencrypted(rings: Any):
     put_customers(6)
     rows = list(Customer.objects.order_by("pk"))
     put_stored(rows[1], "tax_id", "clear")
@@ -280,7 +280,7 @@ def test_it_is_not_done_while_one_value_is_left(rings: Any):
     assert "0 left" in out.getvalue()
 
 
-def test_values_that_must_be_unique_are_left_and_named(rings: Any):
+def test_plaintext_that_would_violate_a_unique_index_is_skipped_and_reported(rings: Any):
     rings(ALLOW_PLAINTEXT=["encryptionapp.legacy.tax_id"])
     rows = [Legacy.objects.create() for _ in range(3)]
     for row, clear in zip(rows, ["123", "1 2 3", "4"], strict=True):
@@ -312,7 +312,7 @@ def elsewhere() -> FieldSource:
 
 
 @pytest.mark.usefixtures("sql")
-def test_values_are_counted_wherever_the_model_has_them(settings: Any):
+def test_values_are_counted_in_another_schema_and_in_a_database_without_migrations(settings: Any):
     """A table of another schema is in no list, and a router may keep migrations off its database."""
     Customer.objects.create(notes="secret")
     settings.DATABASE_ROUTERS = [NoMigrations()]
@@ -331,7 +331,7 @@ class NoMigrations:
         return False
 
 
-def test_the_census_counts_by_key(rings: Any):
+def test_values_are_counted_by_key_and_by_index_key(rings: Any):
     put_customers(3)
     rings(default=[entry("b"), entry("a", "retired")], index=[entry("i2"), entry("i1", "retired")])
     Customer.objects.create(tax_id="77")
@@ -348,7 +348,7 @@ def test_the_census_counts_by_key(rings: Any):
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.thorough
 @pytest.mark.deep_on("mysql", "sqlite")
-def test_a_key_is_destroyed_only_when_no_value_names_it(
+def test_a_key_is_destroyed_only_when_no_value_uses_it(
     model_pk: bool, rings: Any, monkeypatch: pytest.MonkeyPatch
 ):
     monkeypatch.setattr(rotation, "NOTICED_AFTER", 0)
@@ -397,7 +397,9 @@ def is_given_up() -> bool:
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
-def test_what_an_old_process_seals_before_it_notices_keeps_the_key(rings: Any):
+def test_a_key_is_not_destroyed_if_a_process_with_an_old_keyring_uses_it_during_the_wait(
+    rings: Any,
+):
     token = seal(b"y", keyring().keys["a"], Customer._meta.get_field("notes").seal_context)
     waited: list[float] = []
 
@@ -431,7 +433,7 @@ def test_a_destroy_that_is_interrupted_leaves_the_key_as_it_was():
 @pytest.mark.usefixtures("unused")
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
-def test_a_destroy_that_was_killed_is_ended_or_taken_back_by_the_next():
+def test_the_next_destroy_completes_or_undoes_a_destroy_that_was_killed():
     row = Customer.objects.get()
     anew = stored(row, "notes")
     ring = keyring()
@@ -448,7 +450,7 @@ def test_a_destroy_that_was_killed_is_ended_or_taken_back_by_the_next():
 
 
 @pytest.mark.slow
-def test_destroying_a_wrong_key_does_not_touch_the_one_that_is_known(rings: Any):
+def test_destroying_a_wrong_key_does_not_affect_the_recorded_key_with_the_same_id(rings: Any):
     Customer.objects.create(notes="x")
     rings(default=[entry("b"), wrong_entry("a", "retired")])
     Customer.objects.update(notes="y")
@@ -485,7 +487,9 @@ class Payloads:
 @pytest.mark.usefixtures("destroys_keys")
 @pytest.mark.deep_on("mysql", "sqlite", "mongodb")
 @pytest.mark.thorough
-def test_a_registered_source_is_counted_reencrypted_and_holds_its_key(rings: Any):
+def test_values_of_a_registered_source_are_counted_and_reencrypted_and_prevent_a_destroy(
+    rings: Any,
+):
     payloads = Payloads()
     rotation.register_source(payloads)
     try:

@@ -72,7 +72,7 @@ def test_words_and_their_parts_are_found_whatever_their_case_and_accents(custome
     assert {text: found(text) for text in expected} == expected
 
 
-def test_the_text_reaches_neither_the_database_nor_a_log(customers, caplog):
+def test_the_search_text_reaches_neither_the_database_nor_a_log(customers, caplog):
     caplog.set_level("DEBUG")
     with CaptureQueriesContext(connection) as queries:
         assert found("muller") == {"jose"}
@@ -106,7 +106,7 @@ def test_erased_and_unreadable_values_are_skipped(customers, caplog):
     assert found("•") == set()
 
 
-def test_too_many_rows_are_refused_before_any_is_read(customers, rings):
+def test_a_search_over_too_many_rows_is_refused_before_any_is_read(customers, rings):
     rings(SEARCH_MAX_ROWS=2)
     with (
         CaptureQueriesContext(connection) as queries,
@@ -119,7 +119,7 @@ def test_too_many_rows_are_refused_before_any_is_read(customers, rings):
     assert found("muller", rows=Customer.objects.exclude(name="null")) == {"jose"}
 
 
-def test_too_many_matches_are_refused(customers, rings):
+def test_a_search_with_too_many_matches_is_refused(customers, rings):
     rings(SEARCH_MAX_MATCHES=1)
     with pytest.raises(SearchRefused, match="SEARCH_MAX_MATCHES") as refused:
         found("monday")
@@ -239,7 +239,7 @@ def api(text, view=MemberList):
     return view.as_view()(APIRequestFactory().get("/", {"search": text}))
 
 
-def test_the_admin_searches_all_three_kinds_of_fields(client):
+def test_the_admin_searches_plaintext_fields_blind_indexes_and_decrypted_values(client):
     assert {text: listed(client, text)[0] for text in EXPECTED} == EXPECTED
 
 
@@ -269,7 +269,7 @@ def test_a_search_for_several_words_keeps_the_aggregates(client):
     assert [row.n for row in rows] == [2]
 
 
-def test_the_search_box_says_what_matches(client):
+def test_the_admins_search_help_text_says_how_each_field_is_matched(client):
     assert (
         "name (any part), tax number (only the whole value or the last 4 digits), born (only the year)"
         in client.get(LIST).text
@@ -315,7 +315,7 @@ def test_checks_report_fields_that_the_admin_cannot_search():
     assert ids == ["E035", "W033", "W033"]
 
 
-def test_the_api_searches_all_three_kinds_of_fields(client):
+def test_the_api_searches_plaintext_fields_blind_indexes_and_decrypted_values(client):
     assert {text: {row["city"] for row in api(text).data} for text in EXPECTED} == EXPECTED
 
 

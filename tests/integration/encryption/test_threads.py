@@ -24,7 +24,7 @@ FORM = modelform_factory(Customer, fields=["name", "tax_id", "surname", "notes"]
 
 
 @pytest.mark.slow
-def test_eight_threads_read_while_forms_clean():
+def test_concurrent_reads_and_form_validation_give_correct_results():
     Customer.objects.bulk_create(
         [Customer(tax_id=f"{n}", surname=f"name {n}", notes=f"note {n}") for n in range(40)]
     )
@@ -59,7 +59,7 @@ def test_eight_threads_read_while_forms_clean():
     assert all(worker.result() for worker in workers)
 
 
-def test_rings_are_reloaded_under_load(
+def test_keyrings_can_be_reloaded_while_threads_read_and_write(
     monkeypatch: pytest.MonkeyPatch, settings: Any, database: Any
 ):
     variable = "TEST_OUTBOX_KEYS"
@@ -99,7 +99,7 @@ def test_rings_are_reloaded_under_load(
     assert Customer.objects.count() == len(rows)
 
 
-def test_a_reload_that_fails_leaves_the_old_rings_in_force(
+def test_a_failed_reload_keeps_the_old_keyrings(
     monkeypatch: pytest.MonkeyPatch, settings: Any, tmp_path: Any
 ):
     file = tmp_path / "keys"
@@ -124,7 +124,7 @@ def test_a_reload_that_fails_leaves_the_old_rings_in_force(
     assert conf.keyring().primary.kid == "b"
 
 
-def test_a_provider_is_asked_once_by_many_threads(settings: Any):
+def test_a_key_provider_is_called_once_when_many_threads_load_the_keyring(settings: Any):
     settings.OUTBOX_ENCRYPTION = {
         "KEYRINGS": {"default": {"BACKEND": f"{FarKeys.__module__}.FarKeys"}, "index": entry("i1")}
     }

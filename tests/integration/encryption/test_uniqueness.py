@@ -88,7 +88,9 @@ def formset_data(prefix, rows):
         ((Lower("kind"), F("phone_index").desc()), {}, {"kind": "A"}, {"kind": "b"}),
     ],
 )
-def test_each_kind_of_constraint_is_validated(contacts, expressions, options, duplicate, different):
+def test_forms_and_serializers_validate_each_kind_of_unique_constraint(
+    contacts, expressions, options, duplicate, different
+):
     model = contacts(*expressions, **options).Contact
     values = {"company": None, "kind": "a", "phone": "12", "name": "Ada"}
     row = model.objects.create(**values)
@@ -104,7 +106,7 @@ def test_each_kind_of_constraint_is_validated(contacts, expressions, options, du
     assert form_class(taken, instance=row).is_valid()
 
 
-def test_a_blank_value_can_be_a_duplicate(contacts):
+def test_a_second_blank_value_violates_a_unique_blind_index(contacts):
     model = contacts(fields=["phone_index"]).Contact
     model.objects.create(phone="")
     assert modelform_factory(model, fields=["phone"])({"phone": ""}).has_error("phone", "unique")
@@ -134,7 +136,7 @@ def test_the_message_and_code_of_a_constraint_are_used(contacts):
         (Branch, [{"tenant": "a", "account": "X"}, {"tenant": "b", "account": "x"}], True),
     ],
 )
-def test_a_formset_compares_its_rows(model, rows, is_valid):
+def test_a_formset_detects_duplicates_among_its_forms(model, rows, is_valid):
     formset_class = modelformset_factory(model, fields=list(rows[0]), can_delete=True)
     formset = formset_class(formset_data("form", rows))
     assert formset.is_valid() is is_valid

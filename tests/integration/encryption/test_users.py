@@ -28,7 +28,7 @@ class User(AbstractBaseUser):
 
 
 @pytest.mark.thorough
-def test_a_taken_address_is_told_as_a_plain_one_is(tmp_path: Path):
+def test_createsuperuser_reports_a_duplicate_encrypted_email_as_already_taken(tmp_path: Path):
     with small_project(tmp_path, "sqlite", "crm") as project:
         project.env["APPS"] += ",django.contrib.contenttypes,django.contrib.auth"
         project.write("settings.py", f'{SETTINGS}AUTH_USER_MODEL = "crm.User"\n')

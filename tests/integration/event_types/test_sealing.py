@@ -82,7 +82,7 @@ def enqueued(payload=PAYLOAD):
 
 
 @on_every_database_and_mongodb
-def test_personal_members_are_unreadable_in_the_table_and_readable_in_the_handler(database):
+def test_personal_fields_are_encrypted_in_the_table_and_decrypted_for_the_handler(database):
     row = enqueued()
     text = stored_text()
     assert RARE not in text
@@ -93,18 +93,18 @@ def test_personal_members_are_unreadable_in_the_table_and_readable_in_the_handle
 
 
 @pytest.mark.parametrize("name", [None, "", "0", "a" * 100_000, '{"$jwe": "a.b.c.d.e"}'])
-def test_every_value_at_a_sensitive_path_is_sealed_whatever_it_looks_like(database, name):
+def test_a_personal_field_is_encrypted_whatever_its_value_is(database, name):
     row = enqueued({"id": 1, "customer": {"name": name}})
     assert list(row.payload["customer"]["name"]) == ["$jwe"]
     assert handled(travelled(row)).payload["customer"] == {"name": name}
 
 
-def test_an_absent_member_stays_absent(database):
+def test_an_absent_personal_field_stays_absent(database):
     row = enqueued({"id": 1, "customer": {"name": "x"}})
     assert "vip" not in row.payload["customer"]
 
 
-def test_the_same_value_is_sealed_differently_each_time(database):
+def test_the_same_value_gets_a_different_ciphertext_each_time(database):
     first, second = enqueued(), enqueued()
     assert first.payload["customer"]["name"] != second.payload["customer"]["name"]
 
@@ -128,7 +128,7 @@ def test_a_payload_that_breaks_its_schema_is_refused_without_its_values(database
 
 
 @pytest.mark.parametrize("given", [{}, {"schema_version": 3}])
-def test_another_version_than_those_registered_is_refused_and_not_sent_readable(database, given):
+def test_an_unregistered_schema_version_is_refused_and_not_stored_in_plaintext(database, given):
     forget_event_type(TOPIC, 1)
     event_type(TOPIC, version=2)(type("CustomerRegistered", (), {"schema": SCHEMA}))
     with transaction.atomic(), pytest.raises(InvalidSchemaVersion, match=r"schema_version=2\)"):
@@ -136,7 +136,7 @@ def test_another_version_than_those_registered_is_refused_and_not_sent_readable(
     assert not OutboxMessage.objects.exists()
 
 
-def test_an_unregistered_topic_is_refused_where_event_types_are_required(database, outbox_settings):
+def test_an_unregistered_topic_is_refused_if_event_types_are_required(database, outbox_settings):
     outbox_settings(REQUIRE_EVENT_TYPES=True)
     enqueued()
     with transaction.atomic(), pytest.raises(UnknownTopic, match=r"version 1.*events\.py"):
@@ -175,7 +175,9 @@ def clear(payload):
         (lambda row: {"body": "{"}, "not JSON"),
     ],
 )
-def test_a_member_that_was_moved_damaged_or_laid_open_is_set_aside(database, change, reason):
+def test_a_personal_field_that_was_moved_damaged_or_left_in_plaintext_is_malformed(
+    database, change, reason
+):
     row = enqueued()
     with pytest.raises(MalformedMessage) as refused:
         handled(travelled(row, **change(row)))
@@ -184,7 +186,7 @@ def test_a_member_that_was_moved_damaged_or_laid_open_is_set_aside(database, cha
     assert not ProcessedMessage.objects.exists()
 
 
-def test_a_member_moved_to_another_topic_does_not_open(database):
+def test_a_personal_field_moved_to_another_topic_cannot_be_decrypted(database):
     row = enqueued()
     event_type("customer.deleted")(type("CustomerDeleted", (), {"schema": SCHEMA}))
     try:
@@ -194,12 +196,12 @@ def test_a_member_moved_to_another_topic_does_not_open(database):
         forget_event_type("customer.deleted", 1)
 
 
-def test_a_consumer_may_leave_members_sealed(database):
+def test_a_consumer_can_leave_personal_fields_encrypted(database):
     row = enqueued()
     assert handled(travelled(row), open=False).payload == row.payload
 
 
-def test_a_consumer_without_a_keyring_sees_the_wrapper(database, settings):
+def test_a_consumer_without_a_keyring_gets_the_personal_fields_encrypted(database, settings):
     row = enqueued()
     message = travelled(row)
     settings.OUTBOX_ENCRYPTION = {}
@@ -224,7 +226,7 @@ def test_enqueue_without_a_keyring_writes_nothing(database, settings):
         ),
     ],
 )
-def test_a_missing_or_disabled_key_is_an_error_that_a_retry_can_outlive(
+def test_a_message_that_fails_on_a_missing_or_disabled_key_succeeds_once_the_key_is_back(
     database, settings, ring, error
 ):
     row = enqueued()
@@ -237,7 +239,7 @@ def test_a_missing_or_disabled_key_is_an_error_that_a_retry_can_outlive(
     assert handled(message).payload == PAYLOAD
 
 
-def test_an_older_version_is_opened_and_brought_up(database):
+def test_a_payload_of_an_older_version_is_decrypted_and_upcast(database):
     row = enqueued()
     event_type(TOPIC, version=2)(
         type(
@@ -253,7 +255,7 @@ def test_an_older_version_is_opened_and_brought_up(database):
 
 
 @pytest.mark.parametrize("is_open", [True, False])
-def test_an_upcaster_may_add_personal_members_also_where_the_others_stay_sealed(database, is_open):
+def test_an_upcaster_can_add_personal_fields_even_if_the_others_stay_encrypted(database, is_open):
     row = enqueued()
     phone = {"type": "string", "x-gdpr-sensitive": True}
     schema = {**SCHEMA, "properties": {**SCHEMA["properties"], "phone": phone}}
@@ -263,7 +265,7 @@ def test_an_upcaster_may_add_personal_members_also_where_the_others_stay_sealed(
     assert handled(travelled(row), open=is_open).payload == {**before, "phone": ""}
 
 
-def test_an_upcaster_that_makes_an_invalid_payload_is_found(database):
+def test_an_invalid_payload_from_an_upcaster_is_refused(database):
     row = enqueued()
     event_type(TOPIC, version=2)(type("Second", (), {"schema": {**SCHEMA, "required": ["source"]}}))
     upcasts(TOPIC, 1)(lambda payload: payload)
@@ -271,7 +273,7 @@ def test_an_upcaster_that_makes_an_invalid_payload_is_found(database):
         handled(travelled(row))
 
 
-def test_a_version_newer_than_any_known_is_set_aside(database):
+def test_a_version_newer_than_any_registered_one_raises_unknown_schema_version(database):
     row = enqueued()
     with pytest.raises(UnknownSchemaVersion, match=r"version 7 of 'customer.registered'.* 1\b"):
         handled(travelled(row, schema_version=7))
@@ -290,7 +292,9 @@ def account():
     return Account(id=1, pin=RARE)
 
 
-def test_a_pydantic_secret_travels_sealed_and_comes_back_with_its_value(database, account):
+def test_a_pydantic_secret_is_stored_encrypted_and_reaches_the_handler_with_its_value(
+    database, account
+):
     row = enqueued(account)
     assert RARE not in stored_text()
     assert "***" not in stored_text()
@@ -298,7 +302,9 @@ def test_a_pydantic_secret_travels_sealed_and_comes_back_with_its_value(database
     assert Account.model_validate(payload) == account
 
 
-def test_a_secret_where_none_is_declared_is_refused_with_what_to_do(database, account):
+def test_a_pydantic_secret_that_the_schema_does_not_declare_is_refused_with_the_fix(
+    database, account
+):
     forget_event_type(TOPIC, 1)
     event_type(TOPIC)(type("ByHand", (), {"schema": {"properties": {"id": {"type": "integer"}}}}))
     with pytest.raises(InvalidPayload, match="get_secret_value"):
@@ -336,7 +342,7 @@ class WithCountry(Contact):
         (WithPartner, {"partner": {"id": 2, "name": RARE}}, "/partner/name"),
     ],
 )
-def test_a_mark_of_a_subclass_that_nobody_registered_leaves_nothing_readable(
+def test_an_unregistered_subclass_that_annotates_more_personal_fields_is_refused(
     database, definition, more, member
 ):
     forget_event_type(TOPIC, 1)
@@ -349,7 +355,9 @@ def test_a_mark_of_a_subclass_that_nobody_registered_leaves_nothing_readable(
     assert RARE not in stored_text()
 
 
-def test_a_secret_that_an_earlier_version_masked_is_handled_as_it_was(database, account):
+def test_a_secret_that_an_earlier_version_stored_as_a_mask_reaches_the_handler_as_the_mask(
+    database, account
+):
     masked = {"id": 1, "pin": "**********", "old_pin": None}
     message = Message(id=uuid4(), topic=TOPIC, body=json.dumps(masked))
     assert handled(message).payload == masked
@@ -357,7 +365,9 @@ def test_a_secret_that_an_earlier_version_masked_is_handled_as_it_was(database, 
         handled(replace(message, id=uuid4(), body=json.dumps({**masked, "pin": RARE})))
 
 
-def test_a_secret_that_an_earlier_version_masked_does_not_hold_up_a_rotation(database, account):
+def test_a_secret_that_an_earlier_version_stored_as_a_mask_does_not_block_a_key_rotation(
+    database, account
+):
     enqueued(account)
     OutboxMessage.objects.update(payload={"id": 1, "pin": "**********", "old_pin": None})
     out = StringIO()
@@ -365,7 +375,7 @@ def test_a_secret_that_an_earlier_version_masked_does_not_hold_up_a_rotation(dat
     assert "0 left" in out.getvalue()
 
 
-def test_a_mask_in_place_of_what_was_always_sealed_is_set_aside(database):
+def test_a_plaintext_null_in_a_personal_field_that_is_not_a_pydantic_secret_is_refused(database):
     schema = {"properties": {"pin": {"x-gdpr-sensitive": True, "writeOnly": True}}}
     forget_event_type(TOPIC, 1)
     event_type(TOPIC)(type("ByHand", (), {"schema": schema}))
@@ -373,7 +383,7 @@ def test_a_mask_in_place_of_what_was_always_sealed_is_set_aside(database):
         handled(Message(id=uuid4(), topic=TOPIC, body='{"pin": null}'))
 
 
-def test_a_field_inside_a_personal_field_is_not_listed_whatever_its_neighbours_are_called():
+def test_a_field_nested_in_a_personal_field_is_not_listed_separately():
     personal = {"x-gdpr-sensitive": True}
     inner = {"type": "object", "properties": {"x": personal}}
     for version, fields in ((2, {"a": inner, "a-b": personal}), (3, {"a": personal})):

@@ -241,7 +241,7 @@ def test_a_consumer_that_could_not_get_its_instances_is_refused_at_its_declarati
         listening(event_type(OTHER, version=2)(type("Plain", (), {"schema": {}})))
 
 
-def test_assertions_take_classes_and_instances(versions):
+def test_the_test_assertions_accept_event_classes_and_instances(versions):
     first, second = versions
     outbox, event = Outbox(), second(amount=FIVE, currency="USD")
     outbox.assert_nothing_enqueued(second)

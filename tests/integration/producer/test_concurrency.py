@@ -46,14 +46,14 @@ def while_the_first_is_open(on_conflict, *, commits):
 
 
 @on_every_database
-def test_the_second_waits_and_is_passed_over_when_the_first_commits(database):
+def test_a_concurrent_duplicate_id_waits_and_is_ignored_if_the_first_writer_commits(database):
     assert while_the_first_is_open("ignore", commits=True) is None
     assert OutboxMessage.objects.get().payload == {"n": 1}
     assert Invoice.objects.count() == 2
 
 
 @on_every_database
-def test_the_second_waits_and_is_refused_when_the_first_commits(database):
+def test_a_concurrent_duplicate_id_waits_and_is_refused_if_the_first_writer_commits(database):
     with pytest.raises(DuplicateMessageId):
         while_the_first_is_open("raise", commits=True)
     assert OutboxMessage.objects.get().payload == {"n": 1}
@@ -61,14 +61,14 @@ def test_the_second_waits_and_is_refused_when_the_first_commits(database):
 
 
 @on_every_database
-def test_the_second_is_written_when_the_first_is_rolled_back(database):
+def test_a_concurrent_duplicate_id_is_stored_if_the_first_writer_rolls_back(database):
     written = while_the_first_is_open("raise", commits=False)
     assert OutboxMessage.objects.get() == written
     assert written.payload == {"n": 2}
 
 
 @on_every_database
-def test_many_writers_of_one_event_write_it_once(database):
+def test_concurrent_writers_of_one_message_id_store_one_message(database):
     def write(number):
         with transaction.atomic():
             return enqueue("a.b", {"n": number}, message_id=OWN, on_conflict="ignore")
@@ -80,7 +80,9 @@ def test_many_writers_of_one_event_write_it_once(database):
 
 @on_postgresql_and_mysql
 @pytest.mark.parametrize("isolation", ["repeatable read"], indirect=True)
-def test_an_event_that_the_transaction_cannot_see_yet_is_known_all_the_same(database, isolation):
+def test_a_duplicate_id_is_detected_even_if_the_transactions_snapshot_cannot_see_it(
+    database, isolation
+):
     def enqueue_elsewhere():
         with transaction.atomic():
             enqueue("a.b", {"n": 1}, message_id=OWN)
@@ -99,7 +101,7 @@ def test_an_event_that_the_transaction_cannot_see_yet_is_known_all_the_same(data
 
 @pytest.mark.slow
 @on_postgresql_and_mysql
-def test_a_deadlock_of_a_listener_does_not_undo_the_business_in_silence(database):
+def test_enqueue_raises_effect_undone_if_a_signal_receiver_deadlocks(database):
     Balance.objects.bulk_create([Balance(account="one"), Balance(account="two")])
     crossing = threading.Barrier(2, timeout=PATIENCE)
 

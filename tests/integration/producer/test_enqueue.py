@@ -41,7 +41,7 @@ TRACE = {"traceparent": f"00-{'a' * 32}-{'b' * 16}-01", "tracestate": "vendor=1"
 
 
 @on_every_database
-def test_an_event_is_a_row_with_everything_the_caller_said(database):
+def test_enqueue_stores_every_argument_in_a_pending_row(database):
     with transaction.atomic():
         invoice = Invoice.objects.create(number="2026-1", version=3)
         own = uuid.uuid4()
@@ -69,7 +69,7 @@ def test_an_event_is_a_row_with_everything_the_caller_said(database):
 
 
 @on_every_database
-def test_the_returned_row_is_what_a_fresh_one_would_be(database):
+def test_the_returned_row_equals_the_row_read_from_the_database(database):
     with transaction.atomic():
         written = enqueue("invoice.issued", {"a": [1, "é"]}, headers={"n": 1}, sequence=5)
     fresh = OutboxMessage.objects.get(pk=written.pk)
@@ -79,7 +79,7 @@ def test_the_returned_row_is_what_a_fresh_one_would_be(database):
 
 
 @on_every_database
-def test_the_returned_row_behaves_like_any_other(database, django_assert_num_queries):
+def test_the_returned_row_can_be_pickled_saved_and_refreshed(database, django_assert_num_queries):
     with transaction.atomic():
         written = enqueue("invoice.issued", {"a": 1})
         again = pickle.loads(pickle.dumps(written))
@@ -99,7 +99,7 @@ def test_an_event_costs_one_statement(database, django_assert_num_queries):
 
 
 @on_every_database
-def test_the_size_is_that_of_payload_and_headers_as_they_are_stored(database):
+def test_the_size_is_the_byte_length_of_the_stored_payload_and_headers(database):
     payload = {"city": "Zürich", "lines": [{"n": 1, "x": None}, {}], "empty": []}
     with transaction.atomic():
         message = enqueue("a.b", payload, headers={"tenant": "é"})
@@ -113,7 +113,7 @@ def test_the_size_is_that_of_payload_and_headers_as_they_are_stored(database):
 
 
 @on_every_database
-def test_the_database_decides_when_a_message_is_due(database):
+def test_a_delay_is_counted_from_the_databases_clock(database):
     with transaction.atomic():
         now = enqueue("a.b", {})
         soon = enqueue("a.b", {}, delay=90)
@@ -125,7 +125,7 @@ def test_the_database_decides_when_a_message_is_due(database):
 
 
 @on_every_database
-def test_a_due_time_may_be_in_any_zone(database):
+def test_available_at_can_be_in_any_time_zone(database):
     zone = datetime.timezone(datetime.timedelta(hours=-11))
     at = datetime.datetime(2031, 5, 4, 3, 2, 1, 123456, tzinfo=zone)
     with transaction.atomic():
@@ -135,7 +135,7 @@ def test_a_due_time_may_be_in_any_zone(database):
 
 
 @on_every_database
-def test_a_time_in_the_past_is_now_and_overtakes_nothing(database):
+def test_available_at_in_the_past_becomes_now_and_overtakes_no_earlier_message(database):
     past = NOW - datetime.timedelta(days=1)
     with transaction.atomic():
         first = enqueue("a.b", {}, aggregate=("a", 1))
@@ -148,7 +148,7 @@ def test_a_time_in_the_past_is_now_and_overtakes_nothing(database):
 
 
 @on_every_database
-def test_a_project_without_time_zones_enqueues_as_well(database, settings):
+def test_enqueue_works_with_use_tz_off(database, settings):
     settings.USE_TZ = False
     settings.TIME_ZONE = "Asia/Kathmandu"
     at = datetime.datetime(2031, 5, 4, 3, 2, 1, tzinfo=datetime.UTC)
@@ -174,7 +174,7 @@ def test_the_message_id_is_a_uuid_of_version_7(database):
     assert abs(now - milliseconds) < 60_000
 
 
-def test_an_event_of_a_handler_names_its_cause(database):
+def test_the_correlation_and_causation_ids_default_to_those_of_the_context(database):
     with transaction.atomic(), context(correlation_id="c-1", causation_id="m-1"):
         caused = enqueue("a.b", {})
         own = enqueue("a.b", {}, correlation_id="mine", causation_id=uuid.UUID(int=5))
@@ -182,7 +182,7 @@ def test_an_event_of_a_handler_names_its_cause(database):
     assert (own.correlation_id, own.causation_id) == ("mine", str(uuid.UUID(int=5)))
 
 
-def test_headers_that_the_caller_changes_later_stay_as_they_were(database):
+def test_changing_the_headers_dict_after_enqueue_does_not_change_the_message(database):
     headers = {"tenant": "acme"}
     with transaction.atomic():
         message = enqueue("a.b", {}, headers=headers)
@@ -190,7 +190,7 @@ def test_headers_that_the_caller_changes_later_stay_as_they_were(database):
     assert message.headers == {"tenant": "acme"}
 
 
-def test_listeners_are_told_inside_of_the_transaction(database):
+def test_message_enqueued_is_sent_inside_the_transaction(database):
     heard = []
 
     def listen(sender, messages, **kwargs):
@@ -205,7 +205,7 @@ def test_listeners_are_told_inside_of_the_transaction(database):
     assert heard == [(OutboxMessage, [message], True)]
 
 
-def test_a_listener_that_raises_disturbs_nobody(database):
+def test_a_signal_receiver_that_raises_does_not_fail_enqueue(database):
     def listen(**kwargs):
         raise RuntimeError("a receiver's own fault")
 
@@ -219,7 +219,7 @@ def test_a_listener_that_raises_disturbs_nobody(database):
 
 
 @on_every_database
-def test_a_listener_whose_statement_fails_does_not_undo_the_business_in_silence(database):
+def test_a_receivers_database_error_raises_effect_undone_unless_it_is_in_a_savepoint(database):
     Balance.objects.create(account="known")
 
     def listen(**kwargs):
@@ -288,7 +288,7 @@ REFUSALS = [
 
 
 @pytest.mark.parametrize(("error", "field", "arguments", "options"), REFUSALS)
-def test_a_refusal_names_the_field_and_asks_the_database_nothing(
+def test_a_refused_message_names_the_invalid_field_and_runs_no_query(
     error, field, arguments, options, database, outbox_settings, django_assert_num_queries
 ):
     outbox_settings(MAX_MESSAGE_BYTES=1_000, ROUTES=[("a.*", {})])
@@ -302,7 +302,7 @@ def test_a_refusal_names_the_field_and_asks_the_database_nothing(
     assert (Invoice.objects.count(), OutboxMessage.objects.count()) == (1, 0)
 
 
-def test_an_unregistered_topic_is_refused_where_event_types_are_required(
+def test_an_unregistered_topic_is_refused_if_event_types_are_required(
     database, outbox_settings, django_assert_num_queries
 ):
     outbox_settings(REQUIRE_EVENT_TYPES=True)
@@ -315,7 +315,9 @@ def test_an_unregistered_topic_is_refused_where_event_types_are_required(
 
 
 @on_every_database
-def test_the_largest_message_is_taken_and_one_byte_more_is_not(database, outbox_settings):
+def test_a_message_of_max_message_bytes_is_accepted_and_one_byte_more_is_refused(
+    database, outbox_settings
+):
     outbox_settings(MAX_MESSAGE_BYTES=100)
     with transaction.atomic():
         assert enqueue("a.b", "x" * 96).size == 100  # two quotes, and {} for the headers
@@ -325,7 +327,7 @@ def test_the_largest_message_is_taken_and_one_byte_more_is_not(database, outbox_
 
 
 @on_every_database
-def test_what_is_not_refused_is_stored_by_every_database(database):
+def test_every_database_stores_the_extreme_payloads_that_validation_accepts(database):
     deepest = {"a": 1}
     for _ in range(29):
         deepest = {"a": deepest}
@@ -352,7 +354,7 @@ def test_what_is_not_refused_is_stored_by_every_database(database):
 
 
 @on_every_database
-def test_a_repeated_message_id_is_refused_and_the_transaction_goes_on(database):
+def test_a_duplicate_message_id_is_refused_without_breaking_the_transaction(database):
     own = uuid.uuid4()
     with transaction.atomic():
         enqueue("a.b", {"n": 1}, message_id=own)
@@ -365,7 +367,9 @@ def test_a_repeated_message_id_is_refused_and_the_transaction_goes_on(database):
 
 
 @on_every_database
-def test_a_repeated_message_id_may_be_passed_over(database, django_assert_max_num_queries):
+def test_on_conflict_ignore_skips_a_duplicate_message_id_and_returns_none(
+    database, django_assert_max_num_queries
+):
     own = uuid.uuid4()
     with transaction.atomic():
         first = enqueue("a.b", {"n": 1}, message_id=own, on_conflict="ignore")
@@ -379,6 +383,6 @@ def test_a_repeated_message_id_may_be_passed_over(database, django_assert_max_nu
     assert Invoice.objects.count() == 1
 
 
-def test_another_way_to_treat_a_conflict_is_an_error(database):
+def test_an_unknown_on_conflict_value_is_refused(database):
     with transaction.atomic(), pytest.raises(ValueError, match="'replace'"):
         enqueue("a.b", {}, on_conflict="replace")

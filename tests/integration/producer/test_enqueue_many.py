@@ -37,7 +37,9 @@ def test_ten_thousand_events_take_ten_statements_and_a_savepoint(
 
 
 @on_every_database
-def test_ids_of_their_own_cost_a_savepoint_more(database, django_assert_num_queries):
+def test_events_with_explicit_message_ids_are_inserted_in_bulk_inside_one_savepoint(
+    database, django_assert_num_queries
+):
     events = [Event("a.b", {"n": n}, message_id=uuid.uuid4()) for n in range(2_500)]
     with transaction.atomic(), django_assert_num_queries(statements(3) + 2):
         enqueue_many(events)
@@ -46,7 +48,7 @@ def test_ids_of_their_own_cost_a_savepoint_more(database, django_assert_num_quer
 
 @pytest.mark.slow
 @on_every_database
-def test_the_order_of_the_events_is_the_order_of_their_ids(database):
+def test_row_ids_follow_the_order_of_the_events(database):
     with transaction.atomic():
         written = enqueue_many(Event("a.b", {"n": n}) for n in range(1_500))
     ids = [message.pk for message in written]
@@ -57,14 +59,14 @@ def test_the_order_of_the_events_is_the_order_of_their_ids(database):
     }
 
 
-def test_no_events_are_no_statement(database, django_assert_num_queries):
+def test_an_empty_list_of_events_runs_no_query(database, django_assert_num_queries):
     with django_assert_num_queries(0):
         assert enqueue_many([]) == []
         assert enqueue_many([], returning="count") == 0
 
 
 @on_every_database
-def test_one_that_is_refused_refuses_all(database, django_assert_num_queries):
+def test_no_event_is_stored_if_one_is_invalid(database, django_assert_num_queries):
     events = [Event("a.b", {"n": 1}), Event("a.b", {"n": object()}), Event("a.b", {"n": 3})]
     with transaction.atomic():
         with (
@@ -78,7 +80,7 @@ def test_one_that_is_refused_refuses_all(database, django_assert_num_queries):
 
 
 @on_every_database
-def test_a_message_id_that_is_known_refuses_all(database):
+def test_no_event_is_stored_if_one_has_the_id_of_an_existing_message(database):
     own = uuid.uuid4()
     with transaction.atomic():
         enqueue("a.b", {"n": 0}, message_id=own)
@@ -95,7 +97,7 @@ def test_a_message_id_that_is_known_refuses_all(database):
 
 @on_every_database
 @pytest.mark.parametrize("between", [0, 3_000])
-def test_a_message_id_that_stands_twice_refuses_all(database, between):
+def test_no_event_is_stored_if_two_have_the_same_message_id(database, between):
     own = uuid.uuid4()
     events = [Event("a.b", {}) for _ in range(between)]
     events = [Event("a.b", {}, message_id=own), *events, Event("a.b", {}, message_id=own)]
@@ -109,7 +111,7 @@ def test_a_message_id_that_stands_twice_refuses_all(database, between):
 
 @on_every_database
 @pytest.mark.parametrize("returning", ["rows", "count"])
-def test_one_that_is_refused_after_others_were_written_refuses_all(database, returning):
+def test_an_invalid_event_rolls_back_the_events_that_were_already_inserted(database, returning):
     def events():
         yield from (Event("a.b", {"n": n}) for n in range(3_500))
         yield Event("a.b", {"n": object()})
@@ -142,7 +144,7 @@ def test_the_events_of_a_generator_are_not_all_in_memory_at_once(database):
 
 
 @pytest.mark.thorough
-def test_memory_does_not_grow_with_events_that_are_only_counted(database):
+def test_memory_does_not_grow_with_the_number_of_events_if_only_the_count_is_returned(database):
     def peak(count):
         events = (Event("a.b", {"n": n, "text": f"{n:0100}"}) for n in range(count))
         tracemalloc.start()
@@ -158,7 +160,7 @@ def test_memory_does_not_grow_with_events_that_are_only_counted(database):
 
 
 @on_every_database
-def test_what_is_counted_is_what_was_written_and_what_listeners_hear_of(database):
+def test_the_count_and_the_signal_include_only_the_messages_that_were_stored(database):
     heard = []
 
     def listen(messages, **kwargs):
@@ -175,13 +177,13 @@ def test_what_is_counted_is_what_was_written_and_what_listeners_hear_of(database
     assert heard == numbers() == list(range(1_200))
 
 
-def test_nothing_but_rows_or_their_count_can_be_asked_for():
+def test_returning_accepts_only_rows_or_count():
     with pytest.raises(ValueError, match="returning must be 'rows' or 'count'"):
         enqueue_many([Event("a.b", {})], returning="ids")
 
 
 @on_every_database
-def test_known_message_ids_may_be_passed_over(database):
+def test_on_conflict_ignore_skips_duplicate_message_ids(database):
     own, twice = uuid.uuid4(), uuid.uuid4()
     with transaction.atomic():
         enqueue("a.b", {"n": 0}, message_id=own)
@@ -207,7 +209,7 @@ def test_due_times_may_differ_within_one_statement(database, django_assert_num_q
     assert (later.available_at - later.created_at).total_seconds() == 60
 
 
-def test_listeners_hear_of_all_at_once(database):
+def test_message_enqueued_is_sent_once_with_all_messages(database):
     heard = []
 
     def listen(messages, **kwargs):
@@ -224,14 +226,14 @@ def test_listeners_hear_of_all_at_once(database):
 
 @pytest.mark.slow
 @on_every_database
-def test_many_large_events_are_no_statement_that_a_server_refuses(database):
+def test_many_large_events_do_not_exceed_the_servers_statement_size_limit(database):
     """MariaDB would end the connection over 16 MiB, and with it the business transaction."""
     with transaction.atomic():
         written = enqueue_many([Event("a.b", {"n": n, "text": "x" * 10**6}) for n in range(20)])
     assert [message.payload["n"] for message in written] == numbers() == list(range(20))
 
 
-def test_an_event_shows_neither_payload_nor_ids():
+def test_the_repr_of_an_event_shows_neither_payload_nor_ids():
     shown = repr(
         Event(
             "customer.moved",

@@ -29,7 +29,7 @@ def test_a_bad_max_wait_is_refused(max_wait):
         Replace("k", max_wait=max_wait)
 
 
-def test_bad_arguments_are_refused():
+def test_cancel_and_message_keys_refuse_invalid_arguments():
     for call in (cancel, lambda: cancel("x", key="k"), lambda: cancel(7), lambda: Unique(7)):
         with pytest.raises(TypeError):
             call()
@@ -40,7 +40,7 @@ def test_bad_arguments_are_refused():
     assert not OutboxMessage.objects.exists()
 
 
-def test_only_a_successful_cancellation_is_true():
+def test_only_a_successful_cancellation_is_truthy():
     assert [each for each in Cancellation if each] == [Cancellation.CANCELLED]
 
 
@@ -61,7 +61,7 @@ def test_keys_survive_a_rotation_of_the_secret_key(settings):
     assert put(Unique("a")).key_outcome is KeyOutcome.DROPPED
 
 
-def test_a_dropped_message_is_not_announced():
+def test_message_enqueued_is_not_sent_for_a_message_that_unique_drops():
     seen = []
 
     def receiver(messages, **kwargs):
@@ -83,7 +83,7 @@ def test_a_debezium_route_refuses_keys_and_is_too_late_to_cancel(outbox_settings
 
 
 @on_mongodb
-def test_mongodb_is_refused(database):
+def test_mongodb_refuses_message_keys_and_cancel(database):
     with database.atomic():
         with pytest.raises(InvalidKey, match="MongoDB"):
             enqueue("invoice.changed", {}, key=Unique("k"))

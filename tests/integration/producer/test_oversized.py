@@ -65,7 +65,7 @@ class Data:
 
 @pytest.mark.parametrize("name", HUGE)
 @pytest.mark.parametrize("kind", [dict, Model, Struct, Data])
-def test_a_huge_payload_is_refused_after_a_bounded_walk(name, kind):
+def test_a_huge_payload_is_refused_without_being_traversed_completely(name, kind):
     if kind is not dict:
         event_type(TOPIC)(kind)
     with pytest.raises(MessageTooLarge) as refused:
@@ -73,7 +73,7 @@ def test_a_huge_payload_is_refused_after_a_bounded_walk(name, kind):
     assert refused.value.size > refused.value.limit == LIMIT
 
 
-def test_instances_that_share_instances_are_measured_too():
+def test_a_payload_that_is_huge_because_it_repeats_shared_instances_is_refused():
     event_type(TOPIC)(Model)
     with pytest.raises(MessageTooLarge):
         enqueue_many([Event(shared(1, lambda inner: Model(rows=[Data(inner)] * 10)))])
@@ -88,7 +88,7 @@ def test_a_payload_that_contains_itself_many_times_is_refused(kind):
         enqueue(TOPIC, kind(rows=rows))
 
 
-def test_what_a_class_does_not_write_does_not_count():
+def test_data_that_a_pydantic_model_does_not_serialise_does_not_count_towards_the_size():
     class Base(pydantic.BaseModel):
         number: int = 1
 
@@ -109,7 +109,7 @@ def test_what_a_class_does_not_write_does_not_count():
     assert enqueue(Summary()).size < 100
 
 
-def test_huge_headers_and_topics_are_refused_and_not_kept():
+def test_huge_headers_and_topics_are_refused_and_not_kept_in_the_error_or_the_cache():
     for headers in ({str(n): None for n in range(200_000)}, {LONG: 1}, {"a": LONG}):
         with pytest.raises(InvalidHeader) as refused:
             enqueue(TOPIC, {}, headers=headers)

@@ -46,7 +46,7 @@ urlpatterns = [path("issue/", issuing_view)]
 
 
 @on_every_database
-def test_a_committed_transaction_leaves_both(database):
+def test_a_commit_stores_both_the_business_change_and_the_message(database):
     with transaction.atomic():
         issue()
     connections["default"].close()
@@ -55,7 +55,7 @@ def test_a_committed_transaction_leaves_both(database):
 
 
 @on_every_database
-def test_a_rolled_back_transaction_leaves_neither(database):
+def test_a_rollback_stores_neither_the_business_change_nor_the_message(database):
     with pytest.raises(Refused), transaction.atomic():
         issue(fails=True)
     assert topics() == []
@@ -63,7 +63,7 @@ def test_a_rolled_back_transaction_leaves_neither(database):
 
 
 @on_every_database
-def test_a_rolled_back_savepoint_takes_its_events_along_and_no_others(database):
+def test_a_savepoint_rollback_removes_only_the_messages_enqueued_inside_it(database):
     with transaction.atomic():
         enqueue("before.savepoint", {})
         with pytest.raises(Refused), transaction.atomic():
@@ -74,7 +74,7 @@ def test_a_rolled_back_savepoint_takes_its_events_along_and_no_others(database):
 
 
 @on_every_database
-def test_a_lost_connection_leaves_neither(database):
+def test_a_connection_lost_before_the_commit_stores_no_message(database):
     def die():
         with transaction.atomic():
             issue()
@@ -88,7 +88,7 @@ def test_a_lost_connection_leaves_neither(database):
 
 
 @on_every_database
-def test_nobody_sees_an_event_before_its_transaction_commits(database):
+def test_other_connections_do_not_see_a_message_before_its_transaction_commits(database):
     seen = []
 
     def look():
@@ -105,7 +105,7 @@ def test_nobody_sees_an_event_before_its_transaction_commits(database):
 
 
 @on_every_database
-def test_autocommit_is_refused(database, django_assert_num_queries):
+def test_enqueue_in_autocommit_mode_is_refused(database, django_assert_num_queries):
     with (
         django_assert_num_queries(0),
         pytest.raises(NotInTransaction, match="in autocommit mode") as one,
@@ -118,7 +118,7 @@ def test_autocommit_is_refused(database, django_assert_num_queries):
 
 
 @on_every_database
-def test_an_on_commit_callback_is_refused_and_told_apart(database):
+def test_enqueue_in_an_on_commit_callback_is_refused_with_an_error_that_says_so(database):
     errors = []
 
     def announce():
@@ -132,7 +132,7 @@ def test_an_on_commit_callback_is_refused_and_told_apart(database):
     assert topics() == []
 
 
-def test_a_callback_that_failed_does_not_colour_what_comes_after(database):
+def test_after_a_failed_on_commit_callback_the_error_still_names_autocommit_mode(database):
     def fail():
         raise Refused
 
@@ -142,7 +142,7 @@ def test_a_callback_that_failed_does_not_colour_what_comes_after(database):
         enqueue("invoice.issued", {})
 
 
-def test_a_callback_may_open_a_transaction_of_its_own(database):
+def test_an_on_commit_callback_can_enqueue_in_its_own_transaction(database):
     def announce():
         with transaction.atomic():
             enqueue("invoice.announced", {})
@@ -153,14 +153,14 @@ def test_a_callback_may_open_a_transaction_of_its_own(database):
 
 
 @on_every_database
-def test_a_durable_transaction_is_one(database):
+def test_enqueue_works_in_a_durable_atomic_block(database):
     with transaction.atomic(durable=True):
         issue()
     assert topics() == ["invoice.issued"]
 
 
 @on_every_database
-def test_a_transaction_managed_by_hand_is_one(database):
+def test_enqueue_joins_a_manual_transaction_when_autocommit_is_off(database):
     transaction.set_autocommit(False)
     try:
         issue()
@@ -174,7 +174,7 @@ def test_a_transaction_managed_by_hand_is_one(database):
 
 
 @on_every_database
-def test_a_batch_with_ids_is_rolled_back_with_a_transaction_managed_by_hand(database):
+def test_enqueue_many_with_explicit_ids_rolls_back_with_a_manual_transaction(database):
     with managed_by_hand(commits=False):
         enqueue_many([Event("a.b", {}, message_id=uuid4()) for _ in range(2)])
     assert topics() == []
@@ -190,7 +190,7 @@ def atomic_requests(database):
 
 @on_every_database
 @override_settings(ROOT_URLCONF=__name__)
-def test_atomic_requests_are_the_transaction_of_a_view(database, atomic_requests):
+def test_enqueue_in_a_view_joins_the_transaction_of_atomic_requests(database, atomic_requests):
     client = Client(raise_request_exception=False)
     assert client.get("/issue/").status_code == 200
     assert topics() == ["invoice.issued"]
@@ -200,13 +200,13 @@ def test_atomic_requests_are_the_transaction_of_a_view(database, atomic_requests
 
 
 @override_settings(ROOT_URLCONF=__name__)
-def test_a_view_without_a_transaction_is_refused(database):
+def test_enqueue_in_a_view_without_a_transaction_is_refused(database):
     with pytest.raises(NotInTransaction):
         Client().get("/issue/")
     assert topics() == []
 
 
-def test_a_coroutine_is_told_how_to_enqueue(database):
+def test_enqueue_in_a_coroutine_raises_an_error_that_suggests_sync_to_async(database):
     async def view():
         enqueue("invoice.issued", {})
 
@@ -225,7 +225,7 @@ def test_a_coroutine_enqueues_through_a_synchronous_function(database):
     assert topics() == ["invoice.issued"]
 
 
-def test_a_broken_transaction_stays_broken(database):
+def test_enqueue_in_a_broken_transaction_raises_transaction_management_error(database):
     """After a database error Django refuses every query until the block ends: this one as well."""
     with transaction.atomic():
         transaction.set_rollback(True)
@@ -269,7 +269,9 @@ def test_the_transaction_must_be_that_of_the_routed_database(routed):
 
 
 @on_postgresql
-def test_the_setting_names_the_database_where_no_router_does(database, outbox_settings):
+def test_the_database_setting_chooses_the_outboxs_database_if_no_router_does(
+    database, outbox_settings
+):
     outbox_settings(DATABASE="sqlite")
     with transaction.atomic(), pytest.raises(NotInTransaction, match="'sqlite'"):
         enqueue("invoice.issued", {})

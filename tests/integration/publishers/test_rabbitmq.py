@@ -21,7 +21,7 @@ from tests.support.threads import Worker
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", ["classic", "quorum"])
-def test_a_round_is_confirmed_and_arrives_in_order(rabbitmq, rabbitmq_publisher, kind):
+def test_a_batch_is_confirmed_and_arrives_in_order(rabbitmq, rabbitmq_publisher, kind):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange, queue_type=kind)
     sent = make_messages(1_000)
@@ -61,11 +61,11 @@ def test_the_topic_is_the_routing_key(rabbitmq, rabbitmq_publisher):
     assert rabbitmq.ids(everything) == [sent[0].id, sent[1].id]
 
 
-def test_an_empty_round_needs_no_broker(rabbitmq_publisher):
+def test_publishing_no_messages_needs_no_broker(rabbitmq_publisher):
     assert rabbitmq_publisher("any", URL="amqp://127.0.0.1:1").publish([]) == []
 
 
-def test_a_large_body_goes_in_many_frames(rabbitmq, rabbitmq_publisher):
+def test_a_body_larger_than_one_frame_arrives_complete(rabbitmq, rabbitmq_publisher):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange)
     sent = [make_message(body=json.dumps("x" * 2_000_000)), make_message(1)]
@@ -132,12 +132,14 @@ def test_after_a_fork_parent_and_child_have_connections_of_their_own(rabbitmq, r
     assert rabbitmq.count(queue) == 102
 
 
-def test_the_probe_says_nothing_where_all_is_well(rabbitmq, rabbitmq_publisher):
+def test_the_probe_returns_no_problem_for_a_healthy_broker(rabbitmq, rabbitmq_publisher):
     exchange = rabbitmq.exchange()
     assert rabbitmq_publisher(exchange).probe() == ""
 
 
-def test_the_second_host_is_taken_when_the_first_does_not_answer(rabbitmq, rabbitmq_publisher):
+def test_the_publisher_uses_the_second_host_if_the_first_is_unreachable(
+    rabbitmq, rabbitmq_publisher
+):
     exchange = rabbitmq.exchange()
     queue = rabbitmq.queue(exchange)
     both = rabbitmq_publisher(exchange, URL=["amqp://127.0.0.1:1", rabbitmq.url])
@@ -146,7 +148,7 @@ def test_the_second_host_is_taken_when_the_first_does_not_answer(rabbitmq, rabbi
 
 
 @pytest.mark.slow
-def test_the_status_asks_the_second_host_while_the_first_is_silent(rabbitmq):
+def test_the_status_uses_the_second_host_while_the_first_hangs(rabbitmq):
     queue = rabbitmq.queue(rabbitmq.exchange())
     with rabbitmq.proxy() as silent:
         silent.stall()
@@ -159,7 +161,9 @@ def test_the_status_asks_the_second_host_while_the_first_is_silent(rabbitmq):
 
 @pytest.mark.slow
 @pytest.mark.skipif(shutil.which("rabbitmqctl") is None, reason="asks rabbitmqctl")
-def test_the_connection_has_a_name_that_tells_host_and_process(rabbitmq, rabbitmq_publisher):
+def test_the_connection_name_contains_the_publishers_alias_and_the_process_id(
+    rabbitmq, rabbitmq_publisher
+):
     exchange = rabbitmq.exchange()
     rabbitmq_publisher(exchange).probe()
     listed = subprocess.run(
@@ -173,7 +177,7 @@ def test_the_connection_has_a_name_that_tells_host_and_process(rabbitmq, rabbitm
     assert "django_outbox test" in listed
 
 
-def test_unroutable_messages_pass_where_mandatory_is_off(rabbitmq, rabbitmq_publisher):
+def test_an_unroutable_message_is_confirmed_if_mandatory_is_off(rabbitmq, rabbitmq_publisher):
     exchange = rabbitmq.exchange()
     receipts = rabbitmq_publisher(exchange, MANDATORY=False).publish([make_message()])
     assert outcomes(receipts) == {Outcome.CONFIRMED: 1}

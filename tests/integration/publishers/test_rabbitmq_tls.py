@@ -36,7 +36,7 @@ def over_tls(rabbitmq_node):
     broker.disconnect()
 
 
-def test_a_round_goes_over_tls(over_tls):
+def test_a_batch_is_published_over_tls(over_tls):
     make, node, queue = over_tls
     publisher = make(ca=node.authority.path)
     sent = make_messages(1_000, headers={"padding": "x" * 300})
@@ -45,7 +45,7 @@ def test_a_round_goes_over_tls(over_tls):
     assert publisher.probe() == ""
 
 
-def test_a_client_certificate_is_shown(over_tls):
+def test_the_client_certificate_is_presented_to_the_broker(over_tls):
     make, node, queue = over_tls
     certificate, key = node.authority.issue("client")
     publisher = make(ca=node.authority.path, cert=certificate, key=key)
@@ -54,7 +54,7 @@ def test_a_client_certificate_is_shown(over_tls):
     assert node.broker.count(queue) == 1
 
 
-def test_an_unknown_authority_is_an_outage_and_named(over_tls, tmp_path):
+def test_an_untrusted_certificate_authority_is_an_outage_whose_reason_says_so(over_tls, tmp_path):
     make, _, _ = over_tls
     (receipt,) = make(ca=Authority(tmp_path, "stranger").path).publish(make_messages(1))
     assert receipt.outcome is Outcome.BROKER_DOWN
@@ -92,7 +92,7 @@ def test_tls_to_a_plain_port_is_an_outage(rabbitmq_node):
     publisher.close()
 
 
-def test_a_certificate_that_has_gone_since_is_an_outage(over_tls, tmp_path):
+def test_a_certificate_file_that_was_deleted_after_start_up_is_an_outage(over_tls, tmp_path):
     make, node, _ = over_tls
     copy = tmp_path / "ca.pem"
     copy.write_bytes(node.authority.path.read_bytes())

@@ -51,7 +51,7 @@ def start(database, monkeypatch):
 
 
 @on_postgresql
-def test_a_claim_from_the_cursor_on_reads_none_of_the_rows_before_it(database):
+def test_a_claim_with_a_cursor_does_not_read_the_rows_before_the_cursor(database):
     def entries_read():
         with connection.cursor() as cursor:
             cursor.execute(
@@ -76,7 +76,7 @@ def test_a_claim_from_the_cursor_on_reads_none_of_the_rows_before_it(database):
 
 @pytest.mark.slow
 @on_postgresql
-def test_an_aggregate_that_comes_free_goes_out_in_order_before_the_cursor_ends(start):
+def test_an_unblocked_aggregate_is_published_in_order_before_the_cursor_expires(start):
     stuck(3)
     publisher = start(3600)
     fill(1, available_at="now() - interval '2 hours'")
@@ -89,7 +89,9 @@ def test_an_aggregate_that_comes_free_goes_out_in_order_before_the_cursor_ends(s
 
 
 @on_postgresql
-def test_what_is_committed_behind_the_cursor_goes_out_when_that_ends(start, outbox_settings):
+def test_a_message_committed_behind_the_cursor_is_published_when_the_cursor_expires(
+    start, outbox_settings
+):
     outbox_settings(POLL_INTERVAL=(60, 3600))
     publisher = start(0.5)
     fill(1, "'late'", available_at=AN_HOUR_AGO)
@@ -107,7 +109,7 @@ def test_a_renewed_cursor_goes_back_to_a_row_that_was_committed_behind_it(start,
 
 
 @on_postgresql
-def test_the_search_behind_the_cursor_reads_old_row_versions_by_page(database):
+def test_the_search_behind_the_cursor_reads_few_pages_despite_many_old_row_versions(database):
     def pages():
         with connection.cursor() as cursor:
             cursor.execute("SELECT pg_stat_get_xact_blocks_fetched(%s::regclass)", [database.table])
@@ -142,7 +144,7 @@ def test_a_cursor_is_renewed_only_while_it_saves_time_and_not_forever():
     assert cursor.due_since is None
 
 
-def test_batches_shrink_to_what_a_publisher_sends_in_time_and_grow_again(
+def test_batches_shrink_for_a_slow_publisher_and_grow_again_when_it_is_fast(
     database, outbox_settings, monkeypatch
 ):
     outbox_settings(BATCH_SIZE=20, LEASE=6000)
@@ -174,7 +176,9 @@ def test_batches_shrink_to_what_a_publisher_sends_in_time_and_grow_again(
         pytest.param([], 500, 0.1, [False, False, False], id="full batches"),
     ],
 )
-def test_a_claim_is_slow_only_by_what_it_stepped_over(round_trips, rows, seconds, slow):
+def test_a_claim_counts_as_slow_unless_its_batch_size_or_network_latency_explains_it(
+    round_trips, rows, seconds, slow
+):
     cursor = policy.ClaimCursor()
     for each in round_trips:
         cursor.record_round_trip(each)

@@ -18,18 +18,18 @@ from tests.support.outages import database_away, tables_missing
 
 @on_every_database
 @pytest.mark.parametrize("arguments", [[], ["--once"]])
-def test_a_database_without_the_tables_is_to_be_migrated(database, arguments):
+def test_outbox_relay_says_to_run_migrate_if_the_tables_are_missing(database, arguments):
     with tables_missing(), pytest.raises(CommandError, match="migrate"):
         call_command("outbox_relay", *arguments)
 
 
 @on_postgresql_and_mysql
-def test_once_does_not_wait_for_a_database_that_is_away(database):
+def test_outbox_relay_once_fails_instead_of_waiting_if_the_database_is_down(database):
     with database_away(), pytest.raises(CommandError, match="database is unavailable"):
         call_command("outbox_relay", "--once")
 
 
-def test_relays_share_out_events_and_the_queues_of_tasks(database):
+def test_tasks_and_no_tasks_split_events_and_task_queues_between_relays(database):
     events, mails, reports = "invoice.issued", "django-task.mails.send", "django-task.big.reports.x"
     with transaction.atomic():
         for topic in (events, mails, reports):
@@ -44,7 +44,9 @@ def test_relays_share_out_events_and_the_queues_of_tasks(database):
 
 
 @on_databases("mysql", "sqlite")
-def test_a_relay_does_not_start_to_wait_for_what_cannot_wake_it(database, outbox_settings):
+def test_a_relay_does_not_start_with_wakeup_notify_on_a_database_that_lacks_it(
+    database, outbox_settings
+):
     outbox_settings(WAKEUP="notify")
     with pytest.raises(CommandError, match="'WAKEUP'"):
         call_command("outbox_relay", skip_checks=True)

@@ -77,7 +77,9 @@ def test_only_the_messages_that_kill_the_relay_use_up_attempts(
 
 
 @pytest.mark.parametrize("is_concurrent", [False, True])
-def test_suspects_are_published_alone_after_the_others(database, is_concurrent):
+def test_messages_of_a_crashed_relay_are_published_one_by_one_after_the_others(
+    database, is_concurrent
+):
     rounds = []
 
     class Recording(ScriptedPublisher):
@@ -96,7 +98,9 @@ def test_suspects_are_published_alone_after_the_others(database, is_concurrent):
 
 
 @on_every_database_and_mongodb
-def test_a_bystander_keeps_all_its_attempts(database, outbox_settings):
+def test_a_relay_crash_before_a_message_is_published_counts_no_attempt_for_it(
+    database, outbox_settings
+):
     outbox_settings(MAX_ATTEMPTS=2)
     enqueue_numbered(database, 1)
     for _ in range(3):
@@ -122,7 +126,9 @@ def test_an_outage_after_a_crash_keeps_the_order_and_counts_no_attempt(database,
     assert states() == [(Status.PUBLISHED, 1)] * 3
 
 
-def test_a_suspect_keeps_its_place_if_the_lease_is_extended_before_it_is_published(database):
+def test_a_message_retried_after_a_crash_still_blocks_its_aggregate_after_a_lease_extension(
+    database,
+):
     with database.atomic():
         first, _second = [enqueue("invoice.issued", {}, aggregate=("invoice", "7")) for _ in "ab"]
     abandon(database)

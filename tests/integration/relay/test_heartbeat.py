@@ -35,7 +35,7 @@ def the_row():
 
 
 @on_every_database
-def test_a_relay_is_alive_from_its_first_turn_until_it_stops(database):
+def test_a_relay_is_recorded_as_alive_from_its_start_until_it_stops(database):
     stop = Stop()
     publisher = ScriptedPublisher()
     working = Worker(relay_to(publisher, topics=TopicSelection.only(["invoice.*"])).run, stop)
@@ -53,7 +53,7 @@ def test_a_relay_is_alive_from_its_first_turn_until_it_stops(database):
 
 
 @on_every_database
-def test_its_sums_are_those_of_the_settles(database, outbox_settings):
+def test_the_heartbeat_counts_the_outcomes_of_settled_messages(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1)
     send(3)
     outcomes = iter([Outcome.CONFIRMED, Outcome.FAILED, Outcome.CONFIRMED])
@@ -62,7 +62,7 @@ def test_its_sums_are_those_of_the_settles(database, outbox_settings):
     assert (row.published, row.dead, row.failed, row.lost) == (2, 1, 0, 0)
 
 
-def test_a_breaker_that_opens_and_closes_is_told_at_once(database):
+def test_the_heartbeat_reports_at_once_when_a_circuit_breaker_opens_or_closes(database):
     publisher = ScriptedPublisher()
     publisher.is_down = True
     stop = Stop()
@@ -80,7 +80,7 @@ def test_a_breaker_that_opens_and_closes_is_told_at_once(database):
 
 
 @on_every_database
-def test_a_process_of_the_same_name_starts_anew(database):
+def test_a_new_relay_with_the_same_name_resets_the_heartbeat_row(database):
     relay_to(ScriptedPublisher()).drain()
     RelayProcess.objects.update(
         started_at=DatabaseNow() - timedelta(days=2), published=17, topics="other.#"
@@ -91,7 +91,7 @@ def test_a_process_of_the_same_name_starts_anew(database):
     assert row.seen_at - row.started_at < timedelta(hours=1)
 
 
-def test_it_is_said_every_few_seconds_and_not_at_every_turn(database, monkeypatch):
+def test_the_heartbeat_is_not_written_in_every_loop_iteration(database, monkeypatch):
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 3600)
     relay = relay_to(ScriptedPublisher())
     statements = []
@@ -108,7 +108,7 @@ def test_it_is_said_every_few_seconds_and_not_at_every_turn(database, monkeypatc
     )
 
 
-def test_a_relay_that_sleeps_for_long_still_says_that_it_lives(
+def test_a_relay_with_a_long_poll_interval_still_writes_its_heartbeat(
     database, outbox_settings, monkeypatch
 ):
     monkeypatch.setattr("django_outbox.relay.policy.SLOW_CLAIM", 3600)  # or its cursor wakes it
@@ -124,7 +124,7 @@ def test_a_relay_that_sleeps_for_long_still_says_that_it_lives(
 
 
 @on_every_database
-def test_a_relay_works_where_it_cannot_say_that_it_is_there(database):
+def test_a_relay_publishes_even_if_the_heartbeat_table_is_missing(database):
     """Before the migration that brings the table has run, for one."""
     table, aside = "django_outbox_relayprocess", "relayprocess_aside"
     with connection.cursor() as cursor:
@@ -138,7 +138,7 @@ def test_a_relay_works_where_it_cannot_say_that_it_is_there(database):
             cursor.execute(f"ALTER TABLE {aside} RENAME TO {table}")
 
 
-def test_inside_a_transaction_of_a_test_nothing_is_said(database):
+def test_no_heartbeat_is_written_inside_the_transaction_of_a_test(database):
     with transaction.atomic():
         enqueue("invoice.issued", {})
         assert relay_to(ScriptedPublisher()).drain().published == 1

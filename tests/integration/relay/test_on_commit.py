@@ -34,7 +34,7 @@ def statuses():
 
 
 @on_every_database
-def test_an_event_arrives_right_after_the_commit_and_so_does_what_it_causes(developing):
+def test_events_and_the_events_that_their_handlers_enqueue_are_handled_after_the_commit(developing):
     arrived = []
 
     @consumer("a.first", name="first")
@@ -54,14 +54,16 @@ def test_an_event_arrives_right_after_the_commit_and_so_does_what_it_causes(deve
     assert statuses() == ["published"] * 4
 
 
-def test_an_event_of_a_transaction_that_is_managed_by_hand_arrives_too(developing):
+def test_an_event_is_published_on_commit_of_a_manual_transaction(developing):
     consumer("a.first", name="first")(print)
     with managed_by_hand():
         enqueue("a.first", {})
     assert statuses() == ["published"]
 
 
-def test_a_consumer_that_fails_disturbs_nobody_who_has_committed(developing, caplog):
+def test_a_failing_consumer_is_logged_and_raises_nothing_in_the_code_that_committed(
+    developing, caplog
+):
     @consumer("a.first", name="first")
     def first(message):
         raise ValueError
@@ -73,14 +75,14 @@ def test_a_consumer_that_fails_disturbs_nobody_who_has_committed(developing, cap
     assert "consumer_failed" in [record.event for record in caplog.records]
 
 
-def test_an_event_that_is_rolled_back_arrives_nowhere(developing):
+def test_an_event_that_is_rolled_back_is_not_published(developing):
     with transaction.atomic():
         enqueue("a.first", {})
         transaction.set_rollback(True)
     assert statuses() == []
 
 
-def test_without_debug_only_a_relay_publishes(developing):
+def test_publish_on_commit_does_nothing_without_debug(developing):
     developing.DEBUG = False
     with transaction.atomic():
         enqueue("a.first", {})

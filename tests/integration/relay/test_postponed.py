@@ -59,7 +59,9 @@ def lose_connection(message):
 
 @on_postgresql
 @pytest.mark.parametrize("options", [{}, {"database": "postgresql"}], ids=["reads", "inbox"])
-def test_other_topics_and_consumers_continue(database, options):
+def test_an_outage_of_one_consumers_database_does_not_stop_other_topics_and_consumers(
+    database, options
+):
     def read(message):
         connections["postgresql"].ensure_connection()
 
@@ -95,7 +97,9 @@ def test_a_postponed_message_blocks_its_aggregate_and_keeps_all_its_attempts(dat
     assert states() == [(Status.DEAD, 2), (Status.PUBLISHED, 1)]
 
 
-def test_a_failing_consumer_does_not_kill_the_message_that_another_has_not_seen(database):
+def test_a_failing_consumer_counts_no_attempt_while_another_consumer_postpones_the_message(
+    database,
+):
     declare("reports", "invoice.*", lose_connection)
     declare("ledger", "invoice.*", lambda message: 1 / 0)
     enqueue_numbered(database, 1)
@@ -103,7 +107,7 @@ def test_a_failing_consumer_does_not_kill_the_message_that_another_has_not_seen(
     assert states() == [(Status.PENDING, 0)]
 
 
-def test_a_handler_postpones_for_as_long_as_it_asks_without_an_attempt(database):
+def test_postpone_message_delays_the_message_as_requested_and_counts_no_attempt(database):
     def work(message):
         raise PostponeMessage(timedelta(days=2), "the period is not open")
 
@@ -143,7 +147,7 @@ def test_a_drain_ends_although_postponed_messages_are_due_again(database, outbox
     assert states() == [(Status.PENDING, 0)] * 3
 
 
-def test_a_consumer_that_runs_into_timeouts_is_skipped_for_a_while(database, monkeypatch):
+def test_a_consumer_whose_connections_time_out_is_skipped_for_a_while(database, monkeypatch):
     clock, calls = [0.0], []
     monkeypatch.setattr("django_outbox.publishers.local.monotonic", lambda: clock[0])
 

@@ -52,7 +52,7 @@ def let_pass(monkeypatch):
 
 
 @on_every_database
-def test_a_committed_message_is_published_and_stamped(database):
+def test_a_committed_message_is_published_and_marked_as_published(database):
     [row] = enqueued()
     publisher = ScriptedPublisher()
     assert relay_to(publisher).run_once() == Totals(claimed=1, published=1)
@@ -64,7 +64,9 @@ def test_a_committed_message_is_published_and_stamped(database):
 
 
 @on_every_database
-def test_a_failed_message_waits_and_is_dead_after_the_limit(database, outbox_settings):
+def test_a_failed_message_is_retried_after_a_backoff_and_is_dead_after_max_attempts(
+    database, outbox_settings
+):
     outbox_settings(MAX_ATTEMPTS=2, BACKOFF_BASE=3600, BACKOFF_CAP=3600)
     [row] = enqueued()
     relay = relay_to(always(Outcome.FAILED))
@@ -79,7 +81,7 @@ def test_a_failed_message_waits_and_is_dead_after_the_limit(database, outbox_set
 
 
 @pytest.mark.slow
-def test_an_outage_charges_no_attempt_and_opens_and_closes_the_breaker_once(
+def test_an_outage_counts_no_attempt_and_opens_and_closes_the_circuit_breaker_once(
     database, outbox_settings
 ):
     heard = []
@@ -111,7 +113,7 @@ def test_an_outage_charges_no_attempt_and_opens_and_closes_the_breaker_once(
 
 
 @on_every_database
-def test_one_broker_down_does_not_hold_back_the_other(database, outbox_settings):
+def test_an_outage_of_one_broker_does_not_block_another_broker(database, outbox_settings):
     outbox_settings(
         PUBLISHERS={
             "up": {"BACKEND": "django_outbox.testing.ScriptedPublisher"},
@@ -153,7 +155,7 @@ def test_order_within_an_aggregate_survives_failures(database, outbox_settings):
 
 
 @on_every_database
-def test_what_stands_behind_a_failed_message_is_released_uncharged(database):
+def test_messages_behind_a_failed_one_in_its_aggregate_are_released_without_an_attempt(database):
     enqueued(4, aggregate="a")
     publisher = ScriptedPublisher(
         lambda m: Outcome.FAILED if m.payload["n"] == 1 else Outcome.CONFIRMED
@@ -170,7 +172,7 @@ def test_what_stands_behind_a_failed_message_is_released_uncharged(database):
 
 @on_every_database
 @pytest.mark.parametrize(("ordering", "expected"), [("relaxed", [0, 1, 2]), ("none", [0, 1, 2])])
-def test_without_strict_order_a_failure_holds_nothing_back(
+def test_without_strict_ordering_a_failed_message_does_not_block_its_aggregate(
     database, outbox_settings, ordering, expected
 ):
     outbox_settings(ROUTES=[("#", {"ordering": ordering})])
@@ -184,7 +186,7 @@ def test_without_strict_order_a_failure_holds_nothing_back(
 
 
 @on_every_database
-def test_a_dead_message_holds_its_successors_only_where_the_route_says_so(
+def test_a_dead_message_blocks_its_aggregate_only_if_the_route_has_on_dead_block(
     database, outbox_settings
 ):
     outbox_settings(
@@ -206,7 +208,9 @@ def test_a_dead_message_holds_its_successors_only_where_the_route_says_so(
 
 
 @on_every_database
-def test_a_message_that_took_its_relay_along_runs_out_of_attempts(database, outbox_settings):
+def test_a_message_whose_relay_crashed_in_its_last_attempt_is_marked_as_dead(
+    database, outbox_settings
+):
     outbox_settings(MAX_ATTEMPTS=2)
     [row] = enqueued()
     # As a relay leaves a row that died while publishing it, at its last attempt.
@@ -220,7 +224,9 @@ def test_a_message_that_took_its_relay_along_runs_out_of_attempts(database, outb
 
 
 @on_every_database
-def test_a_publish_that_outlives_its_lease_is_never_forced(database, outbox_settings):
+def test_a_relay_that_lost_its_lease_does_not_overwrite_the_other_relays_outcome(
+    database, outbox_settings
+):
     lost = []
 
     def on_lost(count, message_ids, **kwargs):
@@ -243,7 +249,7 @@ def test_a_publish_that_outlives_its_lease_is_never_forced(database, outbox_sett
 
 
 @on_every_database
-def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_rest(
+def test_during_a_slow_consumer_unstarted_messages_are_released_and_other_leases_extended(
     database, monkeypatch, let_pass
 ):
     monkeypatch.setattr(publish, "INLINE_HEARTBEAT_INTERVAL", 0.05)
@@ -277,7 +283,7 @@ def test_while_a_consumer_takes_long_others_take_what_waits_and_nothing_of_the_r
 
 
 @on_every_database
-def test_a_relay_is_alive_while_a_consumer_takes_long(database, monkeypatch):
+def test_a_relay_keeps_writing_its_heartbeat_during_a_slow_consumer(database, monkeypatch):
     monkeypatch.setattr(publish, "INLINE_HEARTBEAT_INTERVAL", 0.05)
     enqueued()
 
@@ -293,7 +299,7 @@ def test_a_relay_is_alive_while_a_consumer_takes_long(database, monkeypatch):
     assert relay.drain().published == 1
 
 
-def test_what_brokers_have_confirmed_is_settled_before_a_consumer_takes_long(
+def test_messages_that_a_broker_confirmed_are_settled_before_local_consumers_run(
     database, outbox_settings
 ):
     class Broker(ScriptedPublisher):
@@ -315,7 +321,7 @@ def test_what_brokers_have_confirmed_is_settled_before_a_consumer_takes_long(
     assert relay.run_once() == Totals(claimed=2, published=2)
 
 
-def test_rows_whose_turn_does_not_come_within_half_of_the_lease_are_released(database, let_pass):
+def test_messages_that_are_not_sent_within_half_of_the_lease_are_released(database, let_pass):
     enqueued(3, aggregate="a")
 
     def slow(message):
@@ -344,7 +350,9 @@ def test_only_the_topics_asked_for_are_published(database):
     assert [message.topic for message in publisher.received] == ["order.placed"]
 
 
-def test_a_topic_whose_route_is_gone_is_tried_again_with_that_reason(database, outbox_settings):
+def test_a_message_whose_route_was_removed_is_retried_with_an_error_that_names_routes(
+    database, outbox_settings
+):
     [row] = enqueued()
     outbox_settings(ROUTES=[("order.*", {})], MAX_ATTEMPTS=1)
     relay_to(ScriptedPublisher()).run_once()
@@ -372,13 +380,13 @@ class Unbound(ScriptedPublisher):
         ]
 
 
-def test_a_person_has_a_day_to_make_a_queue_however_quickly_failures_are_tried(outbox_settings):
+def test_the_unroutable_timeout_defaults_to_one_day_even_with_a_short_backoff(outbox_settings):
     outbox_settings(BACKOFF_BASE=1, BACKOFF_CAP=30)
     assert settings_in_force().unroutable_timeout == timedelta(days=1)
 
 
 @on_every_database
-def test_a_message_with_nowhere_to_go_is_dead_after_a_time_of_its_own(database, outbox_settings):
+def test_an_unroutable_message_is_dead_only_after_the_unroutable_timeout(database, outbox_settings):
     outbox_settings(MAX_ATTEMPTS=1, UNROUTABLE_TIMEOUT=3600)
     [row] = enqueued(delay=timedelta(seconds=0.1))
     rows().update(created_at=F("created_at") - timedelta(days=3), available_at=DatabaseNow())
@@ -404,7 +412,7 @@ def test_a_message_with_nowhere_to_go_is_dead_after_a_time_of_its_own(database, 
 
 
 @on_every_database
-def test_a_message_with_nowhere_to_go_holds_back_its_topic_in_its_aggregate_and_nothing_else(
+def test_an_unroutable_message_blocks_only_its_own_topic_in_its_aggregate(
     database, outbox_settings
 ):
     enqueued(2, aggregate="a", topic="invoice.issued")
@@ -429,7 +437,7 @@ def test_a_message_with_nowhere_to_go_holds_back_its_topic_in_its_aggregate_and_
 
 
 @on_every_database
-def test_one_that_died_with_nowhere_to_go_blocks_its_whole_aggregate_where_the_route_says_so(
+def test_with_on_dead_block_a_dead_unroutable_message_blocks_its_whole_aggregate(
     database, outbox_settings
 ):
     outbox_settings(ROUTES=[("#", {"on_dead": "block"})], UNROUTABLE_TIMEOUT=3600)
@@ -453,7 +461,7 @@ def test_one_that_died_with_nowhere_to_go_blocks_its_whole_aggregate_where_the_r
 
 
 @on_every_database
-def test_a_relay_for_other_topics_passes_a_message_with_nowhere_to_go(database):
+def test_an_unroutable_message_does_not_block_a_relay_for_other_topics(database):
     enqueued(1, aggregate="a", topic="invoice.issued")
     relay_to(Unbound("invoice.issued")).drain()
     rows().update(available_at=timezone.now() + timedelta(hours=1))
@@ -463,7 +471,7 @@ def test_a_relay_for_other_topics_passes_a_message_with_nowhere_to_go(database):
 
 
 @on_every_database
-def test_where_one_gets_through_all_that_waited_for_it_follow_at_once(
+def test_publishing_one_unroutable_message_makes_the_others_of_its_topic_due_at_once(
     database, outbox_settings, caplog
 ):
     enqueued(30)
@@ -483,7 +491,7 @@ def test_where_one_gets_through_all_that_waited_for_it_follow_at_once(
     assert (line.topic, line.count) == ("invoice.issued", 29)
 
 
-def test_published_rows_are_deleted_at_settle_where_nothing_keeps_them(database, outbox_settings):
+def test_published_rows_are_deleted_at_settle_if_the_retention_is_zero(database, outbox_settings):
     outbox_settings(RETENTION={"published": 0})
     enqueued(3)
     assert relay_to(ScriptedPublisher()).drain().published == 3
@@ -500,7 +508,9 @@ class Broken(ScriptedPublisher):
         raise ValueError(SECRET)
 
 
-def test_a_publisher_that_raises_is_an_outage_and_its_text_is_kept_nowhere(database, caplog):
+def test_a_publishers_exception_is_an_outage_and_its_text_is_neither_logged_nor_stored(
+    database, caplog
+):
     heard = []
     enqueued()
 
@@ -522,7 +532,7 @@ class Forgetful(ScriptedPublisher):
         return super().publish(messages)[1:]
 
 
-def test_a_message_without_a_receipt_is_charged_and_tried_again(database):
+def test_a_message_without_a_receipt_counts_an_attempt_and_is_retried(database):
     enqueued(2)
     relay_to(Forgetful()).run_once()
     assert list(rows().values_list("status", "attempts")) == [("pending", 1), ("published", 1)]
@@ -562,7 +572,7 @@ def test_while_one_batch_waits_for_its_confirms_the_next_is_claimed_and_sent(
     assert publisher.most == 2
 
 
-def test_receivers_that_raise_disturb_nobody(database, request):
+def test_signal_receivers_that_raise_do_not_affect_the_relay(database, request):
     def raises(**kwargs):
         raise RuntimeError
 
@@ -584,7 +594,7 @@ def test_many_failures_of_one_kind_are_one_log_line(database, caplog):
     assert lines[0].count == 50
 
 
-def test_a_stop_settles_what_is_under_way_and_leaves_no_lease(database, outbox_settings):
+def test_a_stop_settles_the_messages_in_flight_and_leaves_no_lease(database, outbox_settings):
     outbox_settings(BATCH_SIZE=2)
     enqueued(30)
     stop = Stop()
@@ -610,7 +620,9 @@ def test_a_stop_settles_what_is_under_way_and_leaves_no_lease(database, outbox_s
     assert set(rows().pending().values_list("attempts", flat=True)) == {0}
 
 
-def test_what_was_confirmed_before_the_stop_gave_up_stays_published(database, outbox_settings):
+def test_messages_confirmed_before_the_shutdown_timeout_are_marked_as_published(
+    database, outbox_settings
+):
     outbox_settings(SHUTDOWN_TIMEOUT=0.3)
     enqueued(3, aggregate="a")
     stop, stuck, go_on = Stop(), threading.Event(), threading.Event()
@@ -669,7 +681,7 @@ def test_a_drain_that_is_stopped_settles_and_leaves_no_lease(database, outbox_se
 
 
 @pytest.mark.slow
-def test_where_order_holds_the_rest_back_few_claims_find_nothing(
+def test_the_relay_makes_few_empty_claims_while_the_remaining_messages_are_blocked(
     database, outbox_settings, monkeypatch
 ):
     monkeypatch.setattr(loop, "_RECEIPTS_WAIT", 60)  # each wait in vain is followed by a claim
@@ -699,7 +711,7 @@ def test_where_order_holds_the_rest_back_few_claims_find_nothing(
 
 
 @pytest.mark.slow
-def test_a_slow_broker_does_not_hold_back_the_other(database, outbox_settings, monkeypatch):
+def test_a_slow_broker_does_not_block_another_broker(database, outbox_settings, monkeypatch):
     monkeypatch.setattr(loop, "BLOCKED_CLAIM_INTERVAL", 10**9)  # never, as far as one can wait
     outbox_settings(
         PUBLISHERS={
@@ -736,15 +748,15 @@ def test_a_slow_broker_does_not_hold_back_the_other(database, outbox_settings, m
     worker.result()
 
 
-def test_a_publisher_that_cannot_be_made_is_found_before_anything_is_claimed(
-    database, outbox_settings
-):
+def test_a_relay_does_not_start_if_its_publisher_cannot_be_imported(database, outbox_settings):
     outbox_settings(PUBLISHERS={"default": {"BACKEND": "nowhere.Publisher"}})
     with pytest.raises(ImproperlyConfiguredOutbox, match="nowhere"):
         Relay()
 
 
-def test_a_publisher_that_may_outlive_the_lease_is_refused(database, outbox_settings):
+def test_a_publisher_whose_longest_publish_exceeds_half_of_the_lease_is_refused(
+    database, outbox_settings
+):
     class Slow(ScriptedPublisher):
         longest_publish = timedelta(seconds=31)
 
@@ -754,7 +766,7 @@ def test_a_publisher_that_may_outlive_the_lease_is_refused(database, outbox_sett
     relay_to(Slow())
 
 
-def test_a_stop_does_not_wait_longer_than_it_may_and_releases_the_rest(database, outbox_settings):
+def test_a_stop_releases_unconfirmed_messages_after_the_shutdown_timeout(database, outbox_settings):
     outbox_settings(SHUTDOWN_TIMEOUT=0.3)
     enqueued(1)
     stop, publishing, go_on = Stop(), threading.Event(), threading.Event()
@@ -793,9 +805,7 @@ def test_a_sleeping_relay_finds_scheduled_and_new_rows(database, outbox_settings
 @pytest.mark.parametrize(
     ("options", "milliseconds"), [({}, 10_000), ({"tcp_user_timeout": 3_000}, 3_000)]
 )
-def test_a_relay_hears_within_seconds_that_the_machine_of_the_database_is_gone(
-    database, options, milliseconds
-):
+def test_the_relays_database_connection_has_a_tcp_user_timeout(database, options, milliseconds):
     """Or it would stand still for a quarter of an hour: what the system takes to give a line up."""
     known = []
     stop = Stop()
@@ -837,7 +847,7 @@ def test_a_listening_relay_is_woken_long_before_it_would_poll(
 
 
 @on_databases("mysql", "sqlite")
-def test_a_relay_polls_where_nothing_can_wake_it_and_says_so_once(database, caplog):
+def test_a_relay_polls_if_the_database_has_no_notifications_and_logs_that_once(database, caplog):
     caplog.set_level(logging.INFO, "django_outbox")
     publisher = ScriptedPublisher()
     stop = Stop()
@@ -850,7 +860,7 @@ def test_a_relay_polls_where_nothing_can_wake_it_and_says_so_once(database, capl
     assert [record.event for record in caplog.records].count("polling") == 1
 
 
-def test_attempts_are_counted_at_claim_so_that_a_crash_counts(database):
+def test_a_claim_counts_an_attempt_and_an_expired_lease_lets_another_relay_publish(database):
     [row] = enqueued()
     relay = relay_to(ScriptedPublisher())
     relay.database.claim(relay._limits, "somebody")

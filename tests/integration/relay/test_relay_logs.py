@@ -43,7 +43,7 @@ def relay_once() -> None:
         call_command("outbox_relay", "--once")
 
 
-def test_an_outage_is_one_line_of_ours_and_none_of_the_clients(
+def test_an_outage_logs_one_line_from_the_relay_and_none_from_pika(
     nobody_listens: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     relay_once()
@@ -53,7 +53,7 @@ def test_an_outage_is_one_line_of_ours_and_none_of_the_clients(
     assert PIKA.level == logging.NOTSET
 
 
-def test_a_project_that_gives_the_clients_logger_a_level_hears_it(
+def test_pikas_log_lines_appear_if_the_project_sets_a_level_for_its_logger(
     nobody_listens: None, caplog: pytest.LogCaptureFixture
 ) -> None:
     PIKA.setLevel(logging.ERROR)
@@ -62,7 +62,7 @@ def test_a_project_that_gives_the_clients_logger_a_level_hears_it(
     assert PIKA.level == logging.ERROR
 
 
-def test_lines_go_to_the_console_only_where_the_project_logs_nothing(
+def test_log_lines_go_to_the_console_only_if_the_project_has_no_log_handler(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     class Stream:
@@ -85,7 +85,7 @@ def test_lines_go_to_the_console_only_where_the_project_logs_nothing(
     assert not logger.handlers
 
 
-def test_a_relay_with_a_wrong_password_says_so_at_start(
+def test_a_relay_logs_a_wrong_broker_password_at_start_up_without_showing_it(
     database: Any, rabbitmq_node: Node, settings: Any, caplog: pytest.LogCaptureFixture
 ) -> None:
     url = rabbitmq_node.broker.url.replace("guest:guest", "guest:mistaken")

@@ -39,7 +39,9 @@ def health(rf):
 
 
 @on_every_database
-def test_all_runs_are_one_running_relay(database, rf, monkeypatch):
+def test_runs_of_the_relay_task_on_several_hosts_show_as_one_running_relay(
+    database, rf, monkeypatch
+):
     for host in ("one", "two"):
         monkeypatch.setattr("socket.gethostname", lambda host=host: host)
         send(2)
@@ -51,7 +53,7 @@ def test_all_runs_are_one_running_relay(database, rf, monkeypatch):
     assert health(rf) == (200, [])
 
 
-def test_a_run_fills_the_charts(database, monkeypatch):
+def test_a_run_of_the_relay_task_records_history_for_the_charts(database, monkeypatch):
     monkeypatch.setattr(tasks, "_measured_in", 0)
     send(3)
     tasks.relay()
@@ -60,7 +62,7 @@ def test_a_run_fills_the_charts(database, monkeypatch):
 
 
 @pytest.mark.parametrize("silence", [120, 7200])
-def test_a_beat_that_has_stopped_is_reported_until_it_is_back(database, rf, silence):
+def test_a_stopped_celery_beat_is_reported_until_the_relay_task_runs_again(database, rf, silence):
     tasks.relay()
     last_ran(silence)
     stats = collect_stats()
@@ -73,7 +75,7 @@ def test_a_beat_that_has_stopped_is_reported_until_it_is_back(database, rf, sile
 
 
 @pytest.mark.parametrize(("interval", "settings_"), [(60, {}), (300, {"ALERT_LAG": 300})])
-def test_the_pause_between_two_runs_is_no_problem(
+def test_the_interval_between_two_runs_is_not_reported_as_a_problem(
     database, rf, outbox_settings, interval, settings_
 ):
     outbox_settings(**settings_)
@@ -83,7 +85,7 @@ def test_the_pause_between_two_runs_is_no_problem(
 
 
 @on_every_database
-def test_an_outage_lasts_across_runs(database):
+def test_an_open_circuit_breaker_is_remembered_across_runs_of_the_relay_task(database):
     def run(publisher):
         Relay(publisher_for=lambda alias: publisher, is_task=True).drain()
         return collect_stats().relays[0].open_since

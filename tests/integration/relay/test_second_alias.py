@@ -29,7 +29,9 @@ class WritesToDefault:
     [("postgresql", "postgresql"), ("mysql", "mysql")],
     indirect=["database"],
 )
-def test_the_inbox_stays_in_the_handlers_transaction(database, alias, settings, outbox_settings):
+def test_the_inbox_row_rolls_back_with_the_handler_if_the_relay_uses_a_second_alias(
+    database, alias, settings, outbox_settings
+):
     settings.DATABASE_ROUTERS = [WritesToDefault()]
     outbox_settings(PUBLISHERS=LOCAL, BACKOFF_BASE=20)
     errors = [ValueError()]
@@ -51,7 +53,7 @@ def test_the_inbox_stays_in_the_handlers_transaction(database, alias, settings, 
 
 
 @on_mysql
-def test_mysql_is_recognised_under_another_address(database):
+def test_mysql_is_recognised_as_the_same_database_under_another_address(database):
     host = database.connection.settings_dict["HOST"]
     port = int(database.connection.settings_dict["PORT"] or 3306)
     with TcpProxy(host, port) as proxy, set_up(HOST="127.0.0.1", PORT=proxy.port):

@@ -85,7 +85,7 @@ def test_threads_drain_a_queue_together(plant):
 
 
 @pytest.mark.slow
-def test_max_messages_does_not_take_waiting_messages_to_their_delivery_limit(plant):
+def test_repeated_runs_with_max_messages_do_not_dead_letter_waiting_messages(plant):
     consumer("#", name="ledger")(book)
     publish(plant, 8)
     for count in range(1, 9):
@@ -100,7 +100,7 @@ def test_max_messages_far_below_the_smallest_prefetch_is_refused(plant):
         consume(plant.queue, "--once", "--max-messages", "5")
 
 
-def test_once_ends_with_one_thread_that_reads_everything(monkeypatch):
+def test_once_with_several_threads_finishes_with_one_thread_that_reads_what_is_left(monkeypatch):
     """Members of a Kafka group can all find nothing while a partition moves between them."""
 
     class Rebalancing(InMemorySource):
@@ -128,7 +128,7 @@ def test_once_ends_with_one_thread_that_reads_everything(monkeypatch):
 @pytest.mark.parametrize(
     "error", [ValueError(), PostponeMessage(timedelta(milliseconds=1), "early")]
 )
-def test_once_attempts_an_ordered_message_once(monkeypatch, threads, error):
+def test_once_makes_one_attempt_at_a_failing_ordered_message_and_exits(monkeypatch, threads, error):
     attempts = []
 
     @consumer("#", name="ledger", retry=[600])
@@ -167,7 +167,7 @@ def test_repeated_runs_of_once_do_not_dead_letter_untried_messages(plant, monkey
 
 
 @pytest.mark.deep
-def test_the_options_on_kafka(group):
+def test_max_messages_concurrency_and_once_work_on_kafka(group):
     consumer("#", name="ledger")(book)
     publish(group, 20)
     consume(group.queue, "--max-messages", "2")

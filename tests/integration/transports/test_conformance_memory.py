@@ -101,7 +101,7 @@ class ForgetsRedeliveries(Unreliable):
         (Unreliable, "test_a_waiting_message_is_not_overtaken"),
     ],
 )
-def test_the_suite_refuses_a_broken_source(source, test):
+def test_the_conformance_suite_fails_for_a_broken_source(source, test):
     suite = TestInMemoryOrdered()
     suite.source, suite.timeout = source(), 0.5
     if source is IgnoresDelays:

@@ -34,7 +34,7 @@ class TestOrderedRabbitMQ(OnRabbitMQ):
 
 
 @pytest.mark.deep
-def test_celery_conforms(rabbitmq):
+def test_celerys_worker_passes_the_conformance_suite(rabbitmq):
     """A worker changes Celery's global state and the logging, so it must not run in this process."""
     suite = Path(__file__).with_name("celery_conformance.py")
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:cacheprovider", str(suite)]

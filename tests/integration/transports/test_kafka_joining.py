@@ -58,7 +58,7 @@ def test_a_group_without_a_coordinator_is_an_outage_until_it_has_one(group, conf
         wait_until(lambda: joins(source), "it has joined")
 
 
-def test_a_client_that_hangs_while_it_closes_is_left_behind(group, monkeypatch):
+def test_closing_the_source_does_not_wait_for_a_client_that_hangs(group, monkeypatch):
     monkeypatch.setattr("django_outbox.brokers.kafka.source._CLOSE_TIMEOUT", 0.01)
     released = threading.Event()
     with source_of(group, {}) as source:
@@ -88,7 +88,7 @@ def test_closing_during_a_rebalance_does_not_freeze_the_process(config):
 
 
 @pytest.mark.thorough
-def test_a_member_without_partitions_is_no_outage_with_the_consumer_protocol(group):
+def test_a_member_without_partitions_counts_as_connected_with_the_consumer_protocol(group):
     config = {"group.protocol": "consumer"}
     with (
         source_of(group, config) as a,

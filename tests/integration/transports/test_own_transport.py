@@ -136,7 +136,7 @@ def test_a_dead_letter_of_an_unnamed_queue_is_refused():
         store_dead_letter("default", Incoming(queue="other"), "closed")
 
 
-def test_only_the_running_message_is_extended():
+def test_only_the_running_messages_deadline_is_extended():
     @consumer("order.placed", name="ledger")
     def slow(message):
         WAS_EXTENDED.clear()
@@ -150,7 +150,7 @@ def test_only_the_running_message_is_extended():
     assert {len(each) for each in EXTENDED} == {1}
 
 
-def test_a_handler_that_hangs_is_no_longer_extended(outbox_settings):
+def test_the_deadline_is_no_longer_extended_after_the_consumer_timeout(outbox_settings):
     outbox_settings(CONSUMERS={"CONSUMER_TIMEOUT": 0.05})
     late = []
 

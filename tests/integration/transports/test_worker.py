@@ -82,7 +82,7 @@ def test_a_message_survives_encoding():
 
 
 @pytest.mark.parametrize("consumer", [ledger(), ledger(book_all, batch=10)])
-def test_the_ack_follows_the_commit(consumer):
+def test_a_message_is_acknowledged_after_the_commit(consumer):
     at_ack = []
 
     class Watched(InMemorySource):
@@ -95,7 +95,7 @@ def test_the_ack_follows_the_commit(consumer):
 
 
 @pytest.mark.parametrize("batch", [None, 10])
-def test_a_waiting_message_blocks_only_its_own_key(batch):
+def test_a_postponed_message_blocks_only_its_own_ordering_key(batch):
     def handle(argument):
         for message in argument if batch else [argument]:
             if message.payload["n"] == 0 and 2 not in booked():
@@ -220,7 +220,7 @@ class Annotating(InMemorySource):
         return self.vetoed.isdisjoint(each.handle for each in items)
 
 
-def test_an_addressed_item_reaches_one_consumer():
+def test_a_message_addressed_to_one_consumer_reaches_only_that_consumer():
     source = filled(Annotating(consumer="ledger"), 1)
     drain(source, ledger(), ledger(name="other"))
     assert booked() == [0]
@@ -233,20 +233,20 @@ def test_a_batch_is_started_and_acknowledged_once():
 
 
 @pytest.mark.parametrize("consumer", [ledger(), ledger(book_all, batch=10)])
-def test_a_veto_rolls_back_only_its_own_effect(consumer):
+def test_a_source_that_refuses_an_ack_in_the_transaction_rolls_back_only_that_message(consumer):
     source = filled(Annotating(), 3)
     source.vetoed = {1}
     drain(source, consumer, max_messages=3)
     assert (booked(), len(source)) == ([0, 2], 1)
 
 
-def test_the_hook_ignores_messages_that_a_handler_processes_itself():
+def test_process_once_inside_a_handler_does_not_acknowledge_the_outer_message():
     source = filled(Annotating(), 1)
     drain(source, ledger(lambda message: process_once("ledger", numbered(7), book)))
     assert (booked(), source.calls) == ([7], [("start", [0]), ("commit", [0])])
 
 
-def test_unstarted_items_are_released_at_the_stop():
+def test_unstarted_messages_are_released_when_the_worker_stops():
     class AfterFirst:
         is_set = property(lambda self: len(source) < 3)
 
@@ -256,19 +256,19 @@ def test_unstarted_items_are_released_at_the_stop():
 
 
 @pytest.mark.parametrize(("failures", "effects", "dead"), [(1, [0], 0), (2, [], 1)])
-def test_a_crashed_item_runs_only_while_it_has_attempts(failures, effects, dead):
+def test_a_message_runs_again_after_a_crash_only_if_it_has_attempts_left(failures, effects, dead):
     source = filled(Annotating(crashed=True, failures=failures), 1)
     drain(source, ledger(max_attempts=2))
     assert (booked(), len(source.dead_letters)) == (effects, dead)
 
 
-def test_an_item_that_is_not_due_goes_back_to_its_source():
+def test_a_message_that_is_not_due_is_returned_to_its_source():
     source = filled(Annotating(due_at=datetime.now(UTC) + timedelta(days=2)), 1)
     assert drain(source, ledger()) == 0
     assert (booked(), len(source)) == ([], 1)
 
 
-def test_a_source_that_skips_queues_but_names_none_is_stopped_only_by_a_pause(database):
+def test_a_source_without_queue_names_stops_its_worker_only_if_its_consumer_is_paused(database):
     class Skipping(InMemorySource):
         def skip_queues(self, names):
             raise AssertionError(names)

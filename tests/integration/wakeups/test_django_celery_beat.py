@@ -14,7 +14,9 @@ __all__ = ["woken", "workers"]
 pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
 
 
-def test_its_scheduler_calls_the_relay_task(woken, database, tmp_path):
+def test_the_database_scheduler_of_django_celery_beat_runs_the_relay_task(
+    woken, database, tmp_path
+):
     pytest.importorskip("django_celery_beat", reason="it does not allow this version of Django")
     settings = {
         "INSTALLED_APPS": [

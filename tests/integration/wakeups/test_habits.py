@@ -29,7 +29,7 @@ def run_retries(shop, times):
         shop.tick()
 
 
-def test_the_request_describes_the_event(shop):
+def test_the_tasks_request_has_the_message_id_and_the_number_of_retries(shop):
     seen = []
 
     @shop.task(bind=True)
@@ -64,7 +64,7 @@ def test_autoretry_ends_in_a_dead_letter(shop, options, attempts):
     assert Delivery.objects.get().last_error.endswith("CardDeclined, no retries are left")
 
 
-def test_a_task_can_catch_the_end_of_its_retries(shop):
+def test_a_task_can_catch_max_retries_exceeded_error(shop):
     @shop.task(bind=True, max_retries=0)
     def ledger(self, message):
         try:
@@ -114,7 +114,7 @@ class CallsRunItself(Task):
 @pytest.mark.parametrize(
     "bases", [(ConsumerMixin, ShopTask), (ShopTask, ConsumerTask), (ConsumerMixin, CallsRunItself)]
 )
-def test_the_call_of_the_own_class_surrounds_the_transaction_of_each_event(shop, bases, caplog):
+def test_the_call_method_of_a_custom_task_class_runs_around_each_event(shop, bases, caplog):
     seen = []
 
     @shop.task(base=type("EventTask", bases, {}))
@@ -137,7 +137,7 @@ class FailsAfterwards(Task):
 @pytest.mark.parametrize(
     "bases", [(ConsumerMixin, FailsAfterwards), (FailsAfterwards, ConsumerTask)]
 )
-def test_an_error_of_the_own_class_after_the_commit_is_only_logged(shop, bases, caplog):
+def test_an_error_in_a_custom_task_class_after_the_commit_is_only_logged(shop, bases, caplog):
     shop.task(base=type("EventTask", bases, {}), max_attempts=1)(book)
     send(1)
     shop.work()
@@ -146,7 +146,7 @@ def test_an_error_of_the_own_class_after_the_commit_is_only_logged(shop, bases, 
     assert NAME not in caplog.text
 
 
-def test_an_error_that_rolls_back_the_transaction_of_the_own_class_fails_the_attempt(shop):
+def test_an_error_that_rolls_back_a_custom_task_class_transaction_fails_the_attempt(shop):
     class Atomic(FailsAfterwards):
         def __call__(self, *args):
             with transaction.atomic():
@@ -158,7 +158,7 @@ def test_an_error_that_rolls_back_the_transaction_of_the_own_class_fails_the_att
     assert (states(), booked()) == ([("pending", 1)], [])
 
 
-def test_an_error_that_the_own_class_swallows_still_fails_the_attempt(shop):
+def test_an_error_that_a_custom_task_class_swallows_still_fails_the_attempt(shop):
     class Quiet(ConsumerTask):
         def __call__(self, *args):
             try:
@@ -195,7 +195,7 @@ class Hooked(ConsumerTask):
         self.calls.append(status)
 
 
-def test_the_hooks_are_called_for_each_event_and_never_for_a_wake_up(shop, caplog):
+def test_task_hooks_are_called_for_each_event_and_never_for_a_wake_up(shop, caplog):
     @shop.task(base=Hooked, calls=(calls := []), max_attempts=2)
     def ledger(message):
         book(message)
@@ -230,7 +230,7 @@ def test_a_task_with_topics_can_still_be_called_with_a_payload(shop):
     assert booked() == [5]
 
 
-def test_update_state_stores_nothing_of_an_event(shop):
+def test_update_state_stores_no_result_and_no_arguments_for_an_event(shop):
     shop.app.conf.update(result_backend="cache+memory://", result_extended=True)
 
     @shop.task(bind=True)
@@ -279,7 +279,7 @@ def swallow_a_failing_query():
         (by_hand, transaction.rollback, False),
     ],
 )
-def test_an_event_is_done_only_if_the_transaction_of_the_own_class_commits(
+def test_a_delivery_is_done_only_if_the_transaction_of_a_custom_task_class_commits(
     shop, around, ending, commits
 ):
     class Own(ConsumerTask):

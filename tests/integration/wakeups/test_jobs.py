@@ -39,7 +39,7 @@ __all__ = ["no_app_stays"]
 RELAY = "django_outbox.tasks.relay"
 
 
-def test_each_task_and_function_gets_each_event(shop):
+def test_every_consumer_task_and_consumer_function_gets_every_event(shop):
     shop.task("ledger")(book)
     shop.task("sync")(lambda message: book(message, "sync"))
     consumer("order.#", name="audit")(lambda message: book(message, "audit"))
@@ -49,14 +49,16 @@ def test_each_task_and_function_gets_each_event(shop):
     assert booked() == booked("sync") == booked("audit") == [1, 2, 3]
 
 
-def test_a_rollback_wakes_nobody(shop):
+def test_a_rollback_sends_no_wake_up(shop):
     with transaction.atomic():
         send(1)
         transaction.set_rollback(True)
     assert shop.take() == []
 
 
-def test_a_commit_neither_waits_for_the_broker_nor_fails(shop, caplog, monkeypatch):
+def test_a_commit_succeeds_and_leaves_the_message_pending_if_the_broker_is_down(
+    shop, caplog, monkeypatch
+):
     monkeypatch.setattr(sender, "TICK", 0)
     shop.app.conf.broker_url = f"redis://127.0.0.1:{free_port()}"
     shop.app.conf.broker_transport_options = {"max_retries": 0}
@@ -84,7 +86,9 @@ def export():
     return "done"
 
 
-def test_functions_and_django_tasks_get_more_time_than_their_own_limit(shop, settings):
+def test_wake_ups_for_functions_and_django_tasks_have_a_time_limit_above_their_timeout(
+    shop, settings
+):
     settings.TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend"}}
     register_consumer()
     consumer("order.*", name="ledger", timeout=100)(book)
@@ -123,7 +127,9 @@ def test_mail_has_its_own_wake_up(shop, settings):
 
 
 @pytest.mark.usefixtures("no_app_stays")
-def test_a_stored_call_is_sent_and_no_wake_up_is_stored_or_logged(shop, settings, caplog):
+def test_a_task_sent_through_the_outbox_runs_and_wake_ups_are_neither_stored_nor_logged(
+    shop, settings, caplog
+):
     settings.OUTBOX = {"CELERY": {**shop.outbox["CELERY"], "OUTSIDE_TRANSACTION": "enqueue"}}
     send_through_outbox(shop.app)
     calls = []
@@ -137,7 +143,7 @@ def test_a_stored_call_is_sent_and_no_wake_up_is_stored_or_logged(shop, settings
     assert "bypasses" not in caplog.text
 
 
-def test_a_tick_wakes_only_consumers_that_can_work(shop):
+def test_beat_does_not_wake_a_paused_consumer_until_it_is_resumed(shop):
     shop.task()(book)
     call_command("outbox_consumers", "--store", stdout=StringIO())
     call_command("outbox_pause", "--consumer", "ledger", "--reason", "test", stdout=StringIO())
@@ -147,7 +153,7 @@ def test_a_tick_wakes_only_consumers_that_can_work(shop):
     wait_until(lambda: shop.tick() is not None and booked() == [1], "the consumer has resumed")
 
 
-def test_the_ticks_run_the_schedules(shop, monkeypatch):
+def test_the_relay_task_that_beat_calls_runs_the_schedules(shop, monkeypatch):
     monkeypatch.setattr(registry, "_declared", {})
     shop.task()(book)
     schedule("closing", event=Event("order.closed", {"n": 7}), every=1)
@@ -168,7 +174,7 @@ def test_the_status_has_one_known_backlog_for_each_consumer(shop):
     assert [each for each in rows if each[0] != shop.queue] == [("ledger", 2), ("sync", 2)]
 
 
-def test_only_the_ticks_keep_the_relay_alive(shop):
+def test_only_the_relay_task_that_beat_calls_writes_the_heartbeat(shop):
     shop.task()(book)
     send(1)
     shop.work()
@@ -207,7 +213,7 @@ def test_in_eager_mode_the_tasks_run_right_after_the_commit(shop):
 
 
 @pytest.mark.parametrize("options", [{}, {"twice": True}])
-def test_drain_runs_the_tasks_without_arguments(shop, options):
+def test_drain_runs_consumer_tasks_without_being_given_them(shop, options):
     shop.task()(book)
     with transaction.atomic():
         send(1)
@@ -215,7 +221,7 @@ def test_drain_runs_the_tasks_without_arguments(shop, options):
         assert booked() == [1]
 
 
-def test_the_command_wakes_the_tasks_and_runs_them_only_if_they_are_named(shop):
+def test_outbox_consume_wakes_consumer_tasks_and_runs_them_only_if_they_are_named(shop):
     shop.task()(book)
     consumer("order.*", name="audit")(lambda message: book(message, "audit"))
     send(1)
@@ -227,7 +233,7 @@ def test_the_command_wakes_the_tasks_and_runs_them_only_if_they_are_named(shop):
     assert states() == [("done", 1)]
 
 
-def test_migrate_stores_the_tasks_with_topics(shop):
+def test_migrate_stores_only_tasks_that_have_topics_as_consumers(shop):
     shop.task(consumer_name="books")(book)
     shop.task("other", topics=())(book)
     call_command("migrate", "django_outbox", verbosity=0)
@@ -269,7 +275,7 @@ all_consumers()
     assert (ran.stdout.split(), ran.stderr) == (["enqueued", "imported"], "")
 
 
-def test_two_wake_ups_wait_at_most_until_they_are_taken_for_lost(shop):
+def test_at_most_two_wake_ups_wait_in_the_queue_until_they_are_presumed_lost(shop):
     job = Job(Work.CONSUMER, "default", name="ledger")
     assert [counting.reserve(job) for _ in range(3)] == [1, 2, None]
     counting.note_arrival(job, 2)  # The first was lost.
@@ -283,7 +289,7 @@ def test_two_wake_ups_wait_at_most_until_they_are_taken_for_lost(shop):
     assert counting.may_send(1000, timedelta(minutes=6))
 
 
-def test_a_late_wake_up_still_does_its_work(shop):
+def test_a_late_wake_up_still_handles_the_due_deliveries(shop):
     shop.task()(book)
     send(1)
     [relay] = shop.take()
@@ -299,7 +305,9 @@ def test_a_late_wake_up_still_does_its_work(shop):
 @pytest.mark.parametrize(
     ("waited", "limit", "seconds"), [(0, None, SLICE), (20, None, 2), (600, None, 5), (600, 2, 0.2)]
 )
-def test_a_slice_grows_with_the_wait_and_leaves_most_of_the_time_limit(waited, limit, seconds):
+def test_a_wake_ups_time_slice_grows_with_its_wait_and_stays_well_below_the_time_limit(
+    waited, limit, seconds
+):
     assert slice_for(waited, limit) == seconds
 
 
@@ -307,7 +315,7 @@ def test_a_slice_grows_with_the_wait_and_leaves_most_of_the_time_limit(waited, l
     ("options", "is_in_relay"),
     [({}, True), ({"time_limit": 60}, False), ({"rate_limit": 9}, False)],
 )
-def test_the_relay_runs_a_quick_consumer_that_travels_like_itself(
+def test_the_relay_task_runs_a_quick_consumer_itself_if_their_task_options_match(
     shop, monkeypatch, options, is_in_relay
 ):
     monkeypatch.setattr(loops, "_QUICK", 30)

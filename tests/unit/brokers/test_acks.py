@@ -16,7 +16,7 @@ def window(*tags: int) -> AckWindow:
     return made
 
 
-def test_what_was_done_in_order_is_one_ack() -> None:
+def test_deliveries_finished_in_order_are_acknowledged_with_one_ack() -> None:
     acks = window(1, 2, 3, 4)
     for tag in (1, 2, 3):
         acks.done(tag)
@@ -24,13 +24,13 @@ def test_what_was_done_in_order_is_one_ack() -> None:
     assert len(acks) == 1
 
 
-def test_one_delivery_alone_needs_no_multiple() -> None:
+def test_a_single_delivery_is_acknowledged_without_the_multiple_flag() -> None:
     acks = window(1, 2)
     acks.done(1)
     assert acks.take() == [(1, False)]
 
 
-def test_what_was_done_out_of_turn_is_acked_by_itself() -> None:
+def test_a_delivery_finished_out_of_order_is_acknowledged_individually() -> None:
     acks = window(1, 2, 3)
     acks.done(3)
     assert acks.take() == [(3, False)]
@@ -39,7 +39,7 @@ def test_what_was_done_out_of_turn_is_acked_by_itself() -> None:
     assert acks.take() == [(2, True)]
 
 
-def test_a_delivery_that_went_back_holds_no_ack_up_and_gets_none() -> None:
+def test_a_rejected_delivery_gets_no_ack_and_does_not_delay_other_acks() -> None:
     acks = window(1, 2)
     acks.gone(1)
     acks.done(2)
@@ -50,7 +50,9 @@ def test_a_delivery_that_went_back_holds_no_ack_up_and_gets_none() -> None:
 
 @pytest.mark.slow
 @given(st.data())
-def test_exactly_what_is_done_is_acked_each_once(data: st.DataObject) -> None:
+def test_only_finished_deliveries_are_acknowledged_and_each_of_them_once(
+    data: st.DataObject,
+) -> None:
     """Against a broker that keeps the set of what it has delivered."""
     acks, unacked, at_work, next_tag = AckWindow(), set(), [], 1
     for step in data.draw(st.lists(st.sampled_from("rrrddgt"), max_size=60)):

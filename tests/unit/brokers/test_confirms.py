@@ -66,7 +66,7 @@ def test_a_returned_message_is_rejected_although_it_is_acked():
     assert batch.receipts[1].reason == "unroutable"
 
 
-def test_a_message_that_comes_back_without_an_id_of_ours_is_never_taken_for_confirmed():
+def test_a_returned_message_without_a_message_id_is_rejected_and_not_confirmed():
     """Copies of other people's messages, which are sent one at a time."""
     batch, _ = sent(1)
     batch.returned(None, "unroutable")
@@ -74,7 +74,7 @@ def test_a_message_that_comes_back_without_an_id_of_ours_is_never_taken_for_conf
     assert [receipt.outcome for receipt in batch.receipts] == [Outcome.REJECTED]
 
 
-def test_a_message_that_cannot_be_encoded_takes_no_tag():
+def test_a_message_that_cannot_be_encoded_is_rejected_and_uses_no_delivery_tag():
     batch = PendingConfirms(outgoing(3), 1)
     batch.sent(5)
     batch.refused("too long")
@@ -129,12 +129,14 @@ def result(reason):
         (CloseReason("lost or blocked"), {Outcome.BROKER_DOWN: 5}),
     ],
 )
-def test_what_the_end_of_a_batch_means_to_its_messages(reason, expected):
+def test_unconfirmed_messages_get_their_outcome_from_the_reason_that_the_batch_ended(
+    reason, expected
+):
     assert result(reason) == (expected, 0)
 
 
 @pytest.mark.parametrize(
     "text", ["406", "403 ACCESS_REFUSED - write access to topic 'a.b'", "501 FRAME_ERROR"]
 )
-def test_a_channel_closed_over_a_message_makes_all_its_messages_suspects(text):
+def test_if_one_message_closes_the_channel_all_unconfirmed_messages_are_suspected(text):
     assert result(CloseReason(text, Outcome.REJECTED, int(text[:3]))) == ({}, 5)

@@ -21,7 +21,7 @@ from django_outbox.brokers.rabbitmq.source import may_be_poison
         ({"x-acquired-count": 3, "x-delivery-count": 1}, True),
     ],
 )
-def test_a_message_that_came_back_twice_may_be_poison(
+def test_a_message_that_was_redelivered_twice_is_suspected_of_crashing_its_worker(
     headers: dict[str, Any], is_suspicious: bool
 ) -> None:
     delivery: Any = SimpleNamespace(headers=headers, redelivered=False)

@@ -49,7 +49,7 @@ def found(suspects, channel, has_time=lambda: True):
 
 @pytest.mark.slow
 @given(st.data())
-def test_only_bad_messages_are_charged_however_many_and_wherever_they_are(data):
+def test_only_the_messages_that_close_the_channel_are_rejected(data):
     suspects = outgoing(data.draw(st.integers(1, 60)))
     bad = data.draw(st.sets(st.sampled_from([o.message_id for o in suspects])))
     choices = data.draw(st.randoms(use_true_random=False))
@@ -66,20 +66,20 @@ def test_one_bad_message_in_a_batch_is_found_in_few_attempts():
     assert channel.attempts <= 20
 
 
-def test_what_time_did_not_allow_to_try_is_not_charged():
+def test_messages_that_the_search_had_no_time_to_try_are_reported_as_not_sent():
     suspects = outgoing(8)
     channel = Channel({suspects[0].message_id}, confirms=lambda: False)
     outcomes = found(suspects, channel, has_time=lambda: channel.attempts < 2)
     assert set(outcomes.values()) == {Outcome.NOT_SENT}
 
 
-def test_a_broker_that_goes_away_meanwhile_charges_nobody():
+def test_a_broker_outage_during_the_search_rejects_no_message():
     suspects = outgoing(8)
     channel = Channel({suspects[0].message_id}, closes=CloseReason("gone"))
     assert set(found(suspects, channel).values()) == {Outcome.BROKER_DOWN}
 
 
-def test_the_broker_s_own_fault_is_a_failed_attempt_not_a_rejection():
+def test_an_internal_error_of_the_broker_is_a_failed_attempt_and_not_a_rejection():
     (only,) = outgoing(1)
     fault = CloseReason("541 INTERNAL_ERROR", Outcome.REJECTED, 541)
     assert found([only], Channel({only.message_id}, closes=fault)) == {

@@ -25,7 +25,7 @@ def confirm(refusals, message):
     refusals.record([message], [Receipt(message.message_id, Outcome.CONFIRMED)], 101)
 
 
-def test_refused_messages_wait_between_trials_and_new_ones_are_sent():
+def test_nacked_messages_wait_for_a_periodic_probe_while_new_ones_are_sent():
     old, new = outgoing(3), outgoing(1) + outgoing(1, "c.d")
     refusals = refused(old)
     sendable, waiting = refusals.split(old + new, 104)
@@ -36,7 +36,7 @@ def test_refused_messages_wait_between_trials_and_new_ones_are_sent():
     assert refusals.split(old, 105)[0] == old[:1]
 
 
-def test_only_a_confirmed_trial_ends_the_wait():
+def test_nacked_messages_are_sent_again_only_after_one_of_them_is_confirmed():
     old = outgoing(3)
     refusals = refused(old)
     confirm(refusals, *outgoing(1))
@@ -45,7 +45,7 @@ def test_only_a_confirmed_trial_ends_the_wait():
     assert refusals.split(old, 101) == (old, [])
 
 
-def test_the_memory_for_refused_messages_is_limited(monkeypatch):
+def test_the_number_of_remembered_nacked_messages_is_limited(monkeypatch):
     monkeypatch.setattr(stalls, "MOST_REFUSED", 3)
     old = outgoing(3)
     refusals = refused(old)

@@ -42,7 +42,7 @@ def test_recent_counts_cover_the_last_minute(clock):
     assert (report.recently_handled, report.recently_failed, report.window) == (60, 0, 60)
 
 
-def test_a_success_ends_the_streak_and_a_postponement_is_no_failure(clock):
+def test_a_success_resets_the_consecutive_failures_and_a_postponement_is_not_a_failure(clock):
     activity = Activity("memory")
     report = handle(activity, clock, 0, 0, 0, cause=Cause.RAISED)
     assert (report.streak, report.failing_for) == (3, 2)
@@ -50,7 +50,7 @@ def test_a_success_ends_the_streak_and_a_postponement_is_no_failure(clock):
     assert handle(activity, clock, 0).streak == 0
 
 
-def test_a_success_in_another_thread_of_the_process_ends_the_streak(clock):
+def test_a_success_in_another_thread_of_the_process_resets_the_consecutive_failures(clock):
     failing, other = Activity("memory"), Activity("memory")
     _Heartbeat("default", None, failing).add(other)
     assert handle(failing, clock, 0, 0, 0, cause=Cause.RAISED).streak == 3
@@ -60,7 +60,7 @@ def test_a_success_in_another_thread_of_the_process_ends_the_streak(clock):
     assert handle(failing, clock).streak == 0
 
 
-def test_old_messages_count_as_waiting_only_if_all_are_old_and_the_worker_has_been_busy(clock):
+def test_the_reported_wait_is_the_youngest_messages_age_and_only_while_the_worker_is_busy(clock):
     activity = Activity("memory")
     assert handle(activity, clock, 86_400).wait == 0
     handle(activity, clock, *[0] * 99)
@@ -77,7 +77,7 @@ def test_a_handler_that_hangs_is_reported_while_it_runs(clock):
     assert handle(activity, clock).running_for == 90
 
 
-def test_prefetched_messages_wait_from_the_heartbeat_that_first_sees_them(clock):
+def test_the_wait_of_prefetched_messages_counts_from_the_first_heartbeat_that_sees_them(clock):
     subscriber = SimpleNamespace(unacknowledged=1, bindings={})
     activity = Activity("memory", subscriber=subscriber)
     activity.begin("queue", "ledger", 0, [SimpleNamespace(id=1, topic="a\x00", attempt=1)])

@@ -13,7 +13,7 @@ from django_outbox.transports.dead_letters import letter_of
 
 
 @pytest.mark.parametrize("levels", [600, 200_000])
-def test_a_letter_that_is_nested_too_deep_to_be_masked_is_not_shown(levels):
+def test_a_dead_letter_that_is_nested_too_deeply_to_be_masked_is_not_shown(levels):
     """Its page was an error, and error pages and mails showed what is personal in it."""
     headers = {
         "ce-specversion": "1.0",
@@ -43,5 +43,7 @@ def test_a_letter_that_is_nested_too_deep_to_be_masked_is_not_shown(levels):
         (-1, None, 20, None),
     ],
 )
-def test_a_queue_s_own_limit_and_a_policy_s_count_as_rabbitmq_has_them(own, policy, default, limit):
+def test_the_delivery_limit_combines_the_queues_and_the_policys_as_rabbitmq_does(
+    own, policy, default, limit
+):
     assert limit_in_force(own, policy, default) == limit

@@ -9,7 +9,7 @@ def prefetch(queues: int = 1) -> Prefetch:
     return Prefetch(wanted=100, queues=queues, timeout=1800)
 
 
-def test_what_nobody_has_measured_and_quick_handlers_leave_it_as_it_is() -> None:
+def test_the_prefetch_is_unchanged_before_any_measurement_and_for_quick_handlers() -> None:
     chosen = prefetch()
     assert chosen.fitting == 100
     chosen.record_duration(0.01, 1)
@@ -17,7 +17,7 @@ def test_what_nobody_has_measured_and_quick_handlers_leave_it_as_it_is() -> None
     assert chosen.fitting == 100
 
 
-def test_the_messages_in_hand_fit_into_half_of_the_timeout() -> None:
+def test_the_prefetch_shrinks_to_what_can_be_handled_in_half_of_the_consumer_timeout() -> None:
     chosen = prefetch()
     chosen.record_duration(60, 1)
     assert chosen.needs_resize(unacked=99)
@@ -25,19 +25,19 @@ def test_the_messages_in_hand_fit_into_half_of_the_timeout() -> None:
     assert not chosen.needs_resize(unacked=15)
 
 
-def test_few_messages_in_hand_are_no_reason_to_return_them() -> None:
+def test_the_prefetch_is_not_resized_while_few_messages_are_unacknowledged() -> None:
     chosen = prefetch()
     chosen.record_duration(60, 1)
     assert not chosen.needs_resize(unacked=20)
 
 
-def test_queues_that_one_process_reads_share_its_time() -> None:
+def test_the_prefetch_is_divided_among_the_queues_of_one_process() -> None:
     chosen = prefetch(queues=5)
     chosen.record_duration(60, 1)
     assert chosen.fitting == 3
 
 
-def test_the_slowest_handler_gets_one_message_at_a_time_and_goes_on() -> None:
+def test_the_prefetch_never_shrinks_below_one_message() -> None:
     chosen = prefetch()
     chosen.record_duration(7200, 1)
     assert chosen.fitting == 1
@@ -45,13 +45,13 @@ def test_the_slowest_handler_gets_one_message_at_a_time_and_goes_on() -> None:
     assert not chosen.needs_resize(unacked=1)
 
 
-def test_a_batch_counts_as_its_messages() -> None:
+def test_the_duration_of_a_batch_is_divided_by_its_number_of_messages() -> None:
     chosen = prefetch()
     chosen.record_duration(100, 100)
     assert chosen.seconds == 1
 
 
-def test_it_grows_again_when_the_handlers_have_been_quick_for_a_while() -> None:
+def test_the_prefetch_grows_again_when_the_handlers_have_been_quick_for_a_while() -> None:
     chosen = prefetch()
     chosen.record_duration(600, 1)
     chosen.size = chosen.fitting

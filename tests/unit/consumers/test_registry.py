@@ -29,7 +29,7 @@ def names(topic: str) -> list[str]:
     return [each.name for each in consumers_for(topic)]
 
 
-def test_the_decorated_function_stays_what_it_is():
+def test_the_consumer_decorator_returns_the_function_unchanged():
     assert consumer("a.b", name="x")(handle) is handle
 
 
@@ -42,7 +42,7 @@ def test_every_consumer_of_a_topic_is_found_by_its_patterns():
     assert names("invoice.line.added") == ["audit"]
 
 
-def test_options_are_kept():
+def test_the_decorators_options_are_stored_on_the_consumer():
     consumer("a.b", name="x", drop_stale=True, max_attempts=3, batch=100, database="replica")(
         handle
     )
@@ -59,7 +59,7 @@ def test_options_are_kept():
     assert asdict(consumer_named("x")) == asdict(expected)
 
 
-def test_an_unknown_name_is_answered_with_those_that_exist():
+def test_the_error_for_an_unknown_consumer_lists_the_existing_names():
     consumer("a.b", name="ledger")(handle)
     with pytest.raises(UnknownConsumer, match=r"'ledgr'.*'ledger'"):
         consumer_named("ledgr")
@@ -67,7 +67,7 @@ def test_an_unknown_name_is_answered_with_those_that_exist():
     assert not is_registered("ledgr")
 
 
-def test_a_name_taken_twice_is_a_problem_and_never_half_works():
+def test_a_duplicate_consumer_name_is_reported_and_makes_every_lookup_fail():
     consumer("a.b", name="ledger")(handle)
     consumer("c.d", name="ledger")(handle_too)
     ((problem, hint),) = registry_problems()
@@ -80,12 +80,12 @@ def test_a_name_taken_twice_is_a_problem_and_never_half_works():
             use()
 
 
-def test_one_function_declared_twice_under_one_name_is_a_problem_too():
+def test_one_function_declared_twice_under_one_name_is_reported():
     consumer("a.b", name="ledger")(consumer("c.d", name="ledger")(handle))
     assert len(registry_problems()) == 1
 
 
-def test_a_database_that_is_not_configured_is_a_problem():
+def test_a_consumers_database_that_is_not_configured_is_reported():
     consumer("a.b", name="here", database="default")(handle)
     consumer("a.b", name="there", database="elsewhere")(handle)
     ((problem, hint),) = registry_problems()
@@ -146,7 +146,7 @@ class AsyncCallable:
         ("handle", "not callable"),
     ],
 )
-def test_a_handler_that_would_do_nothing_or_fail_is_refused(handler, why):
+def test_a_handler_must_be_a_plain_synchronous_callable_with_one_argument(handler, why):
     with pytest.raises(ImproperlyConfiguredOutbox, match=why) as refused:
         consumer("a.b", name="x")(handler)
     assert "'x'" in str(refused.value)
@@ -172,7 +172,7 @@ class Callable_:
         print,
     ],
 )
-def test_anything_that_takes_one_argument_is_a_handler(handler):
+def test_any_callable_that_takes_one_argument_can_be_a_handler(handler):
     consumer("a.b", name="x")(handler)
     assert is_registered("x")
 
@@ -191,23 +191,23 @@ def test_anything_that_takes_one_argument_is_a_handler(handler):
         ({"mode": "seen", "batch": 10}, "batch"),
     ],
 )
-def test_options_that_cannot_work_are_refused(options, why):
+def test_invalid_consumer_options_are_refused(options, why):
     with pytest.raises(ImproperlyConfiguredOutbox, match=why):
         consumer("a.b", **{"name": "x", **options})(handle)
 
 
 @pytest.mark.parametrize("pattern", ["", "a..b", "a.b*", ".a"])
-def test_a_pattern_that_is_none_is_refused(pattern):
+def test_an_invalid_topic_pattern_is_refused(pattern):
     with pytest.raises(ImproperlyConfiguredOutbox, match="topic pattern"):
         consumer(pattern, name="x")(handle)
 
 
-def test_a_consumer_of_nothing_is_refused():
+def test_a_consumer_without_topics_is_refused():
     with pytest.raises(ImproperlyConfiguredOutbox, match="no topic"):
         consumer(name="x")
 
 
-def test_an_isolated_registry_leaves_no_trace():
+def test_an_isolated_registry_starts_empty_and_restores_the_earlier_consumers():
     consumer("a.b", name="before")(handle)
     with isolated_registry():
         assert all_consumers() == []

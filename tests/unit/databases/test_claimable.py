@@ -17,20 +17,20 @@ def limits(**selections: TopicSelection) -> Limits:
     return Limits(rows=1, bytes=1, lease=timedelta(seconds=1), **selections)
 
 
-def test_what_is_not_limited_is_not_asked_for() -> None:
+def test_the_claim_has_no_ordering_or_topic_condition_if_nothing_restricts_it() -> None:
     free = claimable(DIALECT, "t", limits(unordered=EVERY_TOPIC))
     assert free.with_busy == ("", ())
     lease = "(lease_expires_at IS NULL OR lease_expires_at <= NOW())"
     assert free.condition == (f"{lease} AND kind IN ('event')", ())
 
 
-def test_dead_rows_are_read_only_where_some_block() -> None:
+def test_the_claim_reads_dead_rows_only_if_some_topic_blocks_on_dead_messages() -> None:
     assert "'dead'" not in claimable(DIALECT, "t", limits()).with_busy[0]
     blocking = claimable(DIALECT, "t", limits(blocking=TopicSelection.only(["a.*"])))
     assert "'dead'" in blocking.with_busy[0]
 
 
-def test_parameters_stand_in_the_order_of_their_places() -> None:
+def test_parameters_are_in_the_order_of_their_placeholders() -> None:
     free = claimable(
         DIALECT,
         "t",
@@ -46,7 +46,7 @@ def test_parameters_stand_in_the_order_of_their_places() -> None:
     assert free.condition[1] == (r"^a\.one$", r"^b\.one$")
 
 
-def test_everything_and_nothing_are_constants() -> None:
+def test_selecting_every_topic_or_no_topic_gives_a_constant_condition() -> None:
     assert selected(EVERY_TOPIC, DIALECT) == EVERYTHING
     assert selected(NO_TOPIC, DIALECT) == NOTHING
 
@@ -57,7 +57,7 @@ _topics = st.lists(st.sampled_from(["a", "b", "c"]), min_size=1, max_size=4).map
 
 
 @given(st.lists(st.tuples(_patterns, st.booleans()), max_size=4), st.booleans(), _topics)
-def test_sql_says_what_the_selection_says(
+def test_the_sql_condition_matches_the_same_topics_as_the_selection(
     rules: list[tuple[str, bool]], default: bool, topic: str
 ) -> None:
     selection = TopicSelection(tuple(rules), default)

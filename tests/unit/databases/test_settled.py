@@ -8,7 +8,7 @@ from django_outbox.logs.text import LAST_ERROR_LENGTH
 from django_outbox.messages.batches import Dead, Published, Released, Retry
 
 
-def test_settlements_are_sorted_by_their_statement_and_by_row() -> None:
+def test_outcomes_are_grouped_by_statement_and_sorted_by_row_id() -> None:
     settled = Settled.of(
         {
             9: Published(),
@@ -35,7 +35,7 @@ def test_a_delay_is_never_negative() -> None:
     assert failed.delay == 0
 
 
-def test_a_reason_is_made_to_fit_its_column() -> None:
+def test_a_reason_is_cleaned_and_truncated_to_fit_last_error() -> None:
     [failed] = Settled.of({1: Dead("\x00\ud800" + "ü" * 10_000)}).failed
     assert failed.reason.startswith("\ufffd?ü")
     assert len(failed.reason) == LAST_ERROR_LENGTH

@@ -42,7 +42,7 @@ def sealed(plaintext: str = '"ayse"', ring: Keyring = RING) -> str:
         st.none() | st.booleans() | st.integers() | st.text(), lambda c: st.lists(c, max_size=3)
     )
 )
-def test_a_member_opens_as_what_it_was(value: object):
+def test_an_encrypted_payload_field_decrypts_to_its_original_value(value: object):
     text = json.dumps(value)
     assert open_member(sealed(text), keyring=RING, **PLACE) == text
 
@@ -55,12 +55,14 @@ def test_a_member_opens_as_what_it_was(value: object):
         ("pointer", "/customer/name", "place"),
     ],
 )
-def test_a_member_moved_elsewhere_does_not_open(name: str, other: object, word: str):
+def test_a_token_moved_to_another_message_topic_or_path_cannot_be_decrypted(
+    name: str, other: object, word: str
+):
     with pytest.raises(DecryptionFailed, match=word):
         open_member(sealed(), keyring=RING, **{**PLACE, name: other})
 
 
-def test_a_header_rewritten_for_another_place_does_not_open():
+def test_a_token_whose_header_was_rewritten_for_another_path_cannot_be_decrypted():
     _header, *rest = sealed().split(".")
     header = {"alg": "A256KW", "enc": "A256GCM", "kid": "2026a", "msg": str(PLACE["message_id"])}
     forged = {**header, "ptr": "/customer/name", "top": "customer.registered"}
@@ -69,7 +71,7 @@ def test_a_header_rewritten_for_another_place_does_not_open():
         open_member(token, keyring=RING, **{**PLACE, "pointer": "/customer/name"})
 
 
-def test_no_character_of_a_member_can_be_changed():
+def test_changing_any_character_of_a_token_makes_decryption_fail():
     token = sealed()
     for position, character in enumerate(token):
         changed = token[:position] + ("b" if character != "b" else "c") + token[position + 1 :]
@@ -114,7 +116,7 @@ def test_another_form_of_jwe_is_refused(change: dict[str, object]):
     ],
     ids=["a name twice", "not UTF-8", "a huge number", "deeply nested"],
 )
-def test_a_header_that_others_might_read_otherwise_is_refused(header: bytes):
+def test_an_ambiguous_or_unparsable_jwe_header_is_refused(header: bytes):
     token = ".".join([encode_bytes(header), *sealed().split(".")[1:]])
     with pytest.raises(DecryptionFailed, match="damaged: its header"):
         open_member(token, keyring=RING, **PLACE)
@@ -124,7 +126,7 @@ def test_a_header_that_others_might_read_otherwise_is_refused(header: bytes):
     "token",
     ["", ".", "....", "a.b.c.d.e", "é.b.c.d.e", "W10.b.c.d.e", "bnVsbA.b.c.d.e", "x" * 10_000],
 )
-def test_what_is_no_jwe_does_not_open(token: str):
+def test_a_text_that_is_not_a_jwe_cannot_be_decrypted(token: str):
     with pytest.raises(DecryptionFailed):
         open_member(token, keyring=RING, **PLACE)
 
@@ -133,7 +135,9 @@ def test_what_is_no_jwe_does_not_open(token: str):
     ("state", "error"),
     [(KeyState.DISABLED, KeyDisabled), (KeyState.DESTROYED, KeyDestroyed), (None, UnknownKey)],
 )
-def test_a_key_that_may_not_open_says_why(state: KeyState | None, error: type[Exception]):
+def test_an_unknown_disabled_or_destroyed_key_raises_its_own_error_with_the_key_id(
+    state: KeyState | None, error: type[Exception]
+):
     token = sealed()
     keys = [Key.of("next", os.urandom(32))]
     if state is KeyState.DESTROYED:
@@ -144,7 +148,7 @@ def test_a_key_that_may_not_open_says_why(state: KeyState | None, error: type[Ex
         open_member(token, keyring=Keyring.of("default", keys), **PLACE)
 
 
-def test_a_retired_key_still_opens():
+def test_a_retired_key_still_decrypts():
     ring = Keyring.of(
         "default", [Key.of("next", os.urandom(32)), Key.of("2026a", KEY.secret, KeyState.RETIRED)]
     )
@@ -154,7 +158,7 @@ def test_a_retired_key_still_opens():
     assert exported_jwk(ring, "t", "2026a") == exported_jwk(RING, "t")
 
 
-def test_the_exported_key_of_another_service_opens_beside_a_key_of_the_same_id():
+def test_another_services_exported_key_decrypts_even_if_our_keyring_has_the_same_key_id():
     ours = Keyring.of("default", [Key.of(KEY.kid, os.urandom(32))])
     with pytest.raises(UnknownKey, match=KEY.kid):
         open_member(sealed(), keyring=ours, **PLACE)
@@ -166,7 +170,7 @@ def test_the_exported_key_of_another_service_opens_beside_a_key_of_the_same_id()
             open_member(sealed(), keyring=ring, topic_keys=other, **PLACE)
 
 
-def test_a_message_id_is_the_same_as_text_and_as_uuid():
+def test_a_message_id_can_be_given_as_text_or_as_a_uuid():
     place = {**PLACE, "message_id": UUID(str(PLACE["message_id"]))}
     assert open_member(sealed(), keyring=RING, **{**place, "message_id": str(place["message_id"])})
 
@@ -185,7 +189,7 @@ def test_a_message_id_is_the_same_as_text_and_as_uuid():
         (None, False),
     ],
 )
-def test_what_has_the_form_of_a_wrapper(value: object, expected: bool):
+def test_is_wrapper_recognises_only_the_jwe_wrapper_object(value: object, expected: bool):
     assert is_wrapper(value) is expected
 
 

@@ -57,7 +57,9 @@ def test_every_key_can_be_written_in_the_short_form_and_read_again():
 @pytest.mark.parametrize(
     ("kid", "error"), [("gone", KeyDestroyed), ("off", KeyDisabled), ("never", UnknownKey)]
 )
-def test_a_key_that_may_not_open_says_why(kid: str, error: type[Exception]):
+def test_an_unknown_disabled_or_destroyed_key_raises_its_own_error_with_the_key_id(
+    kid: str, error: type[Exception]
+):
     ring = parse_keyring(
         f"a:primary:{text(SECRETS[0])},off:disabled:{text(SECRETS[1])},gone:destroyed:{'0a' * 8}"
     )
@@ -86,7 +88,7 @@ def test_a_key_that_may_not_open_says_why(kid: str, error: type[Exception]):
         (f"a:primary:{text(SECRETS[0])},b:retired:{text(SECRETS[0])}", "same-key"),
     ],
 )
-def test_a_ring_that_cannot_work_is_refused_without_showing_a_key(form: str, cause: str):
+def test_an_invalid_keyring_is_refused_without_showing_a_key(form: str, cause: str):
     with pytest.raises(KeyringError) as caught:
         parse_keyring(form, "index")
     assert caught.value.cause == cause
@@ -102,7 +104,7 @@ def test_a_key_file_may_begin_with_a_byte_order_mark(tmp_path: Path):
 
 
 @pytest.mark.parametrize("form", ['"a:primary:{}"', "a:primary:'{}'", "“a:primary:{}”"])
-def test_a_key_in_quotes_is_told_to_lose_them(form: str):
+def test_the_error_for_a_quoted_key_says_to_remove_the_quotes(form: str):
     with pytest.raises(KeyringError, match="remove the quotes"):
         parse_keyring(form.format(text(SECRETS[0])))
 
@@ -120,13 +122,13 @@ def test_a_key_in_quotes_is_told_to_lose_them(form: str):
         b"ab" * 16,
     ],
 )
-def test_samples_and_passphrases_are_no_keys(secret: bytes):
+def test_sample_keys_and_passphrases_are_reported_as_weak(secret: bytes):
     assert len(secret) == 32
     assert weakness(secret)
 
 
 @pytest.mark.parametrize("make", ["sha256", "base64", "raw"])
-def test_a_key_made_of_secret_key_is_no_key(make: str):
+def test_a_key_derived_from_secret_key_is_reported_as_weak(make: str):
     random = os.urandom(32)
     setting, secret = {
         "sha256": ("django-insecure-x", hashlib.sha256(b"django-insecure-x").digest()),
@@ -137,11 +139,11 @@ def test_a_key_made_of_secret_key_is_no_key(make: str):
     assert "SECRET_KEY" in (weakness(secret, [setting]) or "")
 
 
-def test_random_keys_are_keys():
+def test_random_keys_are_not_reported_as_weak():
     assert not any(weakness(os.urandom(32), ["django-insecure-x"]) for _ in range(2000))
 
 
-def test_neither_keys_nor_rings_show_a_secret():
+def test_repr_and_str_of_keys_and_keyrings_show_no_secret():
     ring = Keyring.of("default", [Key.of("a", SECRETS[0])])
     shown = repr(ring) + repr(ring.primary) + str(ring) + str(ring.primary)
     assert text(SECRETS[0]) not in shown
@@ -149,7 +151,7 @@ def test_neither_keys_nor_rings_show_a_secret():
     assert "secret" not in shown
 
 
-def test_errors_keep_their_place_through_a_pickle():
+def test_an_error_keeps_its_field_pk_and_key_id_when_it_is_pickled():
     error = pickle.loads(
         pickle.dumps(WrongKey("is another.", kid="a", place="crm.customer.tax_id", pk=7))
     )

@@ -15,11 +15,11 @@ def test_every_value_has_the_same_mask(value: object):
     assert mask(value) == MASK
 
 
-def test_null_is_no_secret():
+def test_none_is_shown_as_an_empty_string_and_not_as_a_mask():
     assert mask(None) == ""
 
 
-def test_members_are_masked_by_name():
+def test_only_the_named_fields_are_masked():
     assert masked({"name": "Ayşe", "id": 7, "email": None}, {"name", "email"}) == {
         "name": MASK,
         "id": 7,
@@ -27,7 +27,7 @@ def test_members_are_masked_by_name():
     }
 
 
-def test_a_stored_value_shows_a_mask():
+def test_an_undecryptable_value_shows_a_mask_and_not_its_token():
     value = Undecryptable("ob1.g.a.secret", "crm.customer.tax_id", "damaged")
     assert str(value) == f"{value}" == MASK
     assert "secret" not in repr(value)
@@ -35,7 +35,7 @@ def test_a_stored_value_shows_a_mask():
     assert value != StoredValue("ob1.g.a.secret", "crm.customer.tax_id")
 
 
-def test_stored_values_end_with_their_block():
+def test_stored_values_applies_until_its_outermost_block_ends():
     with stored_values():
         assert carries_stored()
         with stored_values():

@@ -41,7 +41,7 @@ def opened(stored, case):
 
 
 @for_each_case
-def test_the_stored_form(case):
+def test_a_value_with_named_indexes_matches_its_vector(case):
     plaintext = case["plaintext"].encode()
     tags = field_with(case["parts"]).tags_under(INDEX_KEY, plaintext)
     with patch("os.urandom", side_effect=[bytes.fromhex(VECTORS["nonce_hex"])]):

@@ -42,7 +42,7 @@ from django_outbox.encryption.normalisers import (
         (["strip", "casefold"], ["ali veli", "  ALI VELI "]),
     ],
 )
-def test_these_are_the_same(names: list[str], values: list[str]):
+def test_equivalent_spellings_normalise_to_the_same_value(names: list[str], values: list[str]):
     assert len({normalise(value, names) for value in values}) == 1
 
 
@@ -57,7 +57,7 @@ def test_these_are_the_same(names: list[str], values: list[str]):
         (["nfc"], "²", "2"),
     ],
 )
-def test_these_are_not(names: list[str], one: str, other: str):
+def test_different_values_stay_different_after_normalising(names: list[str], one: str, other: str):
     assert normalise(one, names) != normalise(other, names)
 
 
@@ -67,20 +67,20 @@ def test_normalising_twice_changes_nothing(value: str, name: str):
     assert normalise(once, [name]) == once
 
 
-def test_a_name_without_a_version_is_version_one_for_ever():
+def test_a_normaliser_without_a_version_is_always_version_one():
     assert pinned("digits") == "digits@1"
     assert pinned("digits@2") == "digits@2"
     assert normalise("a1", ["digits@1"]) == "1"
 
 
-def test_an_unknown_name_is_told_without_the_value():
+def test_the_error_for_an_unknown_normaliser_names_it_and_hides_the_value():
     assert unknown(("digits", "phone", "strip@7")) == ("phone", "strip@7")
     with pytest.raises(LookupError, match="phone") as caught:
         normalise("12345678901", ["phone"])
     assert "12345678901" not in str(caught.value)
 
 
-def test_which_normalisers_fold_case():
+def test_folds_case_is_true_only_with_a_casefold_or_email_normaliser():
     assert folds_case(("strip", "casefold"))
     assert folds_case(("turkish_casefold@1",))
     assert folds_case(("email",))

@@ -29,7 +29,9 @@ SPELLINGS = {
 
 @pytest.mark.parametrize("spelling", SPELLINGS)
 @pytest.mark.parametrize("source", ["settings", "variable", "utf-8", "utf-16"])
-def test_keyrings_and_topic_keys_are_read(spelling, source, tmp_path, monkeypatch):
+def test_keyrings_and_topic_keys_are_read_however_an_editor_or_a_shell_saved_them(
+    spelling, source, tmp_path, monkeypatch
+):
     def provider(text):
         text = SPELLINGS[spelling](text)
         if source == "settings":

@@ -19,7 +19,7 @@ KEY = crypto.SubjectSecret(VECTORS["key_id"], bytes.fromhex(VECTORS["secret_hex"
 PLACE = {name: MEMBER[name] for name in ("topic", "message_id", "pointer")}
 
 
-def test_the_wrapped_key():
+def test_a_subjects_wrapped_key_matches_its_vector():
     digest = Subject.of(VECTORS["subject"]).digest(VECTORS["tenant"])
     root = Key.of(VECTORS["kid"], bytes.fromhex(VECTORS["root_key_hex"]))
     tag = f"{KEY.key_id}:{digest}"
@@ -28,7 +28,7 @@ def test_the_wrapped_key():
 
 
 @pytest.mark.parametrize(("tag", "name"), [(None, "token"), (FIELD["tag"], "indexed_stored")])
-def test_the_value_of_a_column(tag, name):
+def test_a_column_encrypted_for_a_subject_matches_its_vector(tag, name):
     plaintext, context = FIELD["plaintext"].encode(), FIELD["context"]
     with patch("os.urandom", side_effect=[NONCE]):
         assert crypto.seal_for_subject(plaintext, KEY, context, tag) == FIELD[name]
@@ -43,7 +43,7 @@ def test_a_tag_cannot_be_added_or_removed():
 
 
 @pytest.mark.parametrize("separator", ["!", " ", "", "||"])
-def test_the_separator_cannot_be_altered(separator):
+def test_changing_the_separator_between_tag_and_token_makes_decryption_fail(separator):
     with pytest.raises(DecryptionFailed):
         crypto.open_for_subject(
             FIELD["indexed_stored"].replace("|", separator), KEY, FIELD["context"]
@@ -55,7 +55,7 @@ def test_the_exceptions_of_erasure_can_be_imported_from_the_package():
         assert getattr(encryption, name) is getattr(exceptions, name)
 
 
-def test_the_field_of_a_payload():
+def test_a_payload_field_encrypted_for_a_subject_matches_its_vector():
     content_key = bytes.fromhex(MEMBER["content_key_hex"])
     with patch("os.urandom", side_effect=[content_key, NONCE]):
         token = jwe.seal_member_for_subject(MEMBER["plaintext"], **KEY._asdict(), **PLACE)

@@ -21,12 +21,12 @@ TAG = f"i1:{'0a' * 16}"
 
 
 @given(st.binary(max_size=200), st.sampled_from([None, TAG]))
-def test_what_is_sealed_opens(plaintext: bytes, tag: str | None):
+def test_an_encrypted_value_decrypts_to_its_plaintext(plaintext: bytes, tag: str | None):
     assert open_stored(seal(plaintext, KEY, CONTEXT, tag), RING, CONTEXT) == plaintext
 
 
 @given(st.binary(max_size=100))
-def test_base64url_has_one_spelling(raw: bytes):
+def test_base64url_decoding_accepts_only_the_canonical_spelling(raw: bytes):
     encoded = jwe.encode_bytes(raw)
     assert jwe.decode_bytes(encoded) == raw
     for wrong in (encoded + "=", encoded + "A", encoded + "\n", " " + encoded, encoded + "é"):
@@ -37,7 +37,7 @@ def test_base64url_has_one_spelling(raw: bytes):
 
 
 @given(st.lists(st.binary(max_size=9), max_size=4), st.lists(st.binary(max_size=9), max_size=4))
-def test_different_parts_never_make_the_same_bytes(left: list[bytes], right: list[bytes]):
+def test_pae_never_encodes_different_parts_as_the_same_bytes(left: list[bytes], right: list[bytes]):
     assert (pae(*left) == pae(*right)) == (left == right)
 
 
@@ -46,7 +46,9 @@ def test_equal_values_have_different_tokens():
 
 
 @pytest.mark.parametrize("tag", [None, TAG])
-def test_no_character_of_a_stored_value_can_be_changed(tag: str | None):
+def test_changing_or_removing_any_character_of_a_stored_value_makes_decryption_fail(
+    tag: str | None,
+):
     stored = seal(b"12345678901", KEY, CONTEXT, tag)
     for position, character in enumerate(stored):
         other = "b" if character != "b" else "c"
@@ -69,23 +71,23 @@ def test_no_character_of_a_stored_value_can_be_changed(tag: str | None):
         "clear text",
     ],
 )
-def test_what_is_no_token_does_not_open(stored: str):
+def test_a_text_that_is_not_a_token_cannot_be_decrypted(stored: str):
     with pytest.raises(DecryptionFailed):
         open_stored(stored, RING, CONTEXT)
 
 
-def test_a_value_opens_in_its_own_context_only():
+def test_a_value_decrypts_only_in_its_own_context():
     with pytest.raises(DecryptionFailed):
         open_stored(seal(b"1", KEY, CONTEXT), RING, "crm.customer.passport")
 
 
-def test_a_value_opens_under_its_own_key_only():
+def test_a_value_decrypts_only_with_its_own_key():
     other = Key.of("2026a", os.urandom(32))
     with pytest.raises(DecryptionFailed):
         open_stored(seal(b"1", other, CONTEXT), RING, CONTEXT)
 
 
-def test_a_tag_cannot_be_put_on_taken_off_or_exchanged():
+def test_adding_removing_or_replacing_the_tag_makes_decryption_fail():
     tagged, bare = seal(b"1", KEY, CONTEXT, TAG), seal(b"1", KEY, CONTEXT)
     for stored in (
         tagged.partition("|")[2],
@@ -97,7 +99,7 @@ def test_a_tag_cannot_be_put_on_taken_off_or_exchanged():
             open_stored(stored, RING, CONTEXT)
 
 
-def test_a_megabyte_is_sealed_and_opened():
+def test_a_megabyte_can_be_encrypted_and_decrypted():
     plaintext = os.urandom(1024 * 1024)
     assert open_stored(seal(plaintext, KEY, CONTEXT), RING, CONTEXT) == plaintext
 

@@ -25,26 +25,26 @@ FIELD, MEMBER, INDEX = VECTORS["field"], VECTORS["member"], VECTORS["blind_index
 TAG = INDEX["cases"][0]["tag"]
 
 
-def test_the_fingerprint_of_a_root_key():
+def test_the_fingerprint_of_a_root_key_matches_its_vector():
     assert fingerprint(ROOT) == VECTORS["fingerprint"]["value"]
 
 
-def test_parts_become_one_unambiguous_byte_string():
+def test_the_pae_encoding_matches_its_vector():
     assert pae(*VECTORS["pae"]["parts"]).hex() == VECTORS["pae"]["hex"]
 
 
-def test_the_key_of_a_field():
+def test_the_derived_key_of_a_field_matches_its_vector():
     assert derive(ROOT, "field", FIELD["context"]).hex() == FIELD["key_hex"]
 
 
-def test_the_token_of_a_field():
+def test_the_token_of_a_field_matches_its_vector():
     with patch("os.urandom", side_effect=[NONCE]):
         sealed = seal(FIELD["plaintext"].encode(), RING.primary, FIELD["context"])
     assert sealed == FIELD["token"]
     assert open_stored(FIELD["token"], RING, FIELD["context"]) == FIELD["plaintext"].encode()
 
 
-def test_the_stored_form_of_an_indexed_field():
+def test_the_stored_form_of_an_indexed_field_matches_its_vector():
     with patch("os.urandom", side_effect=[NONCE]):
         sealed = seal(FIELD["plaintext"].encode(), RING.primary, FIELD["context"], TAG)
     assert sealed == FIELD["indexed_stored"]
@@ -52,20 +52,20 @@ def test_the_stored_form_of_an_indexed_field():
     assert opened == FIELD["plaintext"].encode()
 
 
-def test_the_key_of_a_blind_index():
+def test_the_derived_key_of_a_blind_index_matches_its_vector():
     key = derive(INDEX_ROOT, "bidx", INDEX["context"], INDEX["index"])
     assert key.hex() == INDEX["key_hex"]
 
 
 @pytest.mark.parametrize("case", INDEX["cases"], ids=lambda case: str(case["normalised"]))
-def test_the_tag_of_a_value(case: dict[str, Any]):
+def test_the_tag_of_a_value_matches_its_vector(case: dict[str, Any]):
     normalised = normalise(case["input"], case["normalisers"])
     assert normalised == case["normalised"]
     tag = blind_tag(INDEX_ROOT, INDEX["context"], normalised, INDEX["index"])
     assert f"{VECTORS['index_kid']}:{tag}" == case["tag"]
 
 
-def test_a_sealed_member():
+def test_an_encrypted_payload_field_matches_its_vector():
     place = {name: MEMBER[name] for name in ("topic", "message_id", "pointer")}
     sealed = jwe.seal_member(
         MEMBER["plaintext_json"],
@@ -78,5 +78,5 @@ def test_a_sealed_member():
     assert jwe.open_member(MEMBER["jwe"], keyring=RING, **place) == MEMBER["plaintext_json"]
 
 
-def test_the_exported_key_of_a_topic():
+def test_the_exported_key_of_a_topic_matches_its_vector():
     assert jwe.exported_jwk(RING, MEMBER["topic"]) == MEMBER["jwk"]

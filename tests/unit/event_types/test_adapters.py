@@ -105,11 +105,13 @@ class Below:
         MetaInAnnotation,
     ],
 )
-def test_a_mark_on_a_dataclass_is_acted_on_whichever_library_it_is_written_for(definition):
+def test_a_personal_annotation_on_a_dataclass_applies_whichever_library_it_is_written_for(
+    definition,
+):
     assert sealed(definition, definition(name="x")) == ["/name"]
 
 
-def test_a_mark_within_a_member_of_a_dataclass_is_acted_on():
+def test_a_personal_annotation_on_the_items_of_a_dataclass_field_applies():
     assert sealed(Below, Below(["x", "y"])) == ["/names/0", "/names/1"]
 
 
@@ -213,7 +215,7 @@ class ModelWithComputedMeta(pydantic.BaseModel):
         (ModelWithComputedMeta, "ModelWithComputedMeta.name", "pydantic.Field"),
     ],
 )
-def test_a_mark_that_would_be_lost_stops_registration(definition, member, instead):
+def test_a_personal_annotation_that_would_be_lost_stops_registration(definition, member, instead):
     with pytest.raises(InvalidEventType, match=f" {member} .*{instead}"):
         registered(definition)
 
@@ -264,7 +266,7 @@ def model_with(member: Any) -> Any:
         (tuple[Name, WrittenAsDict], "WrittenAsDict.name"),
     ],
 )
-def test_a_mark_in_a_type_whose_schema_is_replaced_stops_registration(member, named):
+def test_a_personal_annotation_in_a_type_whose_schema_is_replaced_stops_registration(member, named):
     with pytest.raises(InvalidEventType, match=f" {named} .*WithJsonSchema.*json_schema_extra"):
         registered(model_with(member))
 
@@ -283,14 +285,14 @@ def test_a_mark_in_a_type_whose_schema_is_replaced_stops_registration(member, na
         (pydantic.RootModel[Name], "x", ["/member"]),
     ],
 )
-def test_a_marked_type_may_be_written_otherwise_where_nothing_becomes_readable(
+def test_an_annotated_type_may_be_serialised_differently_if_nothing_is_left_in_plaintext(
     member, value, pointers
 ):
     definition = model_with(member)
     assert sealed(definition, definition(member=value)) == ["/mail", *pointers]
 
 
-def test_a_mark_beside_a_schema_that_lacks_it_stops_registration():
+def test_a_personal_annotation_missing_from_an_explicit_schema_stops_registration():
     def with_schema(name: dict[str, Any]) -> Any:
         schema = {"properties": {"name": name}}
         return dataclasses.make_dataclass("Own", [("name", Name)], namespace={"schema": schema})
@@ -316,7 +318,7 @@ def test_a_type_alias_may_mention_itself():
         type("Misspelt", (), {"schema": {"properties": {"name": {"x-gdpr-sensitve": True}}}}),
     ],
 )  # fmt: skip
-def test_a_misspelt_mark_stops_registration_in_every_kind_of_class(definition):
+def test_a_misspelt_annotation_stops_registration_in_every_kind_of_class(definition):
     with pytest.raises(
         InvalidEventType, match=r"/properties/name.*'x-gdpr-sensitve'.*\"x-gdpr-sen"
     ):
@@ -358,7 +360,7 @@ class Everywhere(pydantic.BaseModel):
         return pydantic.SecretStr("c")
 
 
-def test_a_pydantic_secret_is_sealed_with_its_value_wherever_it_stands():
+def test_a_pydantic_secret_is_a_personal_field_and_keeps_its_value_at_any_path():
     given = {
         "text": "x", "empty": "", "raw": "b", "number": 0, "day": "2026-01-02", "age": 7,
         "many": ["m", "n"], "by_name": {"a/b": "s"}, "maybe": "o", "either": 3,
@@ -405,7 +407,7 @@ class Serialized(pydantic.BaseModel):
         return card.get_secret_value()[-4:]
 
 
-def test_a_serializer_of_the_project_says_what_is_written_of_a_secret():
+def test_a_custom_serializer_decides_how_a_secret_is_written():
     assert sealed(Serialized, Serialized(card="1234 5678")) == []
     assert plain_payload(Serialized(card="1234 5678")) == {"card": "5678"}
 
@@ -426,7 +428,7 @@ class Anything(pydantic.BaseModel):
         Account(pin="4711"),
     ],
 )
-def test_a_secret_in_a_place_that_is_not_marked_is_refused(payload):
+def test_a_pydantic_secret_in_a_field_that_is_not_personal_is_refused(payload):
     protect = registered(Anything).sensitive_fields.protect
     with pytest.raises(ValueError, match="pydantic secret") as caught:
         plain_payload(payload, protect)
@@ -437,7 +439,7 @@ class Forbidden(pydantic.BaseModel):
     pin: pydantic.SecretStr = pydantic.Field(json_schema_extra={"x-gdpr-forbidden": True})
 
 
-def test_a_forbidden_secret_stays_forbidden():
+def test_a_pydantic_secret_annotated_as_forbidden_is_forbidden_and_not_personal():
     found = registered(Forbidden)
     assert not found.has_personal
     payload = plain_payload(Forbidden(pin="x"), found.sensitive_fields.protect)
@@ -466,7 +468,7 @@ class Bare(pydantic.RootModel[pydantic.SecretStr]):
         (Bare, "whole payload"),
     ],
 )
-def test_a_secret_that_cannot_be_sealed_stops_registration(definition, reason):
+def test_a_secret_that_cannot_be_encrypted_stops_registration(definition, reason):
     with pytest.raises(InvalidEventType, match=reason):
         registered(definition)
 
@@ -512,7 +514,7 @@ ValuesStruct = msgspec.defstruct("ValuesStruct", [("values", Values)])
         (ValuesStruct, ValuesStruct(Values()), lambda plain: msgspec.convert(plain, ValuesStruct, str_keys=True)),
     ],
 )  # fmt: skip
-def test_what_an_instance_holds_fits_its_schema_and_comes_back(definition, payload, read):
+def test_a_serialised_instance_matches_its_schema_and_is_read_back_equal(definition, payload, read):
     assert sealed(definition, payload) == []
     assert read(json.loads(json_text(TOPIC, plain_payload(payload)))) == payload
 
@@ -650,7 +652,9 @@ def name(each: Any) -> str:
         (struct, [by_msgspec]),
     ],
 )
-def test_a_value_comes_back_into_its_class(make, readers, kind, value):
+def test_a_value_of_each_supported_type_is_read_back_equal_into_its_class(
+    make, readers, kind, value
+):
     definition = make(kind)
     if make is struct:
         with contextlib.suppress(InvalidEventType):
@@ -670,7 +674,7 @@ def test_a_value_comes_back_into_its_class(make, readers, kind, value):
 
 @pytest.mark.parametrize("kind", ONE_WAY, ids=str)
 @pytest.mark.parametrize("make", [pydantics, pydantics_dataclass, dataclass, struct])
-def test_a_type_whose_values_would_not_come_back_stops_registration_with_its_member(make, kind):
+def test_a_type_that_could_not_be_read_back_stops_registration_and_its_field_is_named(make, kind):
     with pytest.raises(InvalidEventType, match=rf"'{TOPIC}'.*Event\.member: "):
         registered(make(kind))
 
@@ -680,14 +684,14 @@ class PydanticsBytes:
     raw: bytes
 
 
-def test_bytes_of_a_dataclass_of_pydantics_are_read_back_by_pydantic():
+def test_bytes_in_a_pydantic_dataclass_are_read_back_by_pydantic():
     assert sealed(PydanticsBytes, PydanticsBytes(b"a")) == []
     plain = plain_payload(PydanticsBytes(b"a"))
     assert pydantic.TypeAdapter(PydanticsBytes).validate_python(plain) == PydanticsBytes(b"a")
 
 
 @pytest.mark.parametrize("text", ["2026-02-30T03:04:05", "2026-01-02", "2026-01-02T25:04:05Z"])
-def test_what_is_no_moment_is_refused(text):
+def test_an_invalid_timestamp_violates_the_schema(text):
     found = registered(pydantic.create_model("Model", at=(datetime.datetime, ...)))
     assert [each.pointer for each in found.clear.violations({"at": text})] == ["/at"]
 
@@ -698,7 +702,7 @@ class Texts:
     number: int = 1
 
 
-def test_texts_of_django_are_texts():
+def test_safe_and_lazy_strings_are_serialised_as_plain_strings():
     class Number(int):
         pass
 
@@ -726,7 +730,7 @@ CustomInStruct = msgspec.defstruct("CustomInStruct", [("name", str), ("custom", 
 
 
 @pytest.mark.parametrize("definition", [CustomInDataclass, CustomInModel, CustomInStruct])
-def test_a_type_that_no_library_knows_stops_registration_with_its_member(definition):
+def test_an_unsupported_type_stops_registration_and_its_field_is_named(definition):
     with pytest.raises(
         InvalidEventType, match=rf"'{TOPIC}'.*{definition.__name__}\.custom: .*\(.*Custom.*\)"
     ):
@@ -741,7 +745,9 @@ def test_a_type_that_no_library_knows_stops_registration_with_its_member(definit
         (ValuesStruct(Custom()), "ValuesStruct.values"),
     ],
 )
-def test_what_cannot_be_written_is_named_by_its_member(payload, member):
+def test_the_error_for_a_value_that_cannot_be_serialised_names_its_field_and_hides_it(
+    payload, member
+):
     with pytest.raises(ValueError, match=member) as caught:
         plain_payload(payload)
     assert "personal" not in str(caught.value)

@@ -79,7 +79,7 @@ def pointers(schema, payload, mark=Mark.SENSITIVE):
         (obj(default=obj(const=PERSONAL)), {"default": {"const": "x"}}, ["/default/const"]),
     ],
 )
-def test_marked_members_are_found_by_their_path(schema, payload, expected):
+def test_annotated_fields_are_found_by_their_path(schema, payload, expected):
     assert pointers(schema, payload) == expected
 
 
@@ -94,7 +94,7 @@ def test_a_recursive_schema_is_walked_to_any_depth():
     assert pointers(schema, payload) == ["/name", "/below/0/below/0/name"]
 
 
-def test_payloads_leave_nothing_behind_in_a_recursive_schema():
+def test_new_payload_paths_do_not_grow_the_cache_of_a_recursive_schema():
     """Else somebody who sends ever other paths would fill the memory."""
     tree = {"$ref": "#"}
     fields = SensitiveFields(
@@ -118,7 +118,7 @@ def pointers_of(fields, payload):
     return [member.pointer for member in fields.members(payload, Mark.SENSITIVE)]
 
 
-def test_forbidden_members_are_found_apart_from_sensitive_ones():
+def test_forbidden_fields_are_found_separately_from_personal_ones():
     schema = obj(password={"x-gdpr-forbidden": True}, name=PERSONAL)
     assert pointers(schema, {"password": 1, "name": 2}, Mark.FORBIDDEN) == ["/password"]
 
@@ -144,7 +144,7 @@ def test_forbidden_members_are_found_apart_from_sensitive_ones():
         (obj(a={"$id": "https://example.com/a", **PERSONAL}), r"'#/properties/a'.*\$id"),
     ],
 )
-def test_a_mark_that_cannot_be_acted_upon_is_refused(schema, reason):
+def test_an_annotation_that_cannot_be_applied_is_refused(schema, reason):
     with pytest.raises(ValueError, match=reason):
         SensitiveFields(schema)
 
@@ -172,7 +172,7 @@ def test_a_mark_that_cannot_be_acted_upon_is_refused(schema, reason):
         lambda marked: {"allOf": [{"items": {"not": marked}}]},
     ],
 )
-def test_a_misspelt_mark_is_refused_wherever_it_stands(within, keyword, value):
+def test_a_misspelt_annotation_is_refused_anywhere_in_the_schema(within, keyword, value):
     with pytest.raises(ValueError, match=f'{keyword!r} .* "x-gdpr-[sf]'):
         SensitiveFields(within({"type": "string", keyword: value}))
 
@@ -187,11 +187,11 @@ def test_a_misspelt_mark_is_refused_wherever_it_stands(within, keyword, value):
         obj(**{"x-gdpr-sensitve": {"type": "boolean"}}),
     ],
 )
-def test_other_keywords_and_members_of_such_names_are_the_projects_own(own):
+def test_other_keywords_and_fields_named_like_an_annotation_are_not_annotations(own):
     assert not SensitiveFields(obj(a=own)).any(Mark.SENSITIVE)
 
 
-def test_the_wire_schema_has_the_wrapper_in_place_of_sensitive_members():
+def test_the_wire_schema_has_the_jwe_wrapper_in_place_of_personal_fields():
     schema = {
         **obj(id={"type": "integer"}, mail={"$ref": "#/$defs/Mail"}),
         "required": ["mail"],
@@ -225,7 +225,7 @@ def discriminated(kind, **properties):
         obj(kind=PERSONAL, all={"items": obj(to=PERSONAL), "contains": obj(to={"const": "x"})}),
     ],
 )
-def test_what_decides_by_a_sealed_value_is_not_asked_while_it_is_sealed(schema):
+def test_the_wire_schema_drops_conditions_that_depend_on_an_encrypted_value(schema):
     clear, wire = (
         {"kind": "person", "all": [{"to": "x"}]},
         SensitiveFields(schema).wire_schema(SEALED_MEMBER),
@@ -236,7 +236,7 @@ def test_what_decides_by_a_sealed_value_is_not_asked_while_it_is_sealed(schema):
     assert CompiledSchema(wire).violations({**travelling, "kind": "person"}) != []
 
 
-def test_names_that_the_schema_does_not_give_are_not_shown():
+def test_payload_keys_that_the_schema_does_not_name_are_shown_as_an_asterisk():
     schema = obj(by_mail={"additionalProperties": obj(name=PERSONAL)})
     payload = {"by_mail": {"ayse@example.com": {"name": "x"}}}
     (member,) = SensitiveFields(schema).members(payload, Mark.SENSITIVE)
@@ -244,7 +244,7 @@ def test_names_that_the_schema_does_not_give_are_not_shown():
     assert "ayse@example.com" not in repr(member)
 
 
-def test_a_member_can_be_asked_for_by_its_pointer():
+def test_a_field_can_be_looked_up_by_its_json_pointer():
     fields = SensitiveFields(obj(customer=obj(tax_id=PERSONAL, country={"type": "string"})))
     assert fields.cover("/customer/tax_id", Mark.SENSITIVE)
     assert not fields.cover("/customer/country", Mark.SENSITIVE)

@@ -25,12 +25,12 @@ def test_a_confirmed_message_is_published_at_whatever_attempt():
 
 @pytest.mark.parametrize("outcome", [Outcome.NOT_SENT, Outcome.BROKER_DOWN])
 @pytest.mark.parametrize("attempts", [1, 3, 99])
-def test_what_is_no_fault_of_the_message_never_makes_it_dead(outcome, attempts):
+def test_a_message_is_released_and_never_dead_if_the_failure_is_not_its_fault(outcome, attempts):
     assert judged(outcome, attempts) == Released()
 
 
 @pytest.mark.parametrize("outcome", [Outcome.REJECTED, Outcome.FAILED])
-def test_a_failed_message_is_tried_again_to_the_limit_and_then_dead(outcome):
+def test_a_failed_message_is_retried_up_to_max_attempts_and_is_then_dead(outcome):
     assert [type(judged(outcome, attempts)) for attempts in (1, 2, 3)] == [Retry, Retry, Dead]
     assert judged(outcome, 3).reason == "a reason"
 
@@ -62,7 +62,7 @@ def nowhere_to_go(*hours, topic="invoice.issued", attempts=2):
     return [found[row_id] for row_id in range(len(hours))]
 
 
-def test_a_message_with_nowhere_to_go_is_tried_for_a_day_whatever_its_attempts():
+def test_an_unroutable_message_is_retried_for_a_day_without_counting_attempts():
     found = nowhere_to_go(0, 1, 12, 23.99, 24, 100)
     assert [type(each) for each in found] == [Retry] * 4 + [Dead] * 2
     assert not any(each.is_charged for each in found[:4])
@@ -71,7 +71,7 @@ def test_a_message_with_nowhere_to_go_is_tried_for_a_day_whatever_its_attempts()
     assert {each.last_cause for each in found} == {Cause.RETURNED}
 
 
-def test_of_those_with_nowhere_to_go_one_is_tried_again_soon_and_the_others_rarely():
+def test_one_unroutable_message_is_retried_soon_and_the_others_rarely():
     first, *others = nowhere_to_go(10, 10, 10, 0.01)
     assert timedelta(seconds=15) <= first.delay <= timedelta(seconds=30)
     assert all(timedelta(minutes=30) <= each.delay <= timedelta(hours=1) for each in others[:2])
@@ -79,7 +79,7 @@ def test_of_those_with_nowhere_to_go_one_is_tried_again_soon_and_the_others_rare
     assert nowhere_to_go(24, 10)[1].delay <= timedelta(seconds=30), "the first is given up"
 
 
-def test_the_ceiling_of_the_wait_doubles_up_to_the_cap():
+def test_the_longest_backoff_doubles_with_each_attempt_up_to_the_cap():
     class Highest(random.Random):
         def uniform(self, a, b):
             return b
@@ -110,7 +110,7 @@ def test_a_breaker_opens_once_probes_less_and_less_often_and_closes_once():
     assert breaker.next_probe - now <= 0.5
 
 
-def test_a_broker_that_answers_probes_and_takes_nothing_is_asked_less_and_less_often():
+def test_probes_back_off_if_the_broker_answers_them_but_accepts_no_message():
     breaker = Breaker(timedelta(seconds=30))
     now = 100.0
     for _ in range(12):
@@ -121,7 +121,7 @@ def test_a_broker_that_answers_probes_and_takes_nothing_is_asked_less_and_less_o
     assert breaker.next_probe - now >= 15
 
 
-def test_late_news_of_an_outage_that_is_over_does_not_open_the_breaker_again():
+def test_a_late_failure_from_a_finished_outage_does_not_reopen_the_circuit_breaker():
     breaker = Breaker(timedelta(seconds=30))
     breaker.trip(100.0, 99.0)
     breaker.probed(True, 101.0)
@@ -129,7 +129,7 @@ def test_late_news_of_an_outage_that_is_over_does_not_open_the_breaker_again():
     assert breaker.trip(103.0, 101.5)
 
 
-def test_a_slow_publisher_shrinks_no_batch_that_has_nothing_for_it_nor_for_ever():
+def test_a_slow_publisher_shrinks_only_its_own_batches_and_only_temporarily():
     size = BatchSize(500, lease=60)
     size.record("slow", [Receipt(uuid4(), Outcome.CONFIRMED)] * 100, began=0, now=100)
     assert (size.rows(), size.rows({"slow"})) == (16, 500)
@@ -140,7 +140,7 @@ def test_a_slow_publisher_shrinks_no_batch_that_has_nothing_for_it_nor_for_ever(
     assert size.rows() == 500
 
 
-def test_an_outage_shrinks_no_batch():
+def test_an_outage_does_not_shrink_the_batch_size():
     size = BatchSize(500, lease=60)
     size.record("default", [Receipt(uuid4(), Outcome.BROKER_DOWN)], began=0, now=100)
     assert size.rows() == 500

@@ -41,7 +41,9 @@ def wait_until_ready(ready: ReadinessFile, path: Path) -> None:
 @pytest.mark.parametrize(
     "condition", [GOOD, Condition(database_answers=False), Condition(brokers_down=("default",))]
 )
-def test_a_relay_that_waits_for_others_is_alive(tmp_path: Path, condition: Condition) -> None:
+def test_the_liveness_file_exists_while_the_relay_waits_for_a_database_or_a_broker(
+    tmp_path: Path, condition: Condition
+) -> None:
     path = tmp_path / "alive"
     liveness = LivenessFile(path)
     liveness(condition)
@@ -50,7 +52,7 @@ def test_a_relay_that_waits_for_others_is_alive(tmp_path: Path, condition: Condi
     assert not path.exists()
 
 
-def test_it_is_ready_once_every_broker_has_answered(tmp_path: Path) -> None:
+def test_the_relay_is_ready_once_every_broker_has_answered(tmp_path: Path) -> None:
     path = tmp_path / "ready"
     path.touch()  # left by one that was killed
     ready = readiness(path, default=Broker(), audit=Broker())
@@ -61,7 +63,7 @@ def test_it_is_ready_once_every_broker_has_answered(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("answer", ["connection refused", "raise"])
-def test_a_broker_that_is_not_there_at_the_start_keeps_it_from_being_ready(
+def test_the_relay_is_not_ready_while_a_broker_is_down_at_start_up(
     tmp_path: Path, answer: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, broker = tmp_path / "ready", Broker(answer)
@@ -83,7 +85,7 @@ def test_a_broker_that_is_not_there_at_the_start_keeps_it_from_being_ready(
         Condition(is_stopping=True),
     ],
 )
-def test_what_keeps_messages_back_takes_it_away_and_it_comes_again(
+def test_the_readiness_file_is_removed_while_the_relay_cannot_publish_and_then_restored(
     tmp_path: Path, condition: Condition
 ) -> None:
     path = tmp_path / "ready"
@@ -95,7 +97,7 @@ def test_what_keeps_messages_back_takes_it_away_and_it_comes_again(
     assert path.exists()
 
 
-def test_a_path_that_cannot_be_written_is_logged_and_stops_nothing(
+def test_a_liveness_file_that_cannot_be_written_is_logged_and_raises_nothing(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     liveness = LivenessFile(tmp_path / "no such directory" / "alive")
@@ -104,7 +106,7 @@ def test_a_path_that_cannot_be_written_is_logged_and_stops_nothing(
     assert "Cannot write" in caplog.text
 
 
-def test_a_condition_says_what_is_waited_for() -> None:
+def test_the_text_of_a_condition_says_what_the_relay_is_waiting_for() -> None:
     assert str(GOOD) == "Running."
     assert "database" in str(Condition(database_answers=False))
     assert all(each in str(Condition(brokers_down=("a", "b"))) for each in ("'a'", "'b'"))

@@ -67,7 +67,7 @@ def test_a_thread_publishes_one_batch_after_the_other_and_ends_with_the_relay(
     wait_until(lambda: not thread.is_alive(), "the thread has ended")
 
 
-def test_a_publisher_that_exits_takes_neither_the_thread_nor_the_next_batch_along(
+def test_a_publisher_that_calls_sys_exit_is_an_outage_and_the_next_batch_is_published(
     in_flight: InFlightBatches, publisher: Concurrent
 ) -> None:
     publisher.script = lambda message: sys.exit(1)

@@ -36,13 +36,13 @@ def numbered(batch):
 
 
 @given(BATCHES)
-def test_every_message_goes_out_once(batch):
+def test_every_message_is_in_exactly_one_sub_batch(batch):
     sent = [each.row_id for round_ in rounds(batch, ORDERINGS.__getitem__) for each in round_]
     assert sorted(sent) == [each.row_id for each in batch]
 
 
 @given(BATCHES)
-def test_a_strict_message_follows_its_aggregates_earlier_ones_by_a_round(batch):
+def test_a_strictly_ordered_message_is_in_a_later_sub_batch_than_its_predecessors(batch):
     number = numbered(batch)
     for position, each in enumerate(batch):
         queue = ordering_key(each, ORDERINGS.__getitem__)
@@ -57,19 +57,19 @@ def test_a_strict_message_follows_its_aggregates_earlier_ones_by_a_round(batch):
 
 
 @given(BATCHES)
-def test_within_a_round_messages_keep_their_order(batch):
+def test_messages_keep_their_order_within_a_sub_batch(batch):
     for round_ in rounds(batch, ORDERINGS.__getitem__):
         assert [each.row_id for each in round_] == sorted(each.row_id for each in round_)
 
 
 @given(BATCHES)
-def test_what_nothing_holds_back_goes_out_at_once(batch):
+def test_a_message_without_an_ordering_key_is_in_the_first_sub_batch(batch):
     number = numbered(batch)
     for each in batch:
         if ordering_key(each, ORDERINGS.__getitem__) is None:
             assert number[each.row_id] == 0
 
 
-def test_messages_of_one_aggregate_take_a_round_each_and_others_do_not_wait():
+def test_messages_of_one_aggregate_get_a_sub_batch_each_and_others_do_not_wait():
     batch = [claimed(1), claimed(2, aggregate="b"), claimed(3), claimed(4)]
     assert numbered(batch) == {1: 0, 2: 0, 3: 1, 4: 2}

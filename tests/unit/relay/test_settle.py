@@ -22,7 +22,7 @@ class DiskFull(Exception):
     sqlstate = "53100"
 
 
-def test_a_settle_that_the_database_refuses_names_the_cause(
+def test_a_settle_that_the_database_refuses_logs_the_cause(
     caplog: pytest.LogCaptureFixture,
 ) -> None:
     refused = OperationalError("could not extend file")

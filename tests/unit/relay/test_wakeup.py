@@ -60,14 +60,14 @@ def never():
     return None
 
 
-def test_polls_grow_rarer_while_nothing_comes_and_frequent_again_after_work():
+def test_the_poll_interval_grows_while_idle_and_resets_after_work():
     wakeup = Wakeup(interval(0.2, 1), rng=Highest())
     assert [wakeup.next_wait() for _ in range(5)] == [0.2, 0.4, 0.8, 1, 1]
     wakeup.had_work()
     assert wakeup.next_wait() == 0.2
 
 
-def test_a_poll_comes_no_sooner_than_the_shortest_wait():
+def test_jitter_never_makes_a_poll_sooner_than_the_shortest_poll_interval():
     wakeup = Wakeup(interval(0.2, 1), rng=Lowest())
     assert [wakeup.next_wait() for _ in range(5)] == [0.2, 0.2, 0.4, 0.5, 0.5]
 
@@ -84,30 +84,32 @@ def test_a_poll_comes_no_sooner_than_the_shortest_wait():
         pytest.param({}, None, 0.5, True, id="the relay has something else to do"),
     ],
 )
-def test_a_claim_follows_a_sleep_unless_it_would_find_nothing(stop, listener, due, at_most, claims):
+def test_the_relay_claims_after_a_sleep_unless_it_knows_that_nothing_is_due(
+    stop, listener, due, at_most, claims
+):
     wakeup = Wakeup(interval(0.2, 1), Listener(**listener))
     assert [wakeup.sleep(stop, lambda: due, at_most) for _ in range(2)] == [claims, claims]
 
 
-def test_a_listener_that_announced_the_sleep_is_waited_on_for_the_longest_wait(stop):
+def test_a_listening_relay_sleeps_for_the_longest_poll_interval(stop):
     listener = Listener()
     Wakeup(interval(0.2, 30), listener).sleep(stop, never)
     assert listener.waits == [30]
 
 
-def test_a_listener_that_could_not_announce_it_polls(stop):
+def test_a_relay_that_cannot_register_for_notifications_polls(stop):
     listener = Listener(can_announce=False)
     Wakeup(interval(0.2, 30), listener, Highest()).sleep(stop, never)
     assert listener.waits == [0.2]
 
 
-def test_a_scheduled_row_ends_the_sleep(stop):
+def test_a_listening_relay_sleeps_only_until_a_scheduled_message_is_due(stop):
     listener = Listener()
     Wakeup(interval(5, 30), listener).sleep(stop, lambda: 0.3)
     assert listener.waits == [0.3]
 
 
-def test_without_a_listener_a_scheduled_row_ends_a_long_sleep(stop):
+def test_a_polling_relay_sleeps_only_until_a_scheduled_message_is_due(stop):
     asked = []
 
     def seconds_until_due():
@@ -119,13 +121,13 @@ def test_without_a_listener_a_scheduled_row_ends_a_long_sleep(stop):
     assert asked, "or this test would have slept for a quarter of an hour"
 
 
-def test_work_that_came_before_the_sleep_was_announced_is_not_slept_through(stop):
+def test_a_relay_does_not_sleep_if_a_message_became_due_before_it_started_listening(stop):
     listener = Listener()
     Wakeup(interval(0.2, 30), listener).sleep(stop, lambda: 0)
     assert listener.waits == []
 
 
-def test_nobody_is_to_wake_a_relay_that_cannot_publish(stop):
+def test_a_relay_that_cannot_publish_stops_asking_for_notifications(stop):
     listener = Listener()
     wakeup = Wakeup(interval(0.2, 30), listener)
     wakeup.sleep(stop, never)
@@ -133,7 +135,7 @@ def test_nobody_is_to_wake_a_relay_that_cannot_publish(stop):
     assert (listener.cancelled, len(listener.waits)) == (1, 1)
 
 
-def test_producers_go_on_waking_a_relay_that_has_only_a_moment_s_work(stop):
+def test_a_relay_keeps_asking_for_notifications_while_it_is_only_briefly_busy(stop):
     now = [100.0]
     listener = Listener()
     wakeup = Wakeup(interval(0.2, 30), listener, clock=lambda: now[0])
@@ -159,7 +161,7 @@ def test_busy_producers_need_not_wake_a_relay_for_each_commit(stop):
     assert len(listener.waits) == 11, "it is announced again"
 
 
-def test_commits_that_queue_to_notify_make_the_relay_poll_however_rare_they_are(stop):
+def test_the_relay_switches_to_polling_when_commits_queue_up_to_notify_it(stop):
     now = [100.0]
     listener = Listener(is_woken=True)
     wakeup = Wakeup(interval(0.001, 30), listener, clock=lambda: now[0])
@@ -193,7 +195,7 @@ def test_a_listening_relay_polls_less_often_the_longer_it_is_idle(stop):
     assert listener.waits == [1, 1, 2, 4, 4, 1]
 
 
-def test_work_that_somebody_else_has_locked_is_polled_for_and_not_raced_for(stop):
+def test_due_messages_that_another_relay_has_locked_are_polled_for_with_a_backoff(stop):
     listener = Listener()
     wakeup = Wakeup(interval(0.2, 30), listener, Highest())
     for _ in range(3):
@@ -204,7 +206,7 @@ def test_work_that_somebody_else_has_locked_is_polled_for_and_not_raced_for(stop
     assert listener.waits == [0.4, 0.8, 30], "something new is looked at once again"
 
 
-def test_a_broker_that_is_to_be_asked_ends_the_sleep(stop):
+def test_a_relay_sleeps_only_until_the_next_probe_of_a_broker(stop):
     listener = Listener()
     Wakeup(interval(0.2, 30), listener).sleep(stop, never, at_most=0.5)
     assert listener.waits == [0.5]

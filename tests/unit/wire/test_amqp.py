@@ -54,7 +54,7 @@ def decoded(message):
 
 @pytest.mark.slow
 @given(messages())
-def test_our_bytes_are_the_ones_pika_makes(message):
+def test_our_encoded_properties_are_identical_to_pikas(message):
     try:
         expected = pikas(message)
     except pika.exceptions.ShortStringTooLong:
@@ -66,11 +66,11 @@ def test_our_bytes_are_the_ones_pika_makes(message):
 
 @pytest.mark.slow
 @given(messages())
-def test_a_message_comes_back_as_it_was(message):
+def test_a_message_survives_encoding_and_decoding(message):
     assert from_amqp(decoded(message), message.body.encode()) == message.identified()
 
 
-def test_the_properties_of_a_message():
+def test_a_messages_attributes_are_written_as_amqp_properties_and_headers():
     message = replace(MESSAGE, correlation_id="c-1", headers={"tenant": "acme", "n": 5})
     properties = decoded(message)
     assert properties.message_id == str(message.id)
@@ -108,7 +108,7 @@ def test_the_buckets_share_aggregates_evenly(ids):
 
 
 @given(st.text(), ANY_VALUE)
-def test_a_header_that_is_let_through_survives_pika_unchanged(name, value):
+def test_an_accepted_header_survives_pika_unchanged(name, value):
     if header_problem(name, value) is not None:
         return
     pieces = []
@@ -127,7 +127,7 @@ def test_a_header_that_pika_cannot_encode_is_refused(name, value):
 
 
 @given(st.text(), ANY_VALUE)
-def test_why_a_header_is_refused_never_shows_its_value(name, value):
+def test_the_reason_for_refusing_a_header_never_shows_its_value(name, value):
     problem = header_problem(name, value)
     if problem is not None and isinstance(value, (str, bytes)) and len(value) > 12:
         assert str(value) not in problem
@@ -159,7 +159,7 @@ def test_why_a_header_is_refused_never_shows_its_value(name, value):
         ("n", "x" * (HEADERS_BYTES + 1), "longer than"),
     ],
 )
-def test_why_a_header_cannot_travel(name, value, expected):
+def test_a_header_that_cannot_be_sent_is_refused_with_the_reason(name, value, expected):
     assert expected in header_problem(name, value)
 
 
@@ -177,21 +177,21 @@ def test_why_a_header_cannot_travel(name, value, expected):
         ("cc", "lower case is nobody's"),
     ],
 )
-def test_what_travels(name, value):
+def test_a_header_that_amqp_can_carry_is_accepted(name, value):
     assert header_problem(name, value) is None
 
 
-def test_headers_that_are_too_large_together_are_refused_although_each_could_travel():
+def test_headers_that_are_too_large_together_are_refused_although_each_one_fits():
     headers = {f"h{number}": "x" * 8_000 for number in range(8)}
     assert headers_problem(headers) is None
     assert "together take" in headers_problem({**headers, "one-more": "x" * 8_000})
 
 
-def test_a_problem_among_several_headers_names_the_one():
+def test_the_error_for_several_headers_names_the_invalid_one():
     assert headers_problem({"good": 1, "bad": 1.5}).startswith("'bad' is a float")
 
 
-def test_the_largest_message_that_is_let_through_fits_the_smallest_usual_frame():
+def test_the_properties_of_the_largest_accepted_message_fit_the_smallest_usual_frame():
     own = {f"h{number}": "x" * 8_170 for number in range(8)}
     assert headers_problem(own) is None
     widest = replace(
@@ -222,13 +222,13 @@ def test_the_largest_message_that_is_let_through_fits_the_smallest_usual_frame()
         ({"headers": {"n": "\ud800"}}, "header 'n'"),
     ],
 )
-def test_what_slipped_past_enqueue_is_refused_by_name_before_anything_is_sent(changes, part):
+def test_encoding_refuses_an_unsendable_message_and_names_the_invalid_part(changes, part):
     with pytest.raises(UnsendableMessage) as caught:
         encoded_properties(replace(MESSAGE, **changes))
     assert caught.value.part == part
 
 
-def test_a_source_that_no_message_could_carry_is_found_in_the_settings(settings):
+def test_a_source_setting_longer_than_255_bytes_is_reported(settings):
     settings.OUTBOX = {"SOURCE": "/" + "é" * 128}
     ((problem, _),) = settings_problems()
     assert "OUTBOX['SOURCE'] is longer than 255 bytes" in problem
@@ -248,7 +248,7 @@ def received(body=b'{"a":1}', *, routing_key="", **properties):
     return from_amqp(pika.BasicProperties(**given), body, routing_key=routing_key)
 
 
-def test_properties_stand_in_for_missing_attributes():
+def test_amqp_properties_are_used_if_cloudevents_attributes_are_missing():
     message = received(correlation_id="c-1", app_id="/other", timestamp=1_700_000_000)
     assert message.id == MESSAGE.id
     assert message.topic == "invoice.issued"
@@ -256,16 +256,16 @@ def test_properties_stand_in_for_missing_attributes():
     assert message.created_at.timestamp() == 1_700_000_000
 
 
-def test_a_timestamp_may_be_in_milliseconds_and_one_that_is_no_time_is_passed_over():
+def test_a_timestamp_may_be_in_milliseconds_and_an_invalid_one_is_ignored():
     assert received(timestamp=1_700_000_000_250).created_at.timestamp() == 1_700_000_000.25
     assert received(timestamp=2**62).created_at is None
 
 
-def test_the_routing_key_stands_in_for_a_missing_topic():
+def test_the_routing_key_is_used_if_the_topic_is_missing():
     assert received(type=None, routing_key="invoice.paid").topic == "invoice.paid"
 
 
-def test_attributes_count_more_than_properties():
+def test_cloudevents_attributes_take_precedence_over_amqp_properties():
     assert received(headers={"ce_type": "invoice.paid"}).topic == "invoice.paid"
 
 
@@ -273,7 +273,7 @@ class Long(int):
     """As pika reads 64-bit numbers before its version 1.5."""
 
 
-def test_the_broker_s_headers_and_tables_are_no_headers_of_the_message():
+def test_broker_headers_tables_and_binary_values_are_left_out_of_the_messages_headers():
     message = received(
         headers={
             "x-death": [{"count": 1}],
@@ -288,7 +288,7 @@ def test_the_broker_s_headers_and_tables_are_no_headers_of_the_message():
     assert type(message.headers["n"]) is int
 
 
-def test_a_byte_order_mark_is_no_part_of_the_body():
+def test_a_byte_order_mark_in_the_body_is_ignored():
     assert received(b'\xef\xbb\xbf{"total": 7}').payload == {"total": 7}
     event = b'\xef\xbb\xbf{"specversion":"1.0","id":"1","type":"a.b","data":1}'
     assert received(event, content_type="application/cloudevents+json").payload == 1
@@ -321,7 +321,7 @@ def test_structured_mode_is_read_by_its_content_type(content_type):
 
 
 @pytest.mark.parametrize("encoding", ["Utf-8", "UTF_8", "utf8 ", "us-ascii", "Identity", "8bit"])
-def test_utf_8_has_many_names(encoding):
+def test_every_spelling_of_the_utf_8_content_encoding_is_accepted(encoding):
     assert received(content_encoding=encoding).payload == {"a": 1}
 
 
@@ -342,20 +342,20 @@ def test_utf_8_has_many_names(encoding):
         ({"headers": {"ce-id": [1]}}, b"1", "id"),
     ],
 )
-def test_what_cannot_be_understood_is_refused_by_name(properties, body, part):
+def test_a_malformed_message_is_refused_and_the_invalid_part_is_named(properties, body, part):
     with pytest.raises(MalformedMessage) as caught:
         received(body, **properties)
     assert caught.value.part == part
 
 
 @given(st.dictionaries(st.text(max_size=8), ANY_VALUE, max_size=5), st.binary(max_size=30))
-def test_whatever_arrives_is_read_or_refused_and_nothing_else(headers, body):
+def test_decoding_any_input_raises_nothing_but_malformed_message(headers, body):
     with suppress(MalformedMessage):
         received(body, headers=headers)
 
 
 @given(st.dictionaries(st.text(max_size=300), ANY_VALUE, max_size=5))
-def test_the_headers_of_whatever_arrives_are_taken_again(headers):
+def test_the_headers_of_any_received_message_are_valid_for_enqueue(headers):
     assume(not any(name.lower().startswith(("ce-", "ce_", "cloudevents")) for name in headers))
     headers_of("order.placed", received(headers=headers | {"ce-id": "1"}).headers)
 

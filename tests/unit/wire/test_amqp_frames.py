@@ -60,7 +60,7 @@ def other(number: int) -> bytes:
 
 
 @given(st.lists(deliveries, max_size=4), st.integers(1, 200), st.data())
-def test_deliveries_come_out_whole_in_any_cut_and_the_rest_goes_on(
+def test_deliveries_are_reassembled_however_the_stream_is_split_and_other_frames_pass(
     sent: list[RawDelivery], largest: int, data: st.DataObject
 ) -> None:
     """Each on a channel of its own, their frames between those of the others."""
@@ -81,19 +81,19 @@ def test_deliveries_come_out_whole_in_any_cut_and_the_rest_goes_on(
     assert passed.replace(HEARTBEAT, b"") == b"".join(other(n) for n in range(others))
 
 
-def test_the_library_hears_that_the_connection_lives_while_only_deliveries_come() -> None:
+def test_pika_gets_a_heartbeat_when_only_deliveries_arrive() -> None:
     delivery = RawDelivery("tag", 1, False, "events", "a.b", b"\0\0", b"{}")
     reader = DeliveryReader(lambda _: None)
     assert reader(b"".join(frames_of(delivery, 1, 100))) == HEARTBEAT
 
 
-def test_content_that_is_no_delivery_goes_through() -> None:
+def test_frames_of_a_returned_message_are_passed_on_to_pika() -> None:
     returned = pika.frame.Method(1, spec.Basic.Return(312, "NO_ROUTE", "", "a.b")).marshal()
     stream = returned + frame(2, struct.pack(">HHQ", 60, 0, 2) + b"\0\0", 1) + frame(3, b"{}", 1)
     assert DeliveryReader(lambda _: None)(stream) == stream
 
 
-def test_the_answer_of_a_server_of_another_version_goes_through() -> None:
+def test_the_protocol_header_of_another_amqp_version_is_passed_on_to_pika() -> None:
     assert DeliveryReader(lambda _: None)(b"AMQP\x00\x01\x00\x00") == b"AMQP\x00\x01\x00\x00"
 
 
@@ -128,7 +128,7 @@ def test_a_message_is_framed_as_pika_frames_it(
         ("x", b"x" * 4077, "headers"),
     ],
 )
-def test_what_the_broker_would_close_the_connection_over_is_refused(
+def test_an_invalid_routing_key_or_oversized_headers_are_refused_before_sending(
     routing_key: str, properties: bytes, part: str
 ) -> None:
     message = Outgoing(uuid4(), "", routing_key, properties)

@@ -60,7 +60,7 @@ def keep(_: str) -> bool:
 
 
 @given(properties)
-def test_it_reads_what_pika_writes(made: pika.BasicProperties) -> None:
+def test_parse_properties_reads_what_pika_writes(made: pika.BasicProperties) -> None:
     read = parse_properties(encoded(made))
     assert read.fault == ""
     assert read.headers == (made.headers or {})
@@ -69,7 +69,9 @@ def test_it_reads_what_pika_writes(made: pika.BasicProperties) -> None:
 
 
 @given(properties)
-def test_a_copy_differs_only_in_what_it_was_told(made: pika.BasicProperties) -> None:
+def test_copied_properties_differ_only_in_the_requested_changes_delivery_mode_and_user_id(
+    made: pika.BasicProperties,
+) -> None:
     raw = encoded(made)
     copy = parse_properties(
         parse_properties(raw).copied(
@@ -87,13 +89,15 @@ def test_a_copy_differs_only_in_what_it_was_told(made: pika.BasicProperties) -> 
 
 
 @given(st.binary(max_size=300))
-def test_no_bytes_at_all_make_it_raise(raw: bytes) -> None:
+def test_parsing_and_copying_never_raise_for_any_bytes(raw: bytes) -> None:
     read = parse_properties(raw)
     parse_properties(read.copied(without=keep, added={"n": 1}))
 
 
 @given(properties, st.data())
-def test_what_breaks_off_has_a_fault(made: pika.BasicProperties, data: st.DataObject) -> None:
+def test_truncated_properties_are_reported_as_a_fault(
+    made: pika.BasicProperties, data: st.DataObject
+) -> None:
     raw = encoded(made)
     if len(raw) == 2:
         return
@@ -144,18 +148,18 @@ def test_a_value_of_each_type_is_read_and_copied_byte_by_byte(value: bytes, read
     assert entry("h", value) in received.copied(without=keep, added={})
 
 
-def test_a_note_with_half_of_a_surrogate_pair_is_written_without_it() -> None:
+def test_an_unpaired_surrogate_in_an_added_header_is_replaced() -> None:
     copy = parse_properties(b"\0\0").copied(without=keep, added={"reason": "no currency \ud800"})
     assert parse_properties(copy).headers == {"reason": "no currency ?"}
 
 
-def test_a_number_that_is_none_is_no_fault() -> None:
+def test_a_nan_header_is_read_without_a_fault() -> None:
     received = parse_properties(headers_only(entry("h", b"d" + struct.pack(">d", math.nan))))
     assert received.fault == ""
     assert math.isnan(received.headers["h"])
 
 
-def test_behind_a_type_that_does_not_exist_nothing_is_read_and_everything_is_kept() -> None:
+def test_headers_after_an_unknown_field_type_are_not_read_but_are_kept_in_a_copy() -> None:
     table = entry("first", b"V") + entry("h", b"?123") + entry("last", b"V")
     received = parse_properties(headers_only(table))
     assert "headers" in received.fault
@@ -166,7 +170,7 @@ def test_behind_a_type_that_does_not_exist_nothing_is_read_and_everything_is_kep
     assert parse_properties(copy).headers == {"n": 1}
 
 
-def test_tables_nested_without_end_are_a_fault() -> None:
+def test_tables_nested_too_deeply_are_reported_as_a_fault() -> None:
     value = b"V"
     for _ in range(5_000):
         value = b"F" + long(entry("x", value))

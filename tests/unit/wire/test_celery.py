@@ -39,7 +39,7 @@ def back(message: Message) -> Message:
 @pytest.mark.slow
 @given(messages())
 @example(Message(id=uuid4(), topic="a.b", body="{}", headers={"__dict__": None, "task": "mine"}))
-def test_a_message_comes_back_as_it_was_sent(message: Message) -> None:
+def test_a_message_survives_encoding_and_decoding(message: Message) -> None:
     found = back(message)
     message = message.identified()
     assert found.payload == message.payload
@@ -64,7 +64,7 @@ def test_the_task_id_is_the_message_id_and_the_payload_is_in_no_header() -> None
     assert "Lovelace" not in repr(sent)
 
 
-def test_headers_have_the_attributes_of_an_event_as_well() -> None:
+def test_task_headers_include_the_cloudevents_attributes() -> None:
     message = made(headers={"traceparent": "00-1"}, aggregate_id="7")
     headers = to_celery(message, TASK).headers
     assert headers["ce-id"] == str(message.id)
@@ -73,7 +73,7 @@ def test_headers_have_the_attributes_of_an_event_as_well() -> None:
     assert headers["traceparent"] == "00-1"
 
 
-def test_no_header_of_the_caller_reaches_celerys_own() -> None:
+def test_a_callers_header_never_overwrites_one_of_celerys_own() -> None:
     """Celery makes each header an attribute of task.request: ``eta`` would delay the task."""
     celerys = {name for name in vars(Context) if not name.startswith("_")}
     celerys |= {"lang", "task", "id", "argsrepr", "kwargsrepr", "compression"}
@@ -94,18 +94,18 @@ def test_no_header_of_the_caller_reaches_celerys_own() -> None:
         [{"__type__": "datetime", "__value__": "not a time"}],
     ],
 )
-def test_what_kombu_would_turn_into_something_else_travels_unread(payload: Any) -> None:
+def test_a_payload_that_kombu_would_convert_arrives_unchanged(payload: Any) -> None:
     assert back(made(body=json.dumps(payload))).payload == payload
 
 
-def test_the_id_in_the_headers_counts_before_the_one_in_the_event() -> None:
+def test_the_id_in_the_headers_takes_precedence_over_the_id_in_the_event() -> None:
     argument, _ = delivered(made())
     other = uuid4()
     found = from_celery(argument, headers={"ce-id": str(other)}, task_id="", task=TASK)
     assert found.id == other
 
 
-def test_the_task_id_stands_in_for_a_missing_id() -> None:
+def test_the_task_id_is_used_if_the_event_has_no_id() -> None:
     argument, _ = delivered(made())
     del argument["id"]
     task_id = uuid4()
@@ -133,7 +133,7 @@ def test_a_task_called_with_a_bare_payload_has_the_task_for_its_topic() -> None:
         ({"specversion": "2.0", "type": "t", "id": str(uuid4()), "data": 1}, "", "specversion"),
     ],
 )
-def test_what_is_no_message_is_refused_and_the_part_is_named(
+def test_a_malformed_task_message_is_refused_and_the_invalid_part_is_named(
     argument: Any, task_id: str, part: str
 ) -> None:
     with pytest.raises(MalformedMessage) as refused:
@@ -147,6 +147,6 @@ def test_a_payload_too_deep_to_be_written_is_refused() -> None:
 
 
 @given(st.text())
-def test_no_type_marker_in_a_text_changes_the_payload(text: str) -> None:
+def test_kombus_type_markers_inside_a_string_do_not_change_the_payload(text: str) -> None:
     payload = {"text": f'"__type__"{text}"__value__"'}
     assert back(made(body=json.dumps(payload))).payload == payload

@@ -42,7 +42,7 @@ MESSAGE = Message(
 REQUIRED = {"id": str(ID), "type": "invoice.issued"}
 
 
-def test_the_attributes_of_a_message():
+def test_a_messages_fields_are_written_as_cloudevents_attributes():
     assert attributes_of(MESSAGE) == {
         "specversion": "1.0",
         "id": "01890a5d-ac96-774b-bcce-b302099a8057",
@@ -60,7 +60,7 @@ def test_the_attributes_of_a_message():
     }
 
 
-def test_what_a_message_lacks_is_not_written():
+def test_empty_fields_are_left_out_of_the_attributes():
     bare = Message(id=ID, topic="invoice.issued", body="null", source="/billing")
     assert set(attributes_of(bare)) == {
         "specversion",
@@ -81,7 +81,7 @@ def test_every_attribute_name_is_known_and_legal(message):
 
 @pytest.mark.slow
 @given(messages())
-def test_a_message_comes_back_as_it_was(message):
+def test_a_message_survives_conversion_to_attributes_and_back(message):
     assert (
         message_from(attributes_of(message), message.body, message.headers) == message.identified()
     )
@@ -89,7 +89,7 @@ def test_a_message_comes_back_as_it_was(message):
 
 @pytest.mark.slow
 @given(messages(), st.sampled_from(PREFIXES))
-def test_a_message_comes_back_under_every_prefix(message, prefix):
+def test_attributes_are_read_under_every_supported_header_prefix(message, prefix):
     headers = {f"{prefix}{name}": value for name, value in attributes_of(message).items()}
     attributes, others = split_headers({**headers, **message.headers})
     assert message_from(attributes, message.body, others) == message.identified()
@@ -97,7 +97,7 @@ def test_a_message_comes_back_under_every_prefix(message, prefix):
 
 @pytest.mark.slow
 @given(messages(headers=False))
-def test_a_message_comes_back_from_the_structured_form(message):
+def test_a_message_survives_conversion_to_the_structured_form_and_back(message):
     read = parse_structured(structured_text(message))
     assert read.payload == message.payload
     assert replace(read, body=message.body) == message.identified()
@@ -113,11 +113,11 @@ def test_the_structured_form_keeps_the_payload_text_and_the_trace():
 
 
 @given(INTEGERS.filter(lambda n: n >= 0), INTEGERS.filter(lambda n: n >= 0))
-def test_sequences_compare_as_text_as_they_do_as_numbers(one, other):
+def test_sequences_sort_in_the_same_order_as_text_and_as_numbers(one, other):
     assert (sequence_text(one) < sequence_text(other)) == (one < other)
 
 
-def test_the_prefix_that_is_written_first_counts():
+def test_the_prefix_that_we_write_takes_precedence_over_other_prefixes():
     attributes, others = split_headers({"ce_type": "b", "ce-type": "a", "cloudEvents:type": "c"})
     assert attributes == {"type": "a"}
     assert others == {}
@@ -129,7 +129,7 @@ def test_prefix_and_attribute_are_read_in_any_case(name):
 
 
 @pytest.mark.parametrize("name", ["ce-", "ce-a-b", "centre", "x-ce-id"])
-def test_what_only_looks_like_an_attribute_is_an_ordinary_header(name):
+def test_a_header_that_only_resembles_an_attribute_stays_an_ordinary_header(name):
     assert split_headers({name: "x"}) == ({}, {name: "x"})
 
 
@@ -170,7 +170,7 @@ def test_what_only_looks_like_an_attribute_is_an_ordinary_header(name):
         ("causationid", None, "causation_id", ""),
     ],
 )
-def test_values_are_read_in_the_types_that_clients_make_of_them(name, value, attribute, expected):
+def test_attribute_values_are_read_in_any_type_that_clients_send(name, value, attribute, expected):
     assert getattr(message_from({**REQUIRED, name: value}, "1"), attribute) == expected
 
 
@@ -200,7 +200,7 @@ def test_values_are_read_in_the_types_that_clients_make_of_them(name, value, att
         ({"specversion": "2.0"}, "specversion"),
     ],
 )
-def test_what_cannot_be_understood_is_refused_by_name_and_without_its_value(changes, part):
+def test_an_invalid_attribute_is_refused_by_name_and_without_its_value(changes, part):
     with pytest.raises(MalformedMessage) as caught:
         message_from({**REQUIRED, **changes}, "1")
     assert caught.value.part == part
@@ -220,7 +220,7 @@ def test_what_cannot_be_understood_is_refused_by_name_and_without_its_value(chan
         ({**REQUIRED, "source": "\ud800", "data": 1}, "source"),
     ],
 )
-def test_a_structured_event_that_cannot_be_understood_is_refused_by_name(event, part):
+def test_a_malformed_structured_event_is_refused_and_the_invalid_part_is_named(event, part):
     with pytest.raises(MalformedMessage) as caught:
         message_from_structured(event)
     assert caught.value.part == part
@@ -245,7 +245,7 @@ def test_the_data_of_the_structured_form_stays_as_it_was_written(data):
 
 
 @given(st.text('{}[]",:1 \t', max_size=12))
-def test_the_structured_form_is_read_where_it_is_json(text):
+def test_the_structured_form_is_accepted_exactly_when_it_is_valid_json(text):
     text = f'{{"id": "1", "type": "a.b"{text}'
     try:
         json.loads(text)
@@ -257,7 +257,7 @@ def test_the_structured_form_is_read_where_it_is_json(text):
 
 
 @pytest.mark.parametrize("number", ["NaN", "Infinity", "-Infinity", "1e999"])
-def test_what_is_no_number_in_json_is_refused(number):
+def test_nan_infinity_and_out_of_range_numbers_are_refused(number):
     with pytest.raises(MalformedMessage, match=r"body is not JSON: (NaN|-?Infinity|a number) is"):
         parse_structured(f'{{"id": "1", "type": "a.b", "data": [{number}]}}')
     with pytest.raises(ValueError, match=r"JSON number|float"):
@@ -272,7 +272,7 @@ def test_data_in_base64_is_read(beside):
 
 
 @pytest.mark.parametrize("text", ["", "{", "[" * 100_000, "{}{}", '{"a": 1,}', "{1: 2}", '{"a" 1}'])
-def test_text_that_is_no_json_is_refused(text):
+def test_a_structured_body_that_is_not_json_is_refused(text):
     with pytest.raises(MalformedMessage, match="body"):
         parse_structured(text)
 
@@ -283,7 +283,7 @@ def test_data_that_is_read_but_too_deep_to_be_written_is_refused():
         message_from_structured({**REQUIRED, "data": nested(200_000)})
 
 
-def test_a_strangers_attribute_gets_into_no_error():
+def test_an_unknown_attribute_with_an_invalid_name_and_value_is_ignored():
     event = {**REQUIRED, "line\nforged": ["x"], "data": 1}
     assert message_from_structured(event).payload == 1
 
@@ -301,7 +301,7 @@ def test_a_strangers_attribute_gets_into_no_error():
         (7, False),
     ],
 )
-def test_which_content_types_are_json(content_type, expected):
+def test_is_json_recognises_json_content_types(content_type, expected):
     assert is_json(content_type) is expected
 
 
@@ -315,13 +315,13 @@ def test_which_content_types_are_json(content_type, expected):
         (7, {}),
     ],
 )
-def test_packed_headers_stand_among_the_others(packed, own):
+def test_headers_packed_in_ce_headers_are_merged_with_the_other_headers(packed, own):
     attributes, others = split_headers({"ce-id": "1", "ce-headers": packed, "x": "y"})
     assert attributes == {"id": "1"}
     assert others == {"x": "y", **own}
 
 
-def test_a_long_header_name_is_not_kept_after_its_message():
+def test_a_long_header_name_is_not_cached():
     name = f"{uuid4()}{'x' * 1_000}"
     references = sys.getrefcount(name)
     assert split_headers({name: "1"}) == ({}, {name: "1"})

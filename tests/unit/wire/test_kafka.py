@@ -21,7 +21,7 @@ from tests.support.strategies import messages
 
 @pytest.mark.slow
 @given(messages())
-def test_a_reader_of_cloud_events_finds_the_message_in_the_record(message: Message):
+def test_a_record_is_a_cloudevent_with_the_aggregate_id_as_its_key(message: Message):
     record = to_kafka(message)
     attributes, _ = split_headers({name: value.decode() for name, value in record.headers})
     found = message_from(attributes, record.value.decode())
@@ -30,7 +30,7 @@ def test_a_reader_of_cloud_events_finds_the_message_in_the_record(message: Messa
     assert record.key == (message.aggregate_id.encode() or None)
 
 
-def test_own_headers_travel_as_text_and_take_the_place_of_no_attribute():
+def test_a_callers_headers_are_sent_as_text_and_never_replace_an_attribute():
     own = {"tenant": 3, "vip": True, "none": None, "ce_id": "forged", "Content-Type": "text/html"}
     message = received(headers=own)
     headers = dict(to_kafka(message).headers)
@@ -60,12 +60,12 @@ def read(value: bytes | None, *headers: tuple[str, bytes | None]) -> Message:
         [("trace", None)],
     ],
 )
-def test_an_event_in_structured_form_is_read_also_where_its_producer_writes_no_headers(headers):
+def test_a_structured_event_is_read_even_if_its_record_has_no_headers(headers):
     message = read(STRUCTURED, *headers)
     assert (message.topic, message.source, message.payload) == ("order.placed", "/shop", {"n": 1})
 
 
-def test_null_headers_are_as_good_as_none_and_of_several_the_last_counts():
+def test_a_null_attribute_header_is_ignored_and_the_last_of_repeated_headers_wins():
     message = read(
         b'{"n": 1}',
         ("ce_subject", None),
@@ -84,17 +84,17 @@ def test_an_event_without_a_value_has_no_data():
     assert read(None, *BINARY).payload is None
 
 
-def test_what_log_compaction_alone_needs_is_no_event():
+def test_a_tombstone_record_is_not_an_event():
     tombstone = KafkaRecord(b"key", None, ())
     assert not has_attributes(headers_of(tombstone))
 
 
-def test_confluents_wire_format_is_named_with_the_schema():
+def test_confluents_wire_format_is_refused_with_an_error_that_names_the_schema_id():
     with pytest.raises(MalformedMessage, match=r"Confluent.* 258\b"):
         read(b"\x00\x00\x00\x01\x02secret", *BINARY)
 
 
-def test_a_count_of_more_digits_than_python_reads_is_no_count():
+def test_an_attempts_header_with_too_many_digits_counts_as_zero():
     """Its ValueError ended the consumer, and the next one that got the record."""
     record = KafkaRecord(None, b"{}", ((ATTEMPTS, b"9" * 5_000), *BINARY))
     assert failed_attempts(headers_of(record)) == 0
