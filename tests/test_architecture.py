@@ -326,6 +326,10 @@ def test_sql_is_composed_from_parts_and_never_edited() -> None:
 
 #: The dotted path of a test module or of the top ``conftest.py``, in an import or in a string.
 TEST_MODULE = re.compile(r"\btests(?:\.\w+)*\.test_\w+|\btests\.conftest\b")
+MAY_IMPORT_TESTS = (
+    "contract/test_partitioned.py",  # It runs the tests of the contract again, on another table.
+    "docs/",  # Some pages continue the example of another page.
+)
 
 
 def named_test_modules(module: str, source: str) -> set[str]:
@@ -343,7 +347,7 @@ def test_no_module_imports_a_test_module() -> None:
     found = set()
     for path in tests.rglob("*.py"):
         module = ".".join(path.relative_to(tests.parent).with_suffix("").parts)
-        if not module.startswith("tests.docs."):
+        if not path.relative_to(tests).as_posix().startswith(MAY_IMPORT_TESTS):
             named = named_test_modules(module, path.read_text(encoding="utf-8"))
             found |= {f"{module} imports {each}" for each in named}
     assert found == set()
