@@ -328,7 +328,6 @@ def test_sql_is_composed_from_parts_and_never_edited() -> None:
 TEST_MODULE = re.compile(r"\btests(?:\.\w+)*\.test_\w+|\btests\.conftest\b")
 MAY_IMPORT_TESTS = (
     "contract/test_partitioned.py",  # It runs the tests of the contract again, on another table.
-    "docs/",  # Some pages continue the example of another page.
 )
 
 

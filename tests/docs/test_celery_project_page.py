@@ -4,25 +4,29 @@ from __future__ import annotations
 
 import json
 import re
-from contextlib import ExitStack, closing
 from functools import partial
 
 import pytest
 
-from tests.docs.celery_project import HOLDS, CeleryProject
-from tests.support import services
+from tests.docs.celery_project import HOLDS
+from tests.docs.celery_project_page import (
+    BEAT,
+    ENTRIES,
+    INSTALLATION,
+    PAGE,
+    WORKER,
+    enqueue,
+    follow_the_page,
+    project,
+    wait_for_entries,
+)
 from tests.support.pages import DOCS, section
-from tests.support.small_project import own_database
+
+__all__ = ["project"]
 
 pytestmark = pytest.mark.thorough
 
-PAGE = (DOCS / "howto/celery-project.md").read_text()
-INSTALLATION = '$ python -m pip install "path/to/clone[celery]"\n'
-WORKER, BEAT = re.findall(r"^\$ (celery .*)", PAGE, re.MULTILINE)
 MAIL_WORKER = f"{WORKER} -n mail@here -Q mail -c 1"
-QUEUES = ("celery", "mail", "ledger", "ledger.dead")
-RETRY_QUEUES = tuple(f"ledger.retry.{seconds}s" for seconds in (1, 10, 60, 300))
-ENTRIES = "SELECT number FROM ledger_entry"
 REMINDERS = "SELECT number FROM ledger_reminder"
 OPEN_DELIVERIES = "SELECT id FROM django_outbox_delivery WHERE status <> 'done'"
 FRESH_RELAY = "SELECT 1 FROM django_outbox_relayprocess WHERE seen_at > now() - interval '1 minute'"
@@ -80,36 +84,6 @@ def book(message):
 """
 
 
-@pytest.fixture
-def project(request, tmp_path, django_db_blocker):
-    services.require(services.POSTGRESQL_URL, "PostgreSQL")
-    (tmp_path / "project").mkdir()
-    with ExitStack() as stack:
-        if request.param == "redis":
-            url = request.getfixturevalue("redis_server").url
-        else:
-            broker = request.getfixturevalue("rabbitmq")
-            url = broker.url
-            stack.callback(delete_queues, broker)
-        stack.enter_context(django_db_blocker.unblock())
-        database_url = stack.enter_context(own_database("postgresql"))
-        yield stack.enter_context(closing(CeleryProject(tmp_path / "project", database_url, url)))
-
-
-def delete_queues(broker):
-    broker.disconnect()  # The connection has been idle.
-    for name in QUEUES + RETRY_QUEUES:
-        broker.channel.queue_delete(name)
-
-
-def follow_the_page(project, edit=lambda text: text):
-    """Do what the page says before it starts the workers, and return the rest of the page."""
-    text = edit(PAGE.replace(INSTALLATION, ""))
-    before, _, after = text.partition(f"```console\n$ {WORKER}\n$ {BEAT}\n```")
-    project.reader.do(before)
-    return after
-
-
 def follow_the_readme(project):
     """Do what the README says, from after the installation to the encrypted field."""
     for app, models in (("billing", INVOICE), ("ledger", MODELS)):
@@ -153,20 +127,6 @@ def replace_in(project, path, old, new):
 
 def call_tasks(batch, tomorrow=10):
     return f"from reports.tasks import call_all; call_all({batch!r}, {tomorrow})\n"
-
-
-def enqueue(*numbers, aggregate=None):
-    return f"""
-from django.db import transaction
-from django_outbox import enqueue
-for number in {numbers!r}:
-    with transaction.atomic():
-        enqueue("invoice.issued", {{"number": number, "tax_number": "555"}}, aggregate={aggregate!r})
-"""
-
-
-def wait_for_entries(project, numbers):
-    project.wait_until(lambda: set(project.query(ENTRIES)) >= set(numbers), f"{numbers} are booked")
 
 
 def outbox_stats(project, *, fails=False):

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import re
-from pathlib import Path
 
 import pytest
 
+from tests.docs.encrypted_fields_page import PAGE, example
 from tests.support.pages import DOCS, Reader
 from tests.support.small_project import SETTINGS, small_project
-
-PAGE = (Path(__file__).parents[2] / "docs/howto/encrypted-fields.md").read_text(encoding="utf-8")
 
 API = """
 from rest_framework import filters, serializers, viewsets
@@ -61,10 +59,6 @@ with override_settings(OUTBOX_ENCRYPTION={**settings.OUTBOX_ENCRYPTION, "ON_ERRO
     kept = customer(factory.put("/", shown, format="json"), pk=1)
     assert (kept.status_code, kept.data["notes"]) == (200, "••••••")
 """
-
-
-def example(path):
-    return re.search(rf"```python\n# {path}\n(.*?)```", PAGE, re.DOTALL)[1]
 
 
 @pytest.mark.slow

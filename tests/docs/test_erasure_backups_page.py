@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_erasure_page import CREATE, DOCS, EXAMPLE, UID, write_examples
-from tests.docs.test_erasure_page import EXAMPLES as ERASURE_EXAMPLES
+from tests.docs.erasure_page import CREATE, DOCS, EXAMPLE, UID, write_examples
+from tests.docs.erasure_page import EXAMPLES as ERASURE_EXAMPLES
 from tests.support.small_project import small_project
 
 PAGE = (DOCS / "erasure-and-backups.md").read_text("utf-8")

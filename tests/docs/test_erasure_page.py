@@ -2,25 +2,15 @@
 
 import re
 from importlib.util import find_spec
-from pathlib import Path
 
 import pytest
 
-from tests.integration.encryption.conftest import entry
+from tests.docs.erasure_page import CREATE, EXAMPLES, PAGE, UID, write_examples
 from tests.support import services
 from tests.support.databases import on_databases, on_postgresql
-from tests.support.small_project import SETTINGS, small_project
+from tests.support.small_project import small_project
 
-DOCS = Path(__file__).parents[2] / "docs/howto"
-PAGE = (DOCS / "erase-a-person.md").read_text("utf-8")
-EXAMPLE = r"```python\n# ([^\n]+)\n(.*?)```"
-EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
 COMMANDS = [f"$ {line}" for line in re.findall(r"^python manage.py (.+)$", PAGE, re.MULTILINE)]
-UID = re.search(r"customer:([0-9a-f-]{36})", PAGE)[1]
-CREATE = f"""
-from crm.models import Customer
-Customer.objects.create(uid="{UID}", email="bob@example.com")
-"""
 READER = """
 @consumer("customer.registered", name="crm.reader")
 def read(message):
@@ -43,13 +33,6 @@ for name in ("acme", "beta"):
     with tenant(name):
         print(name, repr(Customer.objects.get(uid="{UID}").email))
 """
-
-
-def write_examples(project, more_settings=""):
-    project.env |= {"SUBJECT_KEYS": entry("s1"), "ERASURE_JOURNAL": "journal"}
-    project.write("settings.py", SETTINGS + EXAMPLES["settings.py"] + more_settings)
-    for name in ("crm/models.py", "crm/events.py"):
-        project.write(name, EXAMPLES[name])
 
 
 @pytest.mark.slow

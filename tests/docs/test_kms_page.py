@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.docs.test_encrypted_fields_page import example
+from tests.docs.encrypted_fields_page import example
 from tests.support import kms
 from tests.support.small_project import SETTINGS, small_project
 

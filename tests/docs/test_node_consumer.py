@@ -11,6 +11,7 @@ import pytest
 from django.core.management import call_command
 
 from tests.support import services
+from tests.support.databases import on_postgresql
 from tests.support.journeys import produce, relay_all
 from tests.support.node import npm_package
 from tests.support.pages import Reader, section
@@ -90,7 +91,7 @@ def wait_for_shipments(connection, *numbers):
     assert column(connection, "SELECT invoice FROM shipments") == list(numbers)
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_duplicates_are_skipped_and_bad_messages_become_dead_letters(
     database, rabbitmq, queue, shipping, start_consumer
 ):
@@ -114,7 +115,7 @@ def test_duplicates_are_skipped_and_bad_messages_become_dead_letters(
     assert rabbitmq.count(queue) == 0
 
 
-@pytest.mark.parametrize("database", ["postgresql"], indirect=True)
+@on_postgresql
 def test_an_event_is_redelivered_if_the_database_connection_is_lost_before_the_commit(
     database, shipping, start_consumer
 ):

@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from tests.docs.test_celery_project_page import (
+from tests.docs.celery_project_page import (
     WORKER,
     enqueue,
     follow_the_page,

@@ -1,0 +1,25 @@
+"""The examples of the guides to erasure, and a project that uses them."""
+
+import re
+from pathlib import Path
+
+from tests.integration.encryption.conftest import entry
+from tests.support.small_project import SETTINGS
+
+DOCS = Path(__file__).parents[2] / "docs/howto"
+PAGE = (DOCS / "erase-a-person.md").read_text("utf-8")
+EXAMPLE = r"```python\n# ([^\n]+)\n(.*?)```"
+EXAMPLES = dict(re.findall(EXAMPLE, PAGE, re.DOTALL))
+
+UID = re.search(r"customer:([0-9a-f-]{36})", PAGE)[1]
+CREATE = f"""
+from crm.models import Customer
+Customer.objects.create(uid="{UID}", email="bob@example.com")
+"""
+
+
+def write_examples(project, more_settings=""):
+    project.env |= {"SUBJECT_KEYS": entry("s1"), "ERASURE_JOURNAL": "journal"}
+    project.write("settings.py", SETTINGS + EXAMPLES["settings.py"] + more_settings)
+    for name in ("crm/models.py", "crm/events.py"):
+        project.write(name, EXAMPLES[name])
