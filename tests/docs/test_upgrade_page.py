@@ -1,25 +1,20 @@
 """The page about upgrading, followed from the previous release with work in flight."""
 
-import io
 import re
-import shutil
 import subprocess
 import sys
-import tarfile
 from contextlib import contextmanager
-from pathlib import Path
 
 import pytest
 
 from tests.support import services
 from tests.support.children import python_path
 from tests.support.pages import section
+from tests.support.previous_release import ROOT, commands, extract_release
 from tests.support.small_project import RUN, SETTINGS, small_project
 
 pytestmark = pytest.mark.thorough
 
-ROOT = Path(__file__).parents[2]
-RELEASE = "9bb3930"
 OUTBOX = """
 OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}}
 """
@@ -41,7 +36,7 @@ DRAIN = "$ outbox_consume --relay --once"
 #: What a relay leaves behind when it is killed: a claim whose lease has ended.
 ABANDON = """
 from datetime import timedelta
-from django_outbox.batches import Limits
+from django_outbox.messages.batches import Limits
 from django_outbox.databases import database_for
 
 limits = Limits(rows=1, bytes=1 << 20, lease=timedelta(milliseconds=1))
@@ -72,29 +67,6 @@ assert numbers == list(range({count})), numbers
 """
 
 
-def commands(heading, page="howto/upgrade.md"):
-    text = section(page, heading)
-    found = re.findall(r"^ *\$ python manage.py (.+)$", text, re.MULTILINE)
-    assert found
-    return [f"$ {line}" for line in found]
-
-
-@pytest.fixture
-def release(tmp_path):
-    """A directory with the package as it was released."""
-    if not shutil.which("git"):
-        services.do_without("git is not installed")
-    archive = subprocess.run(
-        ["git", "archive", RELEASE, "django_outbox"], cwd=ROOT, capture_output=True
-    )
-    if archive.returncode:
-        services.do_without(f"this clone lacks the commit {RELEASE}: run git fetch --unshallow")
-    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
-        files.extraction_filter = getattr(tarfile, "data_filter", None)
-        files.extractall(tmp_path / "release")
-    return tmp_path / "release"
-
-
 @contextmanager
 def still_running(project, before, after):
     """Run one process that does some steps, waits until the block ends, and does the others."""
@@ -122,11 +94,12 @@ def still_running(project, before, after):
     "vendor",
     ["postgresql", *(pytest.param(v, marks=pytest.mark.deep) for v in ("mysql", "sqlite"))],
 )
-def test_no_message_is_lost_or_repeated(vendor, release, tmp_path, django_db_blocker):
+def test_no_message_is_lost_or_repeated(vendor, tmp_path, django_db_blocker):
     if vendor == "postgresql":
         services.require(services.POSTGRESQL_URL, "PostgreSQL")
     elif vendor == "mysql":
         services.require(services.MYSQL_URL, "MariaDB")
+    release = extract_release(tmp_path / "release")
     apps = ("django_outbox", "django_outbox.webhooks", "shop")
     with django_db_blocker.unblock(), small_project(tmp_path, vendor, *apps) as project:
 
@@ -168,3 +141,38 @@ assert set(loader.applied_migrations) == set(loader.disk_migrations)
             *commands("Drop the tables", "howto/uninstall.md"),
             *(handled_once(11), NO_TABLES),
         )
+
+
+REACTING = """
+from django_outbox.consumers import consumer
+from shop.models import Note
+
+def write_note(message, cause):
+    Note.objects.create(number=message.payload["number"])
+
+@consumer("order.placed", name="notes", max_attempts=1, on_give_up=write_note)
+def fail(message):
+    raise ValueError
+"""
+
+
+def test_a_rollback_is_refused_until_on_give_up_has_run(tmp_path, django_db_blocker):
+    release = extract_release(tmp_path / "release")
+    with (
+        django_db_blocker.unblock(),
+        small_project(tmp_path, "sqlite", "django_outbox", "shop") as project,
+    ):
+        project.write("settings.py", SETTINGS + OUTBOX)
+        project.write("shop/models.py", MODELS)
+        project.write("shop/consumers.py", REACTING)
+        pause = "$ outbox_pause --consumer notes.on_give_up --reason test"
+        project.run("$ makemigrations shop", "$ migrate", pause, enqueue(0), DRAIN)
+
+        refusal = project.run(*commands("Roll back"), fails=True)
+        assert "django_outbox.delivery.give_ups" in refusal
+
+        resume = "$ outbox_resume --consumer notes.on_give_up"
+        project.run(resume, DRAIN, handled_once(1), *commands("Roll back"))
+        project.write("shop/consumers.py", CONSUMERS)
+        project.env["PYTHONPATH"] = python_path(tmp_path, release)
+        project.run(enqueue(1), DRAIN, handled_once(2))

@@ -1,0 +1,37 @@
+"""The code of the previous release, and the commands with which the manual upgrades from it."""
+
+import io
+import re
+import shutil
+import subprocess
+import tarfile
+from pathlib import Path
+
+from tests.support import services
+from tests.support.pages import section
+
+ROOT = Path(__file__).parents[2]
+#: The commit of version 0.3.0.
+RELEASE = "0ffb456"
+
+
+def extract_release(directory: Path) -> Path:
+    """Write the package as it was released into the directory, and return the directory."""
+    if not shutil.which("git"):
+        services.do_without("git is not installed")
+    archive = subprocess.run(
+        ["git", "archive", RELEASE, "django_outbox"], cwd=ROOT, capture_output=True
+    )
+    if archive.returncode:
+        services.do_without(f"this clone lacks the commit {RELEASE}: run git fetch --unshallow")
+    with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
+        files.extraction_filter = getattr(tarfile, "data_filter", None)
+        files.extractall(directory)
+    return directory
+
+
+def commands(heading: str, page: str = "howto/upgrade.md") -> list[str]:
+    """Return the management commands below the heading, as steps for ``SmallProject.run``."""
+    found = re.findall(r"^ *\$ python manage.py (.+)$", section(page, heading), re.MULTILINE)
+    assert found
+    return [f"$ {line}" for line in found]
