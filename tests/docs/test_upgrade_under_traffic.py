@@ -1,0 +1,173 @@
+"""The upgrade from the previous release and the rollback to it, while events are being committed."""
+
+from uuid import uuid4
+
+import pytest
+
+from tests.support import services
+from tests.support.busy_shop import Deployment, busy_shop
+from tests.support.previous_release import ROOT, commands, extract_release
+
+# Each test starts many processes one after another, which takes long on a busy machine.
+pytestmark = [pytest.mark.thorough, pytest.mark.timeout(1200)]
+
+DATABASE_TRANSPORT = """
+OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}}
+"""
+CONSUMERS = """
+from django_outbox.consumers import consumer
+from shop.booking import book
+
+consumer("invoice.*", name="ledger")(book)
+"""
+
+# STEP is the number of completed steps of "Move from CeleryPublisher". With 0, these three files
+# are the Celery set-up that 0.3.0 documented, except that beat and the retries are quicker.
+CELERY_SETTINGS = """
+STEP, QUEUE = env.int("STEP"), env("QUEUE")
+CELERY_BROKER_URL = env("BROKER")
+CELERY_TASK_DEFAULT_QUEUE = f"{QUEUE}-default"
+CELERY_WORKER_ENABLE_REMOTE_CONTROL = False  # Other tests' workers may use the same virtual host.
+
+OUTBOX = {"CONSUMERS": {"DEAD_LETTERS_IN": "table"}}
+if STEP >= 3:
+    OUTBOX["CELERY"] = {"APP": "shop.celery:app"}
+if STEP < 4:
+    OUTBOX["PUBLISHERS"] = {"default": {
+        "BACKEND": "django_outbox.publishers.celery.CeleryPublisher",
+        "APP": "shop.celery:app", "QUEUE": QUEUE,
+        "TASKS": {"invoice.*": "ledger.book_invoice"},
+    }}
+if STEP < 5 and CELERY_BROKER_URL.startswith("amqp"):
+    OUTBOX["TOPOLOGY"] = {
+        "URL": CELERY_BROKER_URL, "QUEUES": {QUEUE: {"TYPE": "classic", "RETRY_DELAYS": [1]}},
+    }
+"""
+CELERY_APP = """
+from celery import Celery
+from django.conf import settings
+from django_outbox.contrib import celery as outbox
+
+app = Celery("shop")
+app.config_from_object("django.conf:settings", namespace="CELERY")
+app.autodiscover_tasks()
+
+if settings.STEP < 5:
+    outbox.add_consumer_queue(app, settings.QUEUE)
+if settings.STEP >= 1:
+    outbox.add_periodic_tasks(app)
+else:
+    app.add_periodic_task(1, app.signature("django_outbox.tasks.relay", [0.8]), expires=30)
+    app.add_periodic_task(600, app.signature("django_outbox.tasks.prune", [20]), expires=600)
+"""
+CELERY_TASKS = """
+from celery import Task, shared_task
+from django.conf import settings
+from django_outbox.consumers.celery import ConsumerMixin
+from shop.booking import book
+
+class EventTask(ConsumerMixin, Task): ...
+
+options = {"topics": ["invoice.*"]} if settings.STEP >= 2 else {}
+
+@shared_task(base=EventTask, bind=True, name="ledger.book_invoice", **options)
+def book_invoice(self, message):
+    book(message)
+"""
+
+
+@pytest.fixture
+def vendor():
+    return "postgresql"
+
+
+@pytest.fixture
+def release(tmp_path):
+    return extract_release(tmp_path / "release")
+
+
+@pytest.fixture
+def shop(vendor, tmp_path, django_db_blocker):
+    if vendor == "postgresql":
+        services.require(services.POSTGRESQL_URL, "PostgreSQL")
+    else:
+        services.require(services.MYSQL_URL, "MariaDB")
+    with django_db_blocker.unblock(), busy_shop(tmp_path / "project", vendor) as shop:
+        yield shop
+
+
+def install_celery(shop, broker_url, release):
+    """Start the previous release with a Celery worker and beat."""
+    shop.configure(CELERY_SETTINGS)
+    shop.project.write("shop/celery.py", CELERY_APP)
+    shop.project.write("shop/tasks.py", CELERY_TASKS)
+    shop.project.write("shop/__init__.py", "from shop.celery import app as celery_app")
+    shop.project.env |= {"BROKER": broker_url, "QUEUE": f"ledger-{uuid4().hex[:8]}"}
+    celery = ["celery", "-A", "shop"]
+    shop.commands["worker"] = [*celery, "worker", "--concurrency=2", "--without-mingle"]
+    shop.commands["worker"] += ["--without-gossip"]
+    shop.commands["beat"] = [*celery, "beat", "--scheduler=celery.beat:Scheduler"]
+    topology = ["$ outbox_topology"] if broker_url.startswith("amqp") else []
+    shop.install(Deployment("old", release, {"STEP": "0"}), *topology)
+
+
+def upgrade_and_roll_back(shop, release):
+    new = Deployment("new", ROOT)
+    shop.run(new, *commands("Upgrade"))
+    shop.wait_for_traffic()
+    shop.deploy(new)
+    shop.deploy(Deployment("old again", release))
+    shop.run(new, *commands("Roll back"))
+    shop.wait_for_traffic()
+
+
+@pytest.mark.parametrize("vendor", ["postgresql", pytest.param("mysql", marks=pytest.mark.deep)])
+def test_the_database_transport_handles_each_event_once_and_in_order(shop, release):
+    shop.configure(DATABASE_TRANSPORT)
+    shop.project.write("shop/consumers.py", CONSUMERS)
+    shop.commands["worker"] = ["django", "outbox_consume", "--relay"]
+    shop.install(Deployment("old", release))
+
+    upgrade_and_roll_back(shop, release)
+
+    shop.assert_booked_once()
+    shop.assert_booked_in_order()
+
+
+def test_the_released_celery_set_up_handles_each_event_once(rabbitmq, shop, release):
+    install_celery(shop, rabbitmq.url, release)
+
+    upgrade_and_roll_back(shop, release)
+
+    shop.assert_booked_once()
+
+
+@pytest.mark.deep
+@pytest.mark.parametrize("broker", ["rabbitmq", "redis_server"])
+def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
+    broker, request, shop, release
+):
+    def step(number, name="step"):
+        return Deployment(f"{name} {number}", ROOT, {"STEP": str(number)})
+
+    install_celery(shop, request.getfixturevalue(broker).url, release)
+    shop.run(step(1), *commands("Upgrade"))
+    for number in (1, 2, 3):
+        shop.deploy(step(number))
+    shop.run(step(4), "$ migrate")
+    shop.deploy(step(4))
+    shop.catch_up()  # The broker's queues are empty now.
+    shop.deploy(step(5))
+
+    shop.deploy(step(4, "back to"))
+    shop.catch_up()
+    shop.assert_booked_in_order(issued_by="step 5")
+    shop.deploy(step(3, "back to"))
+    shop.catch_up()  # No event waits in the database now.
+    for number in (2, 1):
+        shop.deploy(step(number, "back to"))
+    shop.deploy(Deployment("old again", release, {"STEP": "0"}))
+    shop.run(step(0), *commands("Roll back"))
+    shop.wait_for_traffic()
+
+    shop.assert_booked_once()
