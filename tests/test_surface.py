@@ -71,6 +71,7 @@ MODULES = {
     "django_outbox.contrib.health.views": "HealthView",
     "django_outbox.contrib.opentelemetry": "install uninstall",
     "django_outbox.contrib.prometheus": "OutboxCollector install uninstall",
+    "django_outbox.contrib.rest_framework": "",
     "django_outbox.contrib.sentry": "install uninstall",
     "django_outbox.databases.clock": "DatabaseNow",
     "django_outbox.databases.columns": "ExactCharField",
