@@ -20,27 +20,6 @@ def example(title):
     return re.search(rf"```python\n# {title}\n(.*?)```", PAGE, re.DOTALL)[1]
 
 
-API = """
-from rest_framework import generics, serializers
-
-from crm.models import Customer
-from django_outbox.contrib.rest_framework import EncryptedSearchFilter
-
-
-class CustomerSerializer(serializers.ModelSerializer):
-    class Meta:
-        model = Customer
-        fields = ["id", "city", "name"]
-
-
-class CustomerList(generics.ListAPIView):
-    queryset = Customer.objects.order_by("pk")
-    serializer_class = CustomerSerializer
-    filter_backends = [EncryptedSearchFilter]  # GET /customers/?search=mull
-    search_fields = ["city"]
-    decrypt_search_fields = ["name"]
-    blind_search_fields = ["tax_id", "tax_id__last4"]
-"""
 REQUESTS = """
 from django.contrib import admin
 from django.test import RequestFactory
@@ -61,9 +40,8 @@ assert area_code("0301234") == "30"
 def test_the_examples_find_the_customer(tmp_path):
     apps = ["django.contrib.admin", "django.contrib.contenttypes", "django.contrib.auth", "crm"]
     with small_project(tmp_path, "sqlite", *apps) as project:
-        for path in ("crm/models.py", "crm/admin.py", "crm/parts.py"):
+        for path in ("crm/models.py", "crm/admin.py", "crm/api.py", "crm/parts.py"):
             project.write(path, example(path))
-        project.write("crm/api.py", API)
         project.run(
             "$ makemigrations crm --skip-checks",
             "$ migrate --skip-checks",
