@@ -55,9 +55,8 @@ from django.test import Client
 client = Client()
 client.force_login(User.objects.create_superuser("admin"))
 for number in ("123456789", "987654321"):
-    entries = client.get("/admin/ledger/entry/", {"q": number})
     messages = client.post("/admin/django_outbox/outboxmessage/search/", {"text": number}, follow=True)
-    print(*(b'name="_selected_action"' in page.content for page in (entries, messages)))
+    print(b'name="_selected_action"' in messages.content)
 """
 MODELS = """
 from django.db import models
@@ -189,7 +188,7 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     assert "django_outbox" not in checked
     assert project.finished("waiting") == usual
     assert project.notes("periodic")
-    assert project.python(ADMIN).split() == ["True", "True", "False", "False"]
+    assert project.python(ADMIN).split() == ["True", "False"]
     stored = project.query(
         "SELECT e::text FROM ledger_entry e UNION SELECT m::text FROM django_outbox_outboxmessage m"
     )

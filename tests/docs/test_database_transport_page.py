@@ -35,7 +35,8 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
     lines = [re.sub(r" --processes \d+", "", line) for line in lines]  # It excludes --once.
     together, *separate = [f"$ {line} --once" for line in lines]
     with small_project(tmp_path, "sqlite", "django_outbox", "shop") as project:
-        project.write("settings.py", SETTINGS + EXAMPLES["settings.py"])
+        without_the_app = 'INSTALLED_APPS.remove("django_outbox")\n'
+        project.write("settings.py", SETTINGS + without_the_app + EXAMPLES["settings.py"])
         project.write("shop/models.py", MODELS)
         project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
         project.run(

@@ -227,7 +227,8 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         advice = _(
             "If it should not take this long, look for a database lock or a request without a timeout,"
             " and restart the worker. To give the message up instead, stop it. With a time limit, a"
-            " handler is interrupted automatically."
+            " handler is interrupted automatically. If its worker was killed, the message continues by"
+            " itself when its lease ends."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING
         yield _problem("handler_hangs", level, tallies, cohort, summary, advice)
