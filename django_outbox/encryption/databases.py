@@ -8,9 +8,11 @@ from __future__ import annotations
 
 from contextlib import suppress
 from pathlib import Path
+from traceback import walk_tb
 from typing import Any, Final
 
 from django.db import DatabaseError, transaction
+from django.db.utils import DatabaseErrorWrapper
 
 _IS_REPLICA: Final = {
     "postgresql": "SELECT pg_is_in_recovery()",
@@ -121,3 +123,12 @@ def address_of(connection: Any) -> str:
             cursor.execute("SELECT system_identifier FROM pg_catalog.pg_control_system()")
             address += f" (cluster {cursor.fetchone()[0]})"
     return address
+
+
+def alias_of(error: Exception) -> str | None:
+    """Return the alias of the database that raised this error, or None if that is unknown."""
+    # Django's errors do not name their connection, but the object that raises them has it.
+    for frame, _ in walk_tb(error.__traceback__):
+        if isinstance(raiser := frame.f_locals.get("self"), DatabaseErrorWrapper):
+            return str(raiser.wrapper.alias)  # type: ignore[attr-defined]
+    return None

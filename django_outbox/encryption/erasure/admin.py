@@ -11,7 +11,7 @@ from typing import Any
 from django.contrib import admin, messages
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core import checks
-from django.db import transaction
+from django.db import InterfaceError, OperationalError, transaction
 from django.db.models import QuerySet
 from django.http import HttpRequest, HttpResponse
 from django.template.response import TemplateResponse
@@ -19,15 +19,17 @@ from django.utils.translation import gettext, ngettext
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption.audit import audited
+from django_outbox.encryption.databases import alias_of
 from django_outbox.encryption.erasure import erase
 from django_outbox.encryption.erasure.places import Erasure
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.scanning.locations import all_rows
+from django_outbox.encryption.shards import shard_aliases
 from django_outbox.encryption.subjects import Subject
 from django_outbox.encryption.subjects.columns import subject_fields
 from django_outbox.encryption.subjects.fields import subject_fields_of
 from django_outbox.encryption.subjects.ids import conflict
-from django_outbox.encryption.subjects.keys import keys_alias
+from django_outbox.encryption.subjects.keys import keys_alias, searched_databases
 
 PERMISSION = "django_outbox_encryption.erase_subject"
 #: The maximum number of rows that can be selected at once, because each erasure scans tables while
@@ -38,6 +40,16 @@ MOST = 20
 def _digest(subjects: Iterable[Subject]) -> str:
     """Identify the persons whom a confirmation page names, in text that a form cannot alter."""
     return sha256(json.dumps(sorted({str(each) for each in subjects})).encode()).hexdigest()
+
+
+def _outage(alias: str, *, may_be_partial: bool) -> str:
+    """Return the message for an action during which this database has failed."""
+    problem = gettext("The database %(alias)s is unreachable or busy.") % {"alias": alias}
+    if may_be_partial:
+        outcome = gettext("The selected persons may be erased in only some databases.")
+    else:
+        outcome = gettext("Nobody was erased.")
+    return f"{problem} {outcome} {gettext('Repeat the action when the database is available.')}"
 
 
 class EraseMixin:
@@ -92,7 +104,8 @@ class EraseMixin:
         """Erase the persons whom the selected rows belong to, after asking for confirmation.
 
         Return the confirmation page or, once the user has confirmed, the result page. If too many
-        rows are selected or the erasure is refused, show an error message and return None.
+        rows are selected, the erasure is refused or another shard is down, show an error message and
+        return None.
         """
         kind, name = self._subject()
         ids = dict(queryset.values_list("pk", name)[: MOST + 1])
@@ -111,7 +124,10 @@ class EraseMixin:
             self.message_user(request, text, messages.ERROR)
             return None
         is_confirmed = request.POST.get("erase") == "yes"
+        may_be_partial = False
         try:
+            # This queries every shard, so one that is down is noticed before anything is erased.
+            shards = searched_databases()
             subjects = {
                 pk: Subject(kind, each) for pk, each in ids.items() if each not in (None, "")
             }
@@ -130,6 +146,8 @@ class EraseMixin:
                 request,
                 dry_run=not is_confirmed,
             )
+            # Only this database is rolled back after an error. The others commit by themselves.
+            may_be_partial = is_confirmed and shards != [keys_alias()]
             with recorded as action, transaction.atomic(using=keys_alias()):
                 # Erase in a fixed order, so that two actions that select the same persons cannot
                 # deadlock.
@@ -144,6 +162,13 @@ class EraseMixin:
                 action.count = len(reports)
         except EncryptionError as error:
             self.message_user(request, str(error), messages.ERROR)
+            return None
+        except (InterfaceError, OperationalError) as error:
+            alias = alias_of(error)
+            if alias is None or alias == keys_alias() or alias not in shard_aliases():
+                raise
+            text = _outage(alias, may_be_partial=may_be_partial)
+            self.message_user(request, text, messages.ERROR)
             return None
         return self._erasure_page(request, list(subjects), reports, is_done=is_confirmed)  # type: ignore[no-any-return]  # self is a ModelAdmin
 

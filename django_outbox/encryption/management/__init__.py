@@ -10,14 +10,13 @@ from argparse import SUPPRESS, ArgumentParser
 from collections.abc import Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from functools import partial
-from traceback import walk_tb
 from typing import Any
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management.base import CommandError
 from django.db import InterfaceError, InternalError, OperationalError, ProgrammingError
-from django.db.utils import DatabaseErrorWrapper
 
+from django_outbox.encryption.databases import alias_of
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.shards import shards
 from django_outbox.encryption.tenancy import UnknownTenant, detected
@@ -48,12 +47,8 @@ def add_ignore_argument(parser: ArgumentParser) -> None:
 
 def _database_of(error: Exception) -> str:
     """Return "database", followed by the alias of the one that raised the error if several are listed."""
-    if len(shards.listed()) > 1:
-        # Django's errors do not name their connection, but the object that raises them has it.
-        for frame, _ in walk_tb(error.__traceback__):
-            if isinstance(raiser := frame.f_locals.get("self"), DatabaseErrorWrapper):
-                return f"database {raiser.wrapper.alias!r}"  # type: ignore[attr-defined]
-    return "database"
+    alias = alias_of(error) if len(shards.listed()) > 1 else None
+    return f"database {alias!r}" if alias else "database"
 
 
 @contextmanager

@@ -1,25 +1,40 @@
 """Erasure, export and re-encryption in a project that is split by customer."""
 
+from contextlib import contextmanager
 from uuid import uuid4
 
 import pytest
 from django.apps import apps
+from django.contrib import admin
+from django.contrib.auth.models import User
 from django.db import connections, transaction
+from django.test import Client
+from django.urls import path
 
 from django_outbox import current_outbox, using_outbox
 from django_outbox.encryption import Erased, begin_anew, erase, export_subject, is_erased, keyring
+from django_outbox.encryption.admin import EraseMixin
 from django_outbox.encryption.crypto import seal, subject_key_id
 from django_outbox.encryption.erasure import NOT_FOUND, addresses, subject_erased
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.models import SubjectKey
-from tests.integration.erasure.conftest import patient, run, subject
+from tests.integration.erasure.conftest import patient, receiving, run, subject
 from tests.integration.erasure.models import Patient
 from tests.support.tables import empty_tables
 
 NORTH = "sqlite"
 SHARDS = ["default", NORTH]
 NAME = Patient._meta.get_field("name")
+site = admin.AdminSite("shards")
+
+
+@admin.register(Patient, site=site)
+class PatientAdmin(EraseMixin, admin.ModelAdmin):
+    pass
+
+
+urlpatterns = [path("admin/", site.urls)]
 
 
 class ShardRouter:
@@ -149,3 +164,56 @@ def test_a_shard_that_began_as_a_copy_does_not_own_the_erasures_of_its_original(
     original.save(using=NORTH, force_insert=True)
     with using_outbox(NORTH):
         assert addresses.labels(NORTH) == {own.label}
+
+
+@pytest.fixture
+def erase_in_the_admin(settings):
+    settings.ROOT_URLCONF = __name__
+    client = Client()
+    client.force_login(User.objects.create_superuser("operator"))
+
+    def post(person, **more):
+        data = {"action": "erase_persons", "_selected_action": [person.pk], **more}
+        page = client.post("/admin/clinic/patient/", data, follow=True)
+        return " ".join(map(str, page.context["messages"]))
+
+    return post
+
+
+@contextmanager
+def outage(tmp_path):
+    """Yield a function after which nobody can connect to the second shard, until the block ends."""
+    north = connections[NORTH]
+    name, connection = north.settings_dict["NAME"], north.connection
+
+    def begin(**kwargs):
+        north.settings_dict["NAME"], north.connection = tmp_path / "missing" / "north", None
+
+    try:
+        yield begin
+    finally:
+        north.settings_dict["NAME"], north.connection = name, connection
+
+
+@pytest.mark.parametrize("confirmation", [{}, {"erase": "yes"}])
+def test_the_admin_names_a_shard_that_is_down(erase_in_the_admin, tmp_path, confirmation):
+    ada = patient_in("default", uuid4())
+    with outage(tmp_path) as begin:
+        begin()
+        said = erase_in_the_admin(ada, **confirmation)
+    assert f"The database {NORTH} is unreachable" in said
+    assert "Nobody was erased." in said
+    assert Patient.objects.get().name == "Ada"
+
+
+def test_the_admin_says_that_an_outage_may_have_interrupted_an_erasure(
+    erase_in_the_admin, tmp_path
+):
+    ada = patient_in("default", uuid4())
+    patient_in(NORTH, ada.uid)
+    with outage(tmp_path) as begin, receiving(subject_erased, begin):
+        said = erase_in_the_admin(ada, erase="yes")
+    assert f"The database {NORTH} is unreachable" in said
+    assert "may be erased in only some databases" in said
+    erase_in_the_admin(ada, erase="yes")
+    assert all(isinstance(Patient.objects.using(it).get().name, Erased) for it in SHARDS)
