@@ -15,7 +15,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from datetime import datetime
-from functools import partial
 from typing import Any, Final
 from uuid import UUID
 
@@ -30,7 +29,9 @@ from django_outbox.databases import compat, outbox_alias
 from django_outbox.databases.base import chunks
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.outboxes import other_owner
 from django_outbox.databases.parking import is_parked
+from django_outbox.encryption.scanning.locations import all_rows, has_table
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, Status
@@ -130,12 +131,12 @@ def is_deleted(owner: OwnerKey) -> bool:
     return not _existing(owner.owner_model, {owner.owner})
 
 
-def begin_succession(owner: OwnerKey, tenant: str | None) -> None:
+def begin_succession(owner: OwnerKey, tenant: str | None, using: str | None = None) -> None:
     """Note that the owner's key is in use again, in this tenant or, for None, in all tenants.
 
     The events that the current transaction enqueues from now on belong to the successor.
     """
-    for retirement in _uncommitted(outbox_alias()):
+    for retirement in _uncommitted(using or outbox_alias()):
         for audience in list(retirement.endpoints):
             if audience[0] == owner and tenant in (None, audience[1]):
                 del retirement.endpoints[audience]
@@ -286,12 +287,32 @@ def _watch(sender: type[Model], **kwargs: Any) -> None:
 def _owner_deleted(sender: type[Model], instance: Model, using: str, **kwargs: Any) -> None:
     if (label := model_label(sender)) is None or label not in owner_models():
         return
-    for key in _spellings(instance):
-        retire = partial(_retire_deleted, sender, OwnerKey(label, key), current_tenant())
-        if using == outbox_alias():
+    owners = [OwnerKey(label, key) for key in _spellings(instance)]
+    pk, tenant, current = instance.pk, current_tenant(), outbox_alias()
+
+    def retire_in(alias: str) -> None:
+        def retire() -> None:
+            with activated(tenant):
+                if not _is_in(alias) or (alias != current and other_owner(alias) is not None):
+                    return
+                if alias in (current, using) or not _has_namesake(alias, sender, pk):
+                    for owner in owners:
+                        _retire_deleted(alias, sender, owner, tenant)
+
+        if alias == using:
             retire()
         else:  # The deletion may still be rolled back, and the outbox's database would not be.
-            transaction.on_commit(retire, using=using)
+            # An outage of an unrelated outbox is only logged. orphaned_endpoints() finds what is left.
+            transaction.on_commit(retire, using=using, robust=alias != current)
+
+    for alias in dict.fromkeys([current, *outbox_settings().databases]):
+        retire_in(alias)
+
+
+def _has_namesake(alias: str, model: type[Model], pk: Any) -> bool:
+    """Return whether this database is a shard in which another owner has the same primary key."""
+    has_owners = router.allow_migrate_model(alias, model) and has_table(model, alias)
+    return has_owners and all_rows(model, alias).filter(pk=pk).exists()
 
 
 def _spellings(instance: Model) -> set[str]:
@@ -305,28 +326,28 @@ def _spellings(instance: Model) -> set[str]:
     return keys
 
 
-def _retire_deleted(model: type[Model], owner: OwnerKey, tenant: str | None) -> None:
+def _retire_deleted(alias: str, model: type[Model], owner: OwnerKey, tenant: str | None) -> None:
     hook = configured()
-    with activated(tenant):
-        if not _is_in(alias := outbox_alias()):
-            return
-        owned = _in_service(alias).filter(**owner._asdict())
-        tenants = {tenant or ""}
-        is_shared = hook is not None and hook.is_shared(model)
-        _record_deletion(alias, owner, None if is_shared else tenant or "")
-        if is_shared:
-            # is_shared() may be true of a table that is not shared, so each tenant's own view decides.
-            others = set(owned.values_list("tenant", flat=True)) - tenants
-            tenants |= {t for t in others if _missing_owners(t, owner.owner_model, {owner.owner})}
-        _retire(owned.filter(tenant__in=tenants))
+    owned = _in_service(alias).filter(**owner._asdict())
+    tenants = {tenant or ""}
+    is_shared = hook is not None and hook.is_shared(model)
+    _record_deletion(alias, owner, None if is_shared else tenant or "")
+    if is_shared:
+        # is_shared() may be true of a table that is not shared, so each tenant's own view decides.
+        others = set(owned.values_list("tenant", flat=True)) - tenants
+        tenants |= {t for t in others if _missing_owners(t, owner.owner_model, {owner.owner})}
+    _retire(owned.filter(tenant__in=tenants))
 
 
-def _owner_saved(sender: type[Model], instance: Model, created: bool, **kwargs: Any) -> None:
+def _owner_saved(
+    sender: type[Model], instance: Model, created: bool, using: str, **kwargs: Any
+) -> None:
     if created and (label := model_label(sender)):
         hook = configured()
         tenant = None if hook is None or hook.is_shared(sender) else current_tenant()
         for key in _spellings(instance):
-            begin_succession(OwnerKey(label, key), tenant)
+            for alias in {outbox_alias(), using}:
+                begin_succession(OwnerKey(label, key), tenant, alias)
 
 
 def _missing_owners(tenant: str, label: str, owners: set[str]) -> set[str]:
