@@ -15,6 +15,7 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
+from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.tenancy import confined_tenant
@@ -217,6 +218,11 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
     }
     if row.running is not None:
         step.figures["running"] = Figure("running", Count(row.running), url)
+    if row.transport == "celery" and celery_app_path():
+        # The consumers' own rows have their retries and dead letters, so nothing is missing here.
+        step.figures = {
+            state: it for state, it in step.figures.items() if _is_measured(step, state)
+        }
     return step
 
 

@@ -1,18 +1,21 @@
 """Real Celery workers that run the deliveries, with each pool, broker and database."""
 
 import json
+import re
 import time
 from contextlib import closing
 
 import pytest
+from django.urls import reverse
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
-from django_outbox.models import Delivery, Destination, WakeUpCount
+from django_outbox.models import AuditEntry, Delivery, Destination, WakeUpCount
 from django_outbox.operations.diagnoses.celery import advice_without_worker
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.webhooks import create_endpoint
+from tests.integration.admin.conftest import LIST, browse
 from tests.support.databases import on_postgresql
 from tests.support.proxy import TcpProxy
 from tests.support.sqs import sqs
@@ -23,7 +26,7 @@ from tests.support.woken import woken
 from tests.support.workers import workers
 from tests.testapp.models import LedgerEntry
 
-__all__ = ["sqs", "woken", "workers"]
+__all__ = ["browse", "sqs", "woken", "workers"]
 
 ORDER = ("order", "7")
 
@@ -141,6 +144,42 @@ def test_both_time_limits_count_as_attempts(woken):
     woken.handled(2)
     assert outcomes()[1][:2] == ("done", 2)
     assert LedgerEntry.objects.count() == 2
+
+
+@on_postgresql
+@pytest.mark.parametrize("pool", ["prefork", "threads"])
+def test_a_running_handler_is_stopped_in_the_admin(woken, pool, browse, tmp_path):
+    woken.worker("--pool", pool)
+    waits = {"do": "wait", "file": str(tmp_path / "never released")}
+    stopped, following = woken.send("order.changed", waits, {}, aggregate=ORDER)
+    woken.diary.wait_for("handling", stopped)
+
+    url = f"{LIST}stop/{Delivery.objects.get(message_id=stopped).pk}/"
+    assert browse("view", "stop").post(url, {"reason": "a mistake"}).status_code == 302
+
+    assert woken.handled(1) == [following]
+    assert [each[:2] for each in outcomes()] == [("discarded", 1), ("done", 1)]
+    assert [each.reference for each in LedgerEntry.objects.all()] == [following]
+    assert [each["id"] for each in woken.diary.entries("handling")] == [stopped, following]
+    assert AuditEntry.objects.get().reason == "a mistake"
+
+
+def test_the_row_of_the_workers_queue_does_not_say_unknown(woken, browse, settings):
+    # With this setting, as with OutboxCelery, the workers report their queues too.
+    woken.outbox["CONSUMERS"] = {"DEAD_LETTERS_IN": "table"}
+    settings.OUTBOX = {**settings.OUTBOX, **woken.outbox}
+    woken.worker()
+    woken.app.tasks["order"].delay({})
+    woken.handled(1)
+    client = browse("view")
+
+    def row():
+        page = client.get(reverse("admin:django_outbox_outboxmessage_dashboard")).content.decode()
+        found = re.search(f'<tr data-step="queue {woken.queue}".*?</tr>', page, re.DOTALL)
+        return found[0] if found else "unknown"
+
+    # The waiting time is unknown while a wake-up is on its way to an idle worker.
+    wait_until(lambda: "unknown" not in row(), "the queue's row has only known figures")
 
 
 def test_a_pool_that_cannot_end_a_handler_says_so(woken):

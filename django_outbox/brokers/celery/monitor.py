@@ -19,7 +19,7 @@ from django_outbox.brokers.celery.redis_dead_letters import (
     queue_of_delivery,
 )
 from django_outbox.brokers.celery.task import ConsumerMixin
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.logs import class_name
 from django_outbox.messages.routing import CELERY_TASKS
 from django_outbox.publishers.broker import BrokerUnavailable, QueueDepth
@@ -48,7 +48,8 @@ def celery_monitor(of_workers: Collection[str], known: Collection[str]) -> Celer
         if not names:
             names.update(app.amqp.queues)
     else:
-        paths = (each.options.get("APP") for each in publishers.values())
+        paths = [each.options.get("APP") for each in publishers.values()]
+        paths.append(celery_app_path() or None)
         with suppress(Exception):  # The system checks report an app that cannot be loaded.
             app = next((find_app(path) for path in paths if isinstance(path, str)), app)
     needed = set(_queues_of_own_tasks(app))
