@@ -86,3 +86,7 @@ class Cause(StrEnum):
     """The message's tenant was deleted."""
     OTHER_TENANT = auto()
     """The message is in one tenant's own outbox, but belongs to another tenant."""
+
+
+#: The causes which mean that one queue or partition accepts nothing. They count no attempt.
+STALL_CAUSES = (Cause.PARTITION_DOWN, Cause.NACKED, Cause.UNCONFIRMED)

@@ -284,7 +284,10 @@ def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report each publisher of a route with several whose deliveries wait for another attempt."""
+    """Report each publisher of a route with several whose deliveries wait for another attempt.
+
+    It is also an error once a delivery has kept failing for longer than ``limits.age``.
+    """
     for row in _with_backlog(stats):
         if row.kind == PUBLISHER and (count := row.retrying) and count.number:
             summary = ngettext(
@@ -301,6 +304,23 @@ def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             summary %= {"name": row.name, "number": count}
             advice %= row.name
             yield _problem("retrying", Level.WARNING, row, summary, advice, "retrying")
+            if (waited := _failing_for(stats, row)) > limits.age:
+                summary = _("The publisher '%(name)s' has not accepted a message for %(time)s.")
+                summary %= {"name": row.name, "time": in_words(waited)}
+                yield _problem("too_old", Level.ERROR, row, summary, advice, "retrying")
+
+
+def _failing_for(stats: Stats, row: FlowRow) -> timedelta:
+    """Return the time since the first attempt of the row's oldest delivery that waits for another one."""
+    tallies = stats.tallies.get((row.kind, row.name))
+    if tallies is None:
+        return timedelta(0)
+    failed = [
+        each
+        for each in tallies.cohorts
+        if each.state in deliveries.WAITING and (each.attempts or each.is_refused)
+    ]
+    return max((each.since_first_attempt for each in failed), default=timedelta(0))
 
 
 def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

@@ -31,8 +31,8 @@ from django_outbox.operations.monitoring.tallies import MANY_ATTEMPTS, STATES, T
 
 #: A consumer that has succeeded within this time is judged by the rates in its heartbeats.
 _RECENTLY: Final = timedelta(minutes=1)
-_WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
-_ACTIVE: Final = (*_WAITING, State.STARTED)
+WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
+_ACTIVE: Final = (*WAITING, State.STARTED)
 _NAMES: Final = {state: name for name, state in STATES.items()} | {State.CLAIMED: "due"}
 _NONE: Final = timedelta(0)
 

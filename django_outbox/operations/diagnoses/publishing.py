@@ -11,7 +11,7 @@ from django.utils.module_loading import import_string
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
 
-from django_outbox.causes import Cause
+from django_outbox.causes import STALL_CAUSES, Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.logs.times import in_words, with_zone
@@ -29,8 +29,9 @@ from django_outbox.publishers.base import InProcessPublisher
 from django_outbox.startup.parts import uses_celery
 
 KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
-#: The causes which mean that one queue or partition accepts nothing. They count no attempt.
-_STALL_CAUSES = (Cause.PARTITION_DOWN, Cause.NACKED, Cause.UNCONFIRMED)
+#: The causes with which a message can wait for a day although somebody needs it. A topic that nobody
+#: reads is not among them, because that is often intended.
+_WAITING_CAUSES = (*STALL_CAUSES, Cause.NO_DESTINATION, Cause.ACCESS_REFUSED)
 
 
 def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -289,7 +290,7 @@ def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     advice, button = "", _of_state(MessageState.READY, _("View the waiting messages"))
     if stats.oldest_blocked_by is not None:
         advice = _("It waits behind a message that failed. Requeue or discard that message.")
-        if stats.oldest_blocked_cause in _STALL_CAUSES:
+        if stats.oldest_blocked_cause in STALL_CAUSES:
             advice = advice_for(stats.oldest_blocked_cause)
         button = Button(
             _("View the failed message"), view="change", args=(stats.oldest_blocked_by,)
@@ -300,11 +301,11 @@ def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 
 
 def _stalled(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
-    """Report the oldest message that waits for a queue or a partition, if it exceeds ``limits.age``."""
+    """Report the oldest message that the broker keeps refusing, if its age exceeds ``limits.age``."""
     groups = [
         each
         for each in stats.failures
-        if each.state is MessageState.RETRYING and each.cause in _STALL_CAUSES
+        if each.state is MessageState.RETRYING and each.cause in _WAITING_CAUSES
     ]
     group = min(groups, key=attrgetter("oldest"), default=None)
     if group is None or (age := stats.taken_at - group.oldest) <= limits.age:
@@ -354,7 +355,7 @@ def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def _outage_advice(stats: Stats) -> str:
     """Return the advice to wait if messages are retrying because a queue or partition is down, or ""."""
     causes = {each.cause for each in stats.failures if each.state is MessageState.RETRYING}
-    stall = next((each for each in _STALL_CAUSES if each in causes), None)
+    stall = next((each for each in STALL_CAUSES if each in causes), None)
     if stall is None:
         return ""
     advice = advice_for(stall)

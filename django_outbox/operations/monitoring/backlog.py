@@ -44,8 +44,7 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
     waiting = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
 
     def is_retrying(each: Cohort) -> bool:
-        # A message for which the broker has no queue has failed, although it has used no attempt.
-        return each.state in waiting and (each.attempts > 0 or (each.is_unknown and is_publisher))
+        return each.state in waiting and (each.attempts > 0 or (is_publisher and each.is_refused))
 
     def is_backlog(each: Cohort) -> bool:
         states = (State.DUE, State.CLAIMED, State.BLOCKED, State.PAUSED)

@@ -31,6 +31,7 @@ from django.db.models.functions import Coalesce, Concat, Least, Left
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.causes import STALL_CAUSES
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
@@ -119,6 +120,11 @@ class Cohort:
     """The time since the latest attempt of any of them began, or 0 if there was none."""
     example: Example | None = None
     """The oldest delivery. It is None if the deliveries are done or have never been attempted."""
+
+    @property
+    def is_refused(self) -> bool:
+        """Return whether a broker has no queue for them, or one that accepts nothing. That uses no attempt."""
+        return self.is_unknown or self.cause in STALL_CAUSES
 
 
 @dataclass(frozen=True, slots=True)

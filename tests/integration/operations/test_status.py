@@ -25,6 +25,7 @@ from django_outbox.exceptions import RejectMessage
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.models import (
     ConsumerProcess,
+    Delivery,
     OutboxMessage,
     Pause,
     RelayProcess,
@@ -209,6 +210,49 @@ def test_a_message_that_waits_long_for_a_queue_is_an_error(database, rabbitmq, o
     assert "too_old" not in problems()
     OutboxMessage.objects.update(created_at=timezone.now() - hours(1))
     assert problems()["too_old"] == advice_for(Cause.NACKED)
+
+
+@pytest.mark.slow
+def test_a_message_that_waits_long_for_a_missing_exchange_fails_the_health_check(
+    rabbitmq, outbox_settings
+):
+    outbox_settings(**rabbitmq_outbox(rabbitmq.url, "missing", BACKOFF_BASE=60))
+    make("pending")
+    assert Relay().drain().published == 0
+    assert health() == {}
+    OutboxMessage.objects.update(created_at=timezone.now() - hours(1))
+    assert list(health()) == ["too_old"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("fault", ["no exchange", "no queue", "full queue"])
+def test_a_delivery_that_one_of_several_publishers_keeps_refusing_fails_the_health_check(
+    rabbitmq, outbox_settings, fault
+):
+    exchange = "missing" if fault == "no exchange" else rabbitmq.exchange()
+    if fault == "full queue":
+        rabbitmq.queue(exchange, max_length=0, overflow="reject-publish")
+    publishers = rabbitmq_outbox(rabbitmq.url, exchange)["PUBLISHERS"]
+    outbox_settings(
+        PUBLISHERS={
+            **publishers,
+            "other": {"BACKEND": "django_outbox.publishers.locmem.LocMemPublisher"},
+        },
+        ROUTES=[("#", {"publisher": ["default", "other"]})],
+        BACKOFF_BASE=60,
+    )
+    RelayProcess.objects.update(features="deliveries pauses")
+    make("pending")
+    Relay().drain()
+    refused = Delivery.objects.filter(status="pending")
+    assert refused.count() == 1
+    assert [each.level for each in diagnose(collect_status()) if each.code == "retrying"] == [
+        Level.WARNING
+    ]
+    assert health(whole_flow=True) == {}
+    refused.update(started_at=timezone.now() - hours(1), available_at=timezone.now() - hours(1))
+    Relay().drain()
+    assert list(health(whole_flow=True)) == ["too_old"]
 
 
 @on_every_database_and_mongodb
