@@ -10,6 +10,7 @@ from typing import Any
 from django.core.management.base import CommandError
 
 from django_outbox.event_types.registry import all_event_types
+from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import outbox_errors_in_words
 from django_outbox.management.output import OutboxCommand, lines
 from django_outbox.models import AuditOutcome
@@ -50,6 +51,7 @@ class Command(OutboxCommand):
         )
 
     @outbox_errors_in_words()
+    @quiet_pika()
     def handle(self, *args: Any, **options: Any) -> None:
         if options["compare"]:
             self._compare()
