@@ -172,8 +172,9 @@ def no_uri_reference(source: str) -> checks.Warning:
 def unusable_archive(problem: str) -> Error:
     return Error(
         problem,
-        hint="Set OUTBOX['ARCHIVE'] to a callable that takes a list of ArchivedMessage, or to a "
-        "class with callable instances. Until then, pruning deletes nothing.",
+        hint="Correct OUTBOX['ARCHIVE']. Its STORAGE must be an alias in STORAGES, and your own archive "
+        "must be a callable that takes a list of ArchivedMessage, or a class with callable "
+        "instances. Until then, pruning deletes nothing.",
         id="django_outbox.E007",
     )
 
