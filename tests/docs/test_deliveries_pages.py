@@ -1,10 +1,12 @@
 """The examples on the pages about several publishers and about operating deliveries."""
 
 import io
+import logging
 import re
 import shlex
 from pathlib import Path
 
+import pytest
 from django.core.management import call_command
 
 from django_outbox.conf import settings_problems
@@ -17,12 +19,34 @@ from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end,
 PAGES = Path(__file__).parents[2] / "docs/howto"
 
 
-def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, settings, monkeypatch):
+def settings_of_several_publishers(monkeypatch, url):
     [code] = re.findall(r"```python\n(.*?)```", (PAGES / "several-publishers.md").read_text(), re.S)
-    namespace = {}
-    monkeypatch.setenv("OUTBOX_BROKER_URL", f"amqp://guest:guest@127.0.0.1:{free_port()}/")
+    namespace = {"OUTBOX": {}}
+    monkeypatch.setenv("OUTBOX_BROKER_URL", url)
     exec(code, namespace)
-    settings.OUTBOX = namespace["OUTBOX"]
+    return namespace["OUTBOX"]
+
+
+@pytest.mark.slow
+def test_the_route_reaches_the_broker_and_the_consumers(
+    database, settings, monkeypatch, rabbitmq, caplog, request
+):
+    for exchange in ("domain.events", "domain.events.dead"):
+        request.addfinalizer(lambda name=exchange: rabbitmq.channel.exchange_delete(name))
+    settings.OUTBOX = settings_of_several_publishers(monkeypatch, rabbitmq.url)
+    call_command("outbox_topology", stdout=io.StringIO())
+    assert [each.message for each in caplog.records if each.levelno >= logging.ERROR] == []
+    queue = rabbitmq.queue("domain.events")
+    handled = []
+    with deployed(consumer("ledger", handler=handled.append)):
+        publish(1)
+        call_command("outbox_consume", "--relay", "--once", stdout=io.StringIO())
+    assert len(handled) == rabbitmq.count(queue) == 1
+
+
+def test_the_route_reaches_the_consumers_while_the_broker_is_down(database, settings, monkeypatch):
+    url = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
+    settings.OUTBOX = settings_of_several_publishers(monkeypatch, url)
     assert settings_problems() == []
     with deployed(consumer("ledger")):
         publish(1)
