@@ -19,8 +19,9 @@ _ADVICE: dict[str, Promise] = {
     ),
     Cause.NO_DESTINATION: _(
         "The exchange, Kafka topic or task for this message does not exist. Check the publisher's"
-        " options and run outbox_topology. Pending messages are then sent automatically. Dead messages"
-        " must be requeued."
+        " options and run outbox_topology. If the exchange was deleted, also run it in every service"
+        " that receives the events, or that service misses them. Pending messages are then sent"
+        " automatically. Dead messages must be requeued."
     ),
     Cause.ACCESS_REFUSED: _(
         "The broker user is not allowed to publish to this destination. Grant the permission. Pending"

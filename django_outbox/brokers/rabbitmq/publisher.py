@@ -443,9 +443,8 @@ class ConfirmingConnection(ClusterConnection):
             return  # the connection has ended, and on_closed reports why
         reason = refusal(error)
         if reason.code == NOT_FOUND:
-            reason = replace(
-                reason, text=f"{reason.text} (run manage.py outbox_topology to create it)"
-            )
+            hint = "run manage.py outbox_topology to create it, also in every receiving service"
+            reason = replace(reason, text=f"{reason.text} ({hint})")
         if not was_ready:
             self.cut(CloseReason(f"the broker refused to open a channel: {reason.text}"))
             return

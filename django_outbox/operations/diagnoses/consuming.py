@@ -297,7 +297,8 @@ def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
             advice = _(
                 "Later messages of the same aggregate wait at this publisher. The relay's log has the"
-                " error, such as a missing queue binding. Fix its cause. To skip the messages instead,"
+                " error, such as a missing exchange, a missing binding or a full queue. Fix its cause."
+                " To skip the messages instead,"
                 " run manage.py outbox_discard --consumer publisher:%s --status pending with a filter"
                 " such as --topic."
             )
