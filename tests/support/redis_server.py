@@ -87,6 +87,13 @@ class Sentinel:
         self._client = stack.enter_context(redis.Redis(port=port))
 
     def begin_failover(self) -> None:
+        """Start a failover once the replica has everything that was written so far."""
+        written = self.old.client.info()["master_repl_offset"]
+        wait_until(
+            lambda: self.new.client.info()["master_repl_offset"] >= written,
+            "the replica has it all",
+        )
+
         def is_accepted() -> bool:
             with suppress(redis.ResponseError):  # It has not heard from the replica yet.
                 return bool(self._client.execute_command("SENTINEL", "FAILOVER", "shop"))
