@@ -261,6 +261,7 @@ class TaskMessage:
         # In every pool except prefork, a crash stops the whole worker, and its unsent
         # acknowledgements are lost.
         is_kept, message = not compat.is_pool_process(), attempt.message
+        # The record's name is stored in the inbox, so it must not change.
         record = AttemptRecord(
             message, (self._consumer,), f"at work: {self._consumer.name}", is_kept
         )

@@ -306,7 +306,7 @@ def forwarding_fails(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             advice %= row.name
             yield _problem("retrying", Level.WARNING, row, summary, advice, "retrying")
             if (waited := _failing_for(stats, row)) > limits.age:
-                summary = _("The publisher '%(name)s' has not accepted a message for %(time)s.")
+                summary = _("The publisher '%(name)s' has kept refusing a message for %(time)s.")
                 summary %= {"name": row.name, "time": in_words(waited)}
                 yield _problem("too_old", Level.ERROR, row, summary, advice, "retrying")
 
@@ -316,11 +316,7 @@ def _failing_for(stats: Stats, row: FlowRow) -> timedelta:
     tallies = stats.tallies.get((row.kind, row.name))
     if tallies is None:
         return timedelta(0)
-    failed = [
-        each
-        for each in tallies.cohorts
-        if each.state in deliveries.WAITING and (each.attempts or each.is_refused)
-    ]
+    failed = filter(tallies.is_retrying, tallies.cohorts)
     return max((each.since_first_attempt for each in failed), default=timedelta(0))
 
 

@@ -27,11 +27,17 @@ from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import MANY_ATTEMPTS, STATES, TASK, Cohort, Tallies
+from django_outbox.operations.monitoring.tallies import (
+    MANY_ATTEMPTS,
+    STATES,
+    TASK,
+    WAITING,
+    Cohort,
+    Tallies,
+)
 
 #: A consumer that has succeeded within this time is judged by the rates in its heartbeats.
 _RECENTLY: Final = timedelta(minutes=1)
-WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
 _ACTIVE: Final = (*WAITING, State.STARTED)
 _NAMES: Final = {state: name for name, state in STATES.items()} | {State.CLAIMED: "due"}
 _NONE: Final = timedelta(0)

@@ -24,7 +24,7 @@ from django_outbox.operations.dead_letters.own_transports import dead_letter_que
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK, Cohort, Tallies
+from django_outbox.operations.monitoring.tallies import TASK, WAITING, Cohort, Tallies
 from django_outbox.publishers.broker import Broker, BrokerUnavailable, QueueDepth, QueueMonitor
 from django_outbox.publishers.registry import all_brokers, own_transports
 from django_outbox.transports import HasQueues, Measurable, Requeueable
@@ -41,18 +41,14 @@ def delivery_rows(stats: Stats) -> list[FlowRow]:
 def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
     """Sum up the tallies of a consumer, a task, or a publisher that ``relays`` relays serve."""
     is_publisher, is_capped = tallies.kind == PUBLISHER, "due" in tallies.capped
-    waiting = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
-
-    def is_retrying(each: Cohort) -> bool:
-        return each.state in waiting and (each.attempts > 0 or (is_publisher and each.is_refused))
 
     def is_backlog(each: Cohort) -> bool:
         states = (State.DUE, State.CLAIMED, State.BLOCKED, State.PAUSED)
-        return each.state in states and not is_retrying(each)
+        return each.state in states and not tallies.is_retrying(each)
 
     due = tallies.tally(lambda each: each.state in (State.DUE, State.CLAIMED))
     unknown = tallies.tally(
-        lambda each: each.is_unknown and each.state in waiting and not is_publisher,
+        lambda each: each.is_unknown and each.state in WAITING and not is_publisher,
         is_estimate=is_capped,
     )
     return FlowRow(
@@ -63,7 +59,7 @@ def delivery_row(tallies: Tallies, relays: int = 0) -> FlowRow:
             is_backlog, is_estimate=is_capped or "blocked" in tallies.capped
         ).count,
         oldest=due.oldest or timedelta(0),
-        retrying=tallies.tally(is_retrying, is_estimate=is_capped).count,
+        retrying=tallies.tally(tallies.is_retrying, is_estimate=is_capped).count,
         unknown_to_workers=unknown.count if unknown.count.number else None,
         dead=tallies["dead"].count,
         dead_cause=tallies.cause_of(State.DEAD),

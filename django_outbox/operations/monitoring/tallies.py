@@ -69,6 +69,8 @@ LABELS: Final[dict[str, Promise]] = {
     "paused": _("paused"),
     "dead": _("dead"),
 }
+#: The states of a delivery that waits only for its next attempt.
+WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
 #: The ``kind`` of the tallies of a Django task.
 TASK: Final = "task"
 
@@ -121,11 +123,6 @@ class Cohort:
     example: Example | None = None
     """The oldest delivery. It is None if the deliveries are done or have never been attempted."""
 
-    @property
-    def is_refused(self) -> bool:
-        """Return whether a broker has no queue for them, or one that accepts nothing. That uses no attempt."""
-        return self.is_unknown or self.cause in STALL_CAUSES
-
 
 @dataclass(frozen=True, slots=True)
 class Tally:
@@ -172,6 +169,17 @@ class Tallies:
         found = [each for each in self.cohorts if matches(each)]
         count = Count(sum(each.number for each in found), is_estimate)
         return Tally(count, max((each.age for each in found), default=None))
+
+    def is_retrying(self, cohort: Cohort) -> bool:
+        """Return whether the cohort's deliveries have failed and wait for another attempt.
+
+        If a broker has no queue for a delivery, or the queue accepts nothing, the delivery has failed
+        although no attempt was counted.
+        """
+        is_refused = self.kind == DestinationKind.PUBLISHER and (
+            cohort.is_unknown or cohort.cause in STALL_CAUSES
+        )
+        return cohort.state in WAITING and (cohort.attempts > 0 or is_refused)
 
     def cause_of(self, *states: State) -> str:
         """Return the most frequent ``Cause`` of the deliveries in these states, or an empty string."""
