@@ -33,7 +33,7 @@ except ModuleNotFoundError as error:
     if not TYPE_CHECKING:
         Task, shared_task = object, _plain_function
 else:
-    import django_outbox.brokers.celery.queues  # noqa: F401 - keeps expired calls out of the dead letters
+    import django_outbox.brokers.celery.events.queues  # noqa: F401 - keeps expired calls out of the dead letters
 
 
 @shared_task(name="django_outbox.tasks.relay", ignore_result=True)
@@ -75,7 +75,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
 _WAKE_UP_OPTIONS: dict[str, Any] = {
     "bind": True,
     "base": Task,
-    "Strategy": "django_outbox.brokers.celery.rate_limits:wake_up_strategy",
+    "Strategy": "django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
     "rate_limit": 0,
     "acks_late": False,
     "ignore_result": True,

@@ -52,7 +52,7 @@ def arguments_html(message: Message) -> SafeString:
 def _arguments(message: Message) -> Any:
     __traceback_hide__ = True
     if message.topic.startswith(f"{CELERY_TASKS}."):
-        from django_outbox.brokers.celery.calls import stored_call
+        from django_outbox.brokers.celery.calls.storing import stored_call
 
         return stored_call(message).arguments()
     stored = read_json(message.body)["arguments"]

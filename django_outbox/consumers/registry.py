@@ -203,7 +203,7 @@ def _consumers_by_name() -> dict[str, list[Consumer]]:
     if not (apps.ready and celery_app_path() and find_spec("celery")):
         return _registered
     by_name = dict(_registered)
-    for each in on_use("brokers.celery.discovery.task_consumers")():
+    for each in on_use("brokers.celery.wakeups.discovery.task_consumers")():
         by_name[each.name] = [*by_name.get(each.name, ()), each]
     return by_name
 

@@ -4,11 +4,11 @@ See docs/howto/celery.md and docs/howto/celery-calls.md.
 """
 
 from django_outbox.brokers.celery.app import OutboxCelery, send_through_outbox
-from django_outbox.brokers.celery.keys import cancel_task, send_with_key
-from django_outbox.brokers.celery.periodic import add_periodic_tasks
-from django_outbox.brokers.celery.queues import add_consumer_queue, use_topology_queues
-from django_outbox.brokers.celery.receiver import install
-from django_outbox.brokers.celery.task_classes import OutboxTask
+from django_outbox.brokers.celery.calls.keys import cancel_task, send_with_key
+from django_outbox.brokers.celery.calls.task_classes import OutboxTask
+from django_outbox.brokers.celery.events.queues import add_consumer_queue, use_topology_queues
+from django_outbox.brokers.celery.events.receiver import install
+from django_outbox.brokers.celery.wakeups.periodic import add_periodic_tasks
 
 __all__ = [
     "OutboxCelery",

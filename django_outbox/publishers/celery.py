@@ -1,5 +1,5 @@
 """The import path of the Celery publisher, for use in ``OUTBOX["PUBLISHERS"]``."""
 
-from django_outbox.brokers.celery.publisher import CeleryPublisher
+from django_outbox.brokers.celery.events.publisher import CeleryPublisher
 
 __all__ = ["CeleryPublisher"]

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 
-from django_outbox.brokers.celery.format import task_for
+from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.policy import Failed, Failure, Result
 from django_outbox.consumers.registry import Consumer
@@ -29,7 +29,7 @@ def celery_publishers() -> dict[str, Mapping[str, Any]]:
     for alias, config in outbox_settings().publishers.items():
         if isinstance(config.options.get("TASKS"), Mapping):
             try:
-                from django_outbox.brokers.celery.publisher import CeleryPublisher
+                from django_outbox.brokers.celery.events.publisher import CeleryPublisher
 
                 if issubclass(publisher_class(config.backend), CeleryPublisher):
                     found[alias] = config.options

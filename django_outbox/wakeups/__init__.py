@@ -7,7 +7,7 @@
 
 A *job* is one of these loops on one outbox, such as the relay or one consumer. A *wake-up* is a Celery
 message that tells a worker to run a job for a *slice* of time, usually half a second. Both are defined
-in brokers/celery/jobs.py. A *tick* is one run of the relay task that beat starts.
+in brokers/celery/wakeups/jobs.py. A *tick* is one run of the relay task that beat starts.
 
 Everything that must not be lost stays in the database.
 """

@@ -11,8 +11,8 @@ from typing import Any, Final
 
 from django.db import connections
 
-from django_outbox.brokers.celery.jobs import Job
 from django_outbox.brokers.celery.names import TICK
+from django_outbox.brokers.celery.wakeups.jobs import Job
 from django_outbox.context import fitted
 from django_outbox.databases import database_for
 from django_outbox.databases.clock import DatabaseNow, as_moment

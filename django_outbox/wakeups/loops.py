@@ -17,11 +17,11 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.jobs import Job, Work, is_routed_like_relay, task_of
-from django_outbox.brokers.celery.presence import report_attempts
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.sender import wake_in_background
 from django_outbox.brokers.celery.state import is_from_pool
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work, is_routed_like_relay, task_of
+from django_outbox.brokers.celery.wakeups.presence import report_attempts
+from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import database_for

@@ -6,9 +6,9 @@ from collections.abc import Sequence
 from functools import partial
 from typing import Any
 
-from django_outbox.brokers.celery.jobs import Job, Work
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.sender import wake_in_background
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger

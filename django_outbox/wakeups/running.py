@@ -17,15 +17,15 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.jobs import Job, Work
 from django_outbox.brokers.celery.names import TICK
-from django_outbox.brokers.celery.sender import flush_wake_ups
 from django_outbox.brokers.celery.state import (
     count_repeats,
     is_from_broker,
     is_worker_or_beat,
     until_shutdown,
 )
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.databases.errors import is_transient, is_unmigrated

@@ -9,10 +9,10 @@ from typing import Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.jobs import Job, Work, send_wake_up, task_of
 from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.sender import log_failure, wake_in_background
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work, send_wake_up, task_of
+from django_outbox.brokers.celery.wakeups.sender import log_failure, wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import all_consumers, with_reactions
 from django_outbox.databases import serving

@@ -41,7 +41,7 @@ from django.db import connection
 from django.db.models import Max, Min
 from django.test.utils import setup_databases, teardown_databases
 
-from django_outbox.brokers.celery.publisher import CeleryPublisher
+from django_outbox.brokers.celery.events.publisher import CeleryPublisher
 from django_outbox.brokers.rabbitmq.publisher import RabbitMQPublisher
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage

@@ -272,7 +272,7 @@ def test_repeatedly_lost_connections_have_the_cause_raised_and_not_rejected(monk
 
 def test_a_celery_task_without_retries_left_has_the_cause_raised_and_not_rejected():
     task = pytest.importorskip("django_outbox.brokers.celery.task")
-    from django_outbox.brokers.celery.republishing import rejection_of
+    from django_outbox.brokers.celery.events.republishing import rejection_of
 
     error = task._NoRetriesLeft("no retries are left")
     assert failure_of(error, "default").cause == rejection_of(error)[1] == Cause.RAISED

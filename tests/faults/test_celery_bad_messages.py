@@ -10,7 +10,7 @@ from uuid import UUID, uuid4
 import pika
 
 from django_outbox import Message
-from django_outbox.brokers.celery.format import ARGS_REPR, to_celery
+from django_outbox.brokers.celery.events.format import ARGS_REPR, to_celery
 from django_outbox.databases import Database
 from tests.support.messages import received
 from tests.support.plants import Plant, plant, reason_of

@@ -11,7 +11,7 @@ import pika
 import pytest
 
 from django_outbox import Message
-from django_outbox.brokers.celery.format import ARGS_REPR
+from django_outbox.brokers.celery.events.format import ARGS_REPR
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.databases import Database

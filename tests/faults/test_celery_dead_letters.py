@@ -155,7 +155,7 @@ def test_a_dead_letter_waits_on_redis_until_the_database_takes_it(
 
     broken.unlink()
     app = Celery("project", broker=url, set_as_current=False)
-    monkeypatch.setattr("django_outbox.brokers.celery.redis_dead_letters.current_app", app)
+    monkeypatch.setattr("django_outbox.brokers.celery.events.redis_dead_letters.current_app", app)
     command("--requeue", "--id", str(rejected.id))
     wait_until(LedgerEntry.objects.exists, "it is handled")
 

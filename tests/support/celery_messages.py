@@ -8,7 +8,7 @@ from typing import Any
 from kombu import Connection, Producer
 
 from django_outbox import Message
-from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 
 
 def call_of(message: Message, task: str = "ledger.book") -> tuple[dict[str, Any], Any]:

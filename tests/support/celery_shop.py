@@ -6,8 +6,8 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from django_outbox.brokers.celery import periodic, sender
-from django_outbox.brokers.celery.sender import flush_wake_ups
+from django_outbox.brokers.celery.wakeups import periodic, sender
+from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.celery import add_periodic_tasks

@@ -10,7 +10,7 @@ import pika
 import pytest
 
 from django_outbox import Message
-from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.rabbitmq.options import read_connection_options
 from django_outbox.brokers.rabbitmq.subscription import Subscription
 from django_outbox.brokers.rabbitmq.topology import (

@@ -5,7 +5,7 @@ import socket
 import pytest
 from celery import Celery
 
-from django_outbox.brokers.celery.publisher import connection_options
+from django_outbox.brokers.celery.events.publisher import connection_options
 from django_outbox.brokers.rabbitmq.connection import Connection
 from django_outbox.brokers.rabbitmq.options import read_connection_options
 

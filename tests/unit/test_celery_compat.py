@@ -20,7 +20,7 @@ from kombu.asynchronous.timer import Timer
 from kombu.utils.limits import TokenBucket
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.calls import encoded
+from django_outbox.brokers.celery.calls.storing import encoded
 from tests.support.celery_versions import changed
 
 

@@ -1,9 +1,9 @@
-"""The Celery integration.
+"""The Celery integration, with one folder for each of its three features.
 
-It sends task calls through the outbox, publishes events as task messages, runs tasks as consumers,
-and receives events inside a worker.
+- ``wakeups``: Celery's workers run the deliveries, and its messages only wake them.
+- ``calls``: task calls are sent through the outbox.
+- ``events``: Celery's messages carry the events.
 
-For Celery's workers as the consumers of the database transport, read ``jobs``, ``task`` and
-``attempt``, together with the package ``wakeups``. ``publisher``, ``task_message`` and ``republishing``
-are needed only if Celery's messages carry the events.
+The modules beside these folders serve several features, such as the consumer task in ``task`` and
+``attempt``.
 """

@@ -19,8 +19,8 @@ from kombu.utils.imports import symbol_by_name
 from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.calls.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
-from django_outbox.brokers.celery.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.conf import add_route, celery_app_path, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
@@ -79,7 +79,7 @@ def send_through_outbox(app: Celery) -> None:
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
-        PublisherConfig("django_outbox.brokers.celery.call_publisher.CallPublisher", {"APP": app}),
+        PublisherConfig("django_outbox.brokers.celery.calls.publisher.CallPublisher", {"APP": app}),
     )
 
 
@@ -96,7 +96,9 @@ def _add_heartbeat_steps(sender: Any, **kwargs: Any) -> None:
     if apps.ready and apps.is_installed("django_outbox") and _has_messages_in_broker(sender.app):
         sender.app.steps["worker"].add("django_outbox.brokers.celery.heartbeat:SendsHeartbeats")
         sender.app.steps["consumer"].add("django_outbox.brokers.celery.heartbeat:ReportsConnection")
-        sender.app.steps["worker"].add("django_outbox.brokers.celery.dead_letters:MovesDeadLetters")
+        sender.app.steps["worker"].add(
+            "django_outbox.brokers.celery.events.dead_letters:MovesDeadLetters"
+        )
 
 
 def _has_messages_in_broker(app: Any) -> bool:
@@ -148,7 +150,7 @@ def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
         # Django is not set up, as in `celery call`, so there is no outbox and no transaction.
         # A wake-up is not worth storing.
         return send(*args, **options)
-    from django_outbox.brokers.celery.calls import send_task_message
+    from django_outbox.brokers.celery.calls.storing import send_task_message
 
     return send_task_message(app, send, *args, **options)
 

@@ -56,7 +56,7 @@ def _check_current_app(app: Any) -> Iterator[CheckMessage]:
     from celery import current_app
     from kombu.utils.imports import symbol_by_name
 
-    from django_outbox.brokers.celery.task_classes import OutboxTask, uses_outbox
+    from django_outbox.brokers.celery.calls.task_classes import OutboxTask, uses_outbox
 
     current: Any = current_app
     if uses_outbox(current):
@@ -85,8 +85,8 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery import current_app
     from celery.contrib.django.task import DjangoTask
 
-    from django_outbox.brokers.celery.bypass import is_excluded
-    from django_outbox.brokers.celery.task_classes import OutboxTask, uses_outbox
+    from django_outbox.brokers.celery.calls.bypass import is_excluded
+    from django_outbox.brokers.celery.calls.task_classes import OutboxTask, uses_outbox
 
     app = outbox_app()
     if app is None:
@@ -134,8 +134,8 @@ def check_dead_letters(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     from celery import current_app
 
-    from django_outbox.brokers.celery.queues import is_on_rabbitmq
-    from django_outbox.brokers.celery.worker import queues_of_tasks
+    from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
+    from django_outbox.brokers.celery.events.worker import queues_of_tasks
 
     if not is_on_rabbitmq(current_app):
         return
@@ -152,11 +152,11 @@ def check_queues(**kwargs: Any) -> Iterator[CheckMessage]:
 
     Only the configuration is inspected, so the options with which workers are started are unknown.
     """
-    if "django_outbox.brokers.celery.queues" not in sys.modules:
+    if "django_outbox.brokers.celery.events.queues" not in sys.modules:
         return
     from celery import current_app
 
-    from django_outbox.brokers.celery import queues
+    from django_outbox.brokers.celery.events import queues
 
     for app, changes in list(queues.added.items()):
         if app != current_app:

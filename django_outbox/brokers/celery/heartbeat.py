@@ -8,7 +8,6 @@ through a datagram socket, which never blocks.
 from __future__ import annotations
 
 import json
-import socket
 import threading
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -20,6 +19,7 @@ from celery import bootsteps, signals, states
 from celery.exceptions import Retry
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.reading import Reading
 from django_outbox.brokers.celery.task import ConsumerMixin
@@ -35,7 +35,6 @@ from django_outbox.logs import class_name
 from django_outbox.signals import consumer_failed
 from django_outbox.transports.headers import still_to_wait
 
-DATAGRAM_BYTES: Final = 8192
 #: The maximum length of a failure's reason. It is short enough to fit into a datagram even if every
 #: character is escaped.
 _REASON_LENGTH: Final = 200
@@ -115,17 +114,6 @@ def _message_of(task: Any, task_id: str, args: Any, retries: Any) -> Attempted |
     topic = event.get("type") if "specversion" in event else None
     attempt = retries + 1 if isinstance(retries, int) else 1
     return attempted(task_id, topic if isinstance(topic, str) else task.name, attempt)
-
-
-def datagram_pair() -> tuple[socket.socket, socket.socket]:
-    """Return two connected datagram sockets. Windows has them only for UDP."""
-    if hasattr(socket, "AF_UNIX"):
-        return socket.socketpair(socket.AF_UNIX, socket.SOCK_DGRAM)
-    reading, writing = (socket.socket(type=socket.SOCK_DGRAM) for _ in range(2))
-    reading.bind(("127.0.0.1", 0))
-    writing.connect(reading.getsockname())
-    reading.connect(writing.getsockname())
-    return reading, writing
 
 
 class SendsHeartbeats(bootsteps.StartStopStep):

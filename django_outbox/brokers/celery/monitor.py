@@ -12,8 +12,8 @@ from typing import Any, Final
 from celery.app.utils import find_app
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.queues import added
-from django_outbox.brokers.celery.redis_dead_letters import (
+from django_outbox.brokers.celery.events.queues import added
+from django_outbox.brokers.celery.events.redis_dead_letters import (
     dead_letter_queue_of,
     keeps_dead_letters,
     queue_of_delivery,

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.redis_dead_letters import queue_of_delivery
+from django_outbox.brokers.celery.events.redis_dead_letters import queue_of_delivery
 
 
 class Reading:

@@ -27,10 +27,15 @@ from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import send_heartbeats
+from django_outbox.brokers.celery.events.republishing import (
+    copied_headers,
+    reason_of,
+    requeuing,
+    sending,
+)
+from django_outbox.brokers.celery.events.task_message import NO_ARGUMENT, TaskMessage
 from django_outbox.brokers.celery.hooks import ending_of, guard_hooks
-from django_outbox.brokers.celery.republishing import copied_headers, reason_of, requeuing, sending
 from django_outbox.brokers.celery.state import attempt_number
-from django_outbox.brokers.celery.task_message import NO_ARGUMENT, TaskMessage
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_arguments
@@ -60,7 +65,7 @@ _SAFE_OPTIONS = {
     "acks_on_failure_or_timeout": (False, "a message that fails would be acknowledged"),
     "retry_on_worker_lost": (False, "a message that crashes its process would be retried forever"),
 }
-_LOSE_NO_MESSAGE = "django_outbox.brokers.celery.worker:LoseNoMessage"
+_LOSE_NO_MESSAGE = "django_outbox.brokers.celery.events.worker:LoseNoMessage"
 
 
 class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
@@ -92,7 +97,7 @@ class ConsumerMixin:
     time_limit: Any
 
     # Given as an import path, so that only workers import the class.
-    Request: ClassVar[Any] = "django_outbox.brokers.celery.worker:ConsumerRequest"
+    Request: ClassVar[Any] = "django_outbox.brokers.celery.events.worker:ConsumerRequest"
     #: A dead-lettered message ends with this exception, which Celery logs without a traceback.
     throws = (RejectMessage,)
     acks_late = True

@@ -12,7 +12,7 @@ from typing import Any, Final, Protocol
 
 from django.db.models import Count, Max, QuerySet
 
-from django_outbox.brokers.celery.format import from_task_message, is_task_message
+from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
 from django_outbox.databases.clock import as_utc
 from django_outbox.event_types.sealing import hide_arguments, masked_payload
 from django_outbox.exceptions import MalformedMessage

@@ -8,7 +8,7 @@ from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from typing import Any, Final
 
-from django_outbox.brokers.celery.format import decompressed
+from django_outbox.brokers.celery.events.format import decompressed
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.idempotency.sealing import Binding, token_in
 from django_outbox.models import StoredDeadLetter

@@ -66,7 +66,7 @@ def dead_letter_queues(stored: Iterable[str] = ()) -> dict[str, DeadLetterQueue]
     names = [name for alias, _, name in (key.partition(":") for key in stored) if alias == ON_REDIS]
     if not (names or (keeps_in_table() and _uses_celery())) or not find_spec("celery"):
         return queues
-    from django_outbox.brokers.celery.redis_dead_letters import configured_store
+    from django_outbox.brokers.celery.events.redis_dead_letters import configured_store
 
     has_others = queues or names or uses_deliveries(outbox_settings())
     store, configured = configured_store(needs_queue=not has_others)

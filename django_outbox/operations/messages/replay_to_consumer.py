@@ -17,7 +17,7 @@ from functools import partial
 from django.db.models import TextField
 from django.db.models.functions import Cast
 
-from django_outbox.brokers.celery.format import task_for
+from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import forget
 from django_outbox.consumers.registry import (

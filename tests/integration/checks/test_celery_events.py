@@ -47,7 +47,7 @@ def found(run_checks):
 
 @pytest.fixture
 def with_deliveries(monkeypatch):
-    target = "django_outbox.brokers.celery.event_checks.celery_app_path"
+    target = "django_outbox.brokers.celery.events.checks.celery_app_path"
     return lambda: monkeypatch.setattr(target, lambda: "celery:current_app")
 
 

@@ -7,7 +7,7 @@ import pytest
 from celery import Celery, Task, signals
 from django.core import checks
 
-from django_outbox.brokers.celery import periodic
+from django_outbox.brokers.celery.wakeups import periodic
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from tests.support import celery_shop
 from tests.support.celery_shop import shop

@@ -9,8 +9,8 @@ from celery import Celery
 from celery.exceptions import Reject, Retry, SoftTimeLimitExceeded
 from kombu import pools
 
-from django_outbox.brokers.celery.format import to_celery
-from django_outbox.brokers.celery.republishing import DeadLettered
+from django_outbox.brokers.celery.events.format import to_celery
+from django_outbox.brokers.celery.events.republishing import DeadLettered
 from django_outbox.brokers.rabbitmq.topology import declare
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.exceptions import RejectMessage
@@ -22,8 +22,10 @@ pytestmark = pytest.mark.usefixtures("database")
 
 @pytest.fixture
 def plant(request, rabbitmq, outbox_settings, monkeypatch):
-    monkeypatch.setattr("django_outbox.brokers.celery.task_message.count_repeats", lambda: None)
-    monkeypatch.setattr("django_outbox.brokers.celery.republishing._REQUEUE_DELAY", 0)
+    monkeypatch.setattr(
+        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
+    )
+    monkeypatch.setattr("django_outbox.brokers.celery.events.republishing._REQUEUE_DELAY", 0)
     made = Plant(rabbitmq, TYPE=getattr(request, "param", "classic"))
     outbox_settings(**made.outbox)
     yield made

@@ -11,7 +11,7 @@ import pytest
 from celery import Celery
 from celery.utils.quorum_queues import detect_quorum_queues
 
-from django_outbox.brokers.celery import queues
+from django_outbox.brokers.celery.events import queues
 from django_outbox.brokers.celery.monitor import celery_monitor
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_consumer_queue

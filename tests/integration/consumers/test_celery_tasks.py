@@ -12,7 +12,7 @@ from celery.exceptions import Retry, SoftTimeLimitExceeded, WorkerTerminate
 from django.db import OperationalError, transaction
 
 from django_outbox import Message, current_context, enqueue
-from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.consumers.celery import ConsumerMixin, ConsumerTask
 from django_outbox.consumers.crashes import PROCESS_ENDED
 from django_outbox.databases import Database
@@ -212,7 +212,9 @@ def test_an_attempt_that_crashed_the_worker_is_not_repeated_when_an_ack_is_lost(
     database: Database, app: Celery, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """In a pool of threads two poison messages lost each other's acks, and multiplied without end."""
-    monkeypatch.setattr("django_outbox.brokers.celery.task_message.count_repeats", lambda: None)
+    monkeypatch.setattr(
+        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
+    )
     app.conf.task_always_eager = False
     poison, made = received(), []
 

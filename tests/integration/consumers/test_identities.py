@@ -15,7 +15,7 @@ from django.core.cache import cache
 from pika import BasicProperties
 
 from django_outbox import Message, current_context, enqueue
-from django_outbox.brokers.celery.format import from_celery, to_celery
+from django_outbox.brokers.celery.events.format import from_celery, to_celery
 from django_outbox.brokers.kafka.records import to_kafka
 from django_outbox.brokers.rabbitmq.frames import encoded_properties, parse_properties
 from django_outbox.consumers import (

@@ -11,7 +11,7 @@ from celery import Celery
 from celery.exceptions import Retry
 from django.db import transaction
 
-from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.consumers import Consumer, Processed
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
@@ -163,8 +163,10 @@ def call_in_celery(handler, **options):
 
 @pytest.mark.parametrize("options", [{}, {"autoretry_for": (Exception,)}], ids=["plain", "auto"])
 def test_celery_counts_no_attempt_while_the_key_provider_is_down(database, monkeypatch, options):
-    monkeypatch.setattr("django_outbox.brokers.celery.task_message.count_repeats", lambda: None)
-    monkeypatch.setattr("django_outbox.brokers.celery.task_message._OUTAGE_TIMEOUT", 0)
+    monkeypatch.setattr(
+        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
+    )
+    monkeypatch.setattr("django_outbox.brokers.celery.events.task_message._OUTAGE_TIMEOUT", 0)
     with key_provider_down(), pytest.raises(Retry) as again:
         call_in_celery(wrapping, **options)
     assert again.value.sig.options["retries"] == 0
@@ -172,6 +174,8 @@ def test_celery_counts_no_attempt_while_the_key_provider_is_down(database, monke
 
 @pytest.mark.parametrize("error", ESCAPING[1:], ids=kind)
 def test_celery_counts_a_cancelled_handler_as_a_failed_attempt(database, monkeypatch, error):
-    monkeypatch.setattr("django_outbox.brokers.celery.task_message.count_repeats", lambda: None)
+    monkeypatch.setattr(
+        "django_outbox.brokers.celery.events.task_message.count_repeats", lambda: None
+    )
     with pytest.raises(RejectMessage, match=kind(error)):
         call_in_celery(lambda message: throw(error))

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 from hypothesis import HealthCheck, example, given, settings
 from hypothesis import strategies as st
 
-from django_outbox.brokers.celery.task_message import TaskMessage
+from django_outbox.brokers.celery.events.task_message import TaskMessage
 from django_outbox.consumers import consumer
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry

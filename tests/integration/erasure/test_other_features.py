@@ -7,7 +7,7 @@ import pytest
 from django.utils import translation
 from django.utils.translation import trans_real
 
-from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.encryption import erase, export_subject
 from django_outbox.encryption.jwe import is_erased_member, member_kid
 from django_outbox.encryption.rotation import Task, reencrypt

@@ -13,7 +13,7 @@ import pytest
 import redis
 from kombu import Exchange, Queue
 
-from django_outbox.brokers.celery.format import ARGS_REPR, from_celery
+from django_outbox.brokers.celery.events.format import ARGS_REPR, from_celery
 from django_outbox.conf import OutboxSettings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Outcome

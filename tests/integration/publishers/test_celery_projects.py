@@ -16,7 +16,8 @@ from celery.contrib.django.task import DjangoTask
 from django.db import transaction
 from prometheus_client import CollectorRegistry
 
-from django_outbox.brokers.celery import bypass, state
+from django_outbox.brokers.celery import state
+from django_outbox.brokers.celery.calls import bypass
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import prometheus
 from django_outbox.contrib.celery import OutboxCelery, OutboxTask, send_through_outbox

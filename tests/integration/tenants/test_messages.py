@@ -11,7 +11,7 @@ from django.http import HttpResponse
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox import Cancellation, Unique, cancel, enqueue
-from django_outbox.brokers.celery.format import to_celery
+from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.kafka.records import from_kafka, headers_of, to_kafka
 from django_outbox.consumers import consumer, process_once
 from django_outbox.consumers.attempt import deliver, new_attempt

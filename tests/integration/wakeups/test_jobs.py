@@ -12,8 +12,8 @@ from django.db import transaction
 from django.db.models import F
 
 from django_outbox import Event
-from django_outbox.brokers.celery import sender
-from django_outbox.brokers.celery.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups import sender
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
@@ -258,7 +258,7 @@ settings.configure(
 django.setup()
 from django.db import connection, transaction
 from django_outbox import enqueue
-from django_outbox.brokers.celery.sender import flush_wake_ups
+from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.models import OutboxMessage
 with connection.schema_editor() as editor:

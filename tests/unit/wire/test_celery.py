@@ -13,7 +13,7 @@ from hypothesis import strategies as st
 from kombu.utils.json import loads as kombu_loads
 
 from django_outbox import Message
-from django_outbox.brokers.celery.format import ARGS_REPR, from_celery, to_celery
+from django_outbox.brokers.celery.events.format import ARGS_REPR, from_celery, to_celery
 from django_outbox.exceptions import MalformedMessage
 from tests.support.strategies import messages, nested
 

@@ -20,10 +20,10 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.heartbeat import DATAGRAM_BYTES, datagram_pair
-from django_outbox.brokers.celery.jobs import Job, Work, jobs_of, queue_of, task_of
+from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
 from django_outbox.brokers.celery.names import TICK, WAKE_UP_TASK
-from django_outbox.brokers.celery.sender import wake_in_background
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, queue_of, task_of
+from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
 from django_outbox.consumers.heartbeat import heartbeat

@@ -20,8 +20,8 @@ from celery.app.utils import find_app
 from kombu.utils import json as kombu_json
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.format import from_task_message
-from django_outbox.brokers.celery.publisher import CeleryPublisher, address_of, read_options
+from django_outbox.brokers.celery.events.format import from_task_message
+from django_outbox.brokers.celery.events.publisher import CeleryPublisher, address_of, read_options
 from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import class_name

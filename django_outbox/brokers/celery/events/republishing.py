@@ -22,7 +22,7 @@ from kombu import Connection, Exchange, Queue, pools
 from kombu.exceptions import OperationalError
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.format import ARGS_REPR, KWARGS_REPR
+from django_outbox.brokers.celery.events.format import ARGS_REPR, KWARGS_REPR
 from django_outbox.brokers.celery.state import is_from_broker, resending
 from django_outbox.brokers.rabbitmq.topology import WorkQueue, topology
 from django_outbox.causes import Cause

@@ -8,7 +8,10 @@ from typing import Any, Final
 from celery import bootsteps
 from django.utils.module_loading import import_string
 
-from django_outbox.brokers.celery.redis_dead_letters import RedisDeadLetters, keeps_dead_letters
+from django_outbox.brokers.celery.events.redis_dead_letters import (
+    RedisDeadLetters,
+    keeps_dead_letters,
+)
 
 #: Imported by name, because it belongs to a higher layer of this package.
 _MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"

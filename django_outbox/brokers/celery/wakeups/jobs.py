@@ -145,7 +145,7 @@ def task_of(job: Job) -> Any:
     """Return the consumer task that the job runs, or None if it runs something else."""
     if job.work is not Work.CONSUMER:
         return None  # A web process wakes only relays, and must not import the tasks.
-    from django_outbox.brokers.celery.discovery import project_tasks
+    from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 
     return project_tasks().by_consumer.get(job.name)
 

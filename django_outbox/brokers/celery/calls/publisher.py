@@ -19,10 +19,10 @@ from kombu.transport.native_delayed_delivery import (
 )
 
 from django_outbox.brokers.celery import declarations
-from django_outbox.brokers.celery.calls import StoredCall, stored_call
+from django_outbox.brokers.celery.calls.storing import StoredCall, stored_call
 from django_outbox.brokers.celery.declarations import Entity
+from django_outbox.brokers.celery.events.publisher import CeleryOptions, TaskPublisher
 from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
-from django_outbox.brokers.celery.publisher import CeleryOptions, TaskPublisher
 from django_outbox.brokers.rabbitmq.publisher import DEFAULT_CONFIRM_TIMEOUT
 from django_outbox.causes import Cause
 from django_outbox.conf import Problem, seconds

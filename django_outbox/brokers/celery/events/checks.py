@@ -42,7 +42,7 @@ class _Publisher:
     @property
     def has_own_queue(self) -> bool:
         """Return whether this project has added the publisher's queue to those of its workers."""
-        from django_outbox.brokers.celery.queues import added
+        from django_outbox.brokers.celery.events.queues import added
 
         app = self.app or _current_app()
         app.conf.get("task_queues")  # Queues are added when the configuration is loaded.
@@ -51,7 +51,7 @@ class _Publisher:
     @property
     def has_unknown_queue(self) -> bool:
         """Return whether the publisher has a ``QUEUE`` that its ``APP`` does not configure."""
-        from django_outbox.brokers.celery.queues import configured_queues
+        from django_outbox.brokers.celery.events.queues import configured_queues
 
         with suppress(Exception):  # A worker reports invalid queues.
             return bool(self.app and self.queue) and self.queue not in configured_queues(self.app)
@@ -72,7 +72,7 @@ def _publishers() -> Iterator[_Publisher]:
         with suppress(Exception):  # The check of the publishers reports a wrong option.
             from celery.app.utils import find_app
 
-            from django_outbox.brokers.celery.publisher import CeleryPublisher, read_options
+            from django_outbox.brokers.celery.events.publisher import CeleryPublisher, read_options
 
             options, problems = read_options(alias, config.options)
             if issubclass(publisher_class(config.backend), CeleryPublisher) and not problems:
@@ -238,7 +238,10 @@ def check_brokers(**kwargs: Any) -> Iterator[CheckMessage]:
     for app in _apps():
         driver = _driver_of(app)
         if driver == "redis" and app in senders:
-            from django_outbox.brokers.celery.redis_server import caches_sharing, eviction_policy
+            from django_outbox.brokers.celery.events.redis_server import (
+                caches_sharing,
+                eviction_policy,
+            )
 
             if policy := eviction_policy(app):
                 yield redis_evicts(policy)

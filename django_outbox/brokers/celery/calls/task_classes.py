@@ -84,7 +84,7 @@ def _is_stored_now(task: Any) -> bool:
     """
     if task.app.conf.task_always_eager or not uses_outbox(task.app):
         return False
-    from django_outbox.brokers.celery.bypass import reason_to_bypass
+    from django_outbox.brokers.celery.calls.bypass import reason_to_bypass
     from django_outbox.databases import database_for, outbox_alias
 
     is_in_transaction = database_for(outbox_alias()).is_in_transaction

@@ -23,10 +23,10 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
             "OUTBOX['CELERY']['APP'] is set, but Celery is not installed.", "pip install celery"
         )
         return
-    from django_outbox.brokers.celery.discovery import project_tasks
-    from django_outbox.brokers.celery.periodic import has_periodic_tasks
     from django_outbox.brokers.celery.project import project_app
     from django_outbox.brokers.celery.task import ConsumerMixin
+    from django_outbox.brokers.celery.wakeups.discovery import project_tasks
+    from django_outbox.brokers.celery.wakeups.periodic import has_periodic_tasks
 
     try:
         app, found = project_app(), project_tasks()

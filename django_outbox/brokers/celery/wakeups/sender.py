@@ -16,9 +16,9 @@ from time import monotonic, sleep
 from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.jobs import Job, queue_of, send_wake_up
 from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.jobs import Job, queue_of, send_wake_up
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 

@@ -12,12 +12,12 @@ from celery.worker.request import Request
 from kombu.exceptions import ContentDisallowed
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.redis_dead_letters import (
+from django_outbox.brokers.celery.events.redis_dead_letters import (
     KeptWhenRejected,
     explain_rejection,
     keeps_dead_letters,
 )
-from django_outbox.brokers.celery.republishing import DeadLettered, rejection_of
+from django_outbox.brokers.celery.events.republishing import DeadLettered, rejection_of
 from django_outbox.brokers.celery.task import ConsumerMixin
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings

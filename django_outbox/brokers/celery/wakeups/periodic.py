@@ -66,8 +66,10 @@ def _add_entries(app: Any, **kwargs: Any) -> None:
 
 def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
     if apps.ready and apps.is_installed("django_outbox") and celery_app_path():
-        sender.app.steps["worker"].add("django_outbox.brokers.celery.presence:ReportsJobs")
-        sender.app.steps["consumer"].add("django_outbox.brokers.celery.presence:ResumesJobs")
+        sender.app.steps["worker"].add("django_outbox.brokers.celery.wakeups.presence:ReportsJobs")
+        sender.app.steps["consumer"].add(
+            "django_outbox.brokers.celery.wakeups.presence:ResumesJobs"
+        )
 
 
 def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
@@ -100,5 +102,5 @@ def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:
 def _check_app_is_named(**kwargs: Any) -> list[checks.Warning]:
     if not apps.is_installed("django_outbox") or celery_app_path() or settings_problems():
         return []
-    check = on_use("brokers.celery.setup_checks.check_without_setting")
+    check = on_use("brokers.celery.wakeups.checks.check_without_setting")
     return [warning for app in _prepared for warning in check(app)]

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.canvas import Signature
 
-from django_outbox.brokers.celery.task_classes import uses_outbox
+from django_outbox.brokers.celery.calls.task_classes import uses_outbox
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.keys import Cancellation, Key, KeyedResult, KeyOutcome
 from django_outbox.messages.routing import Kind

@@ -24,8 +24,8 @@ from kombu.compression import decompress
 from kombu.utils import json
 
 from django_outbox.brokers.celery import compat, declarations
-from django_outbox.brokers.celery.bypass import Bypass, reason_to_bypass, report_bypass
-from django_outbox.brokers.celery.keys import KEY_OPTION, KeyedCall
+from django_outbox.brokers.celery.calls.bypass import Bypass, reason_to_bypass, report_bypass
+from django_outbox.brokers.celery.calls.keys import KEY_OPTION, KeyedCall
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias

@@ -23,8 +23,8 @@ from celery import Celery
 from celery.app.utils import find_app
 from kombu.utils.url import parse_url
 
-from django_outbox.brokers.celery.calls import encoded
-from django_outbox.brokers.celery.format import task_for, to_celery
+from django_outbox.brokers.celery.calls.storing import encoded
+from django_outbox.brokers.celery.events.format import task_for, to_celery
 from django_outbox.brokers.celery.kombu_sender import KombuTaskSender
 from django_outbox.brokers.celery.outgoing import TaskCall, TaskRoute
 from django_outbox.brokers.rabbitmq.frames import Outgoing, utf8

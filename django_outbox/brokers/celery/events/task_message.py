@@ -19,10 +19,9 @@ from typing import TYPE_CHECKING, Any, Final, NoReturn
 from celery.exceptions import Ignore, Reject, Retry, SoftTimeLimitExceeded
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.format import from_celery
-from django_outbox.brokers.celery.hooks import ending_of, error_before_start
-from django_outbox.brokers.celery.queues import is_on_rabbitmq
-from django_outbox.brokers.celery.republishing import (
+from django_outbox.brokers.celery.events.format import from_celery
+from django_outbox.brokers.celery.events.queues import is_on_rabbitmq
+from django_outbox.brokers.celery.events.republishing import (
     DeadLettered,
     copied_headers,
     dead_letter,
@@ -32,6 +31,7 @@ from django_outbox.brokers.celery.republishing import (
     requeuing,
     sending,
 )
+from django_outbox.brokers.celery.hooks import ending_of, error_before_start
 from django_outbox.brokers.celery.state import (
     attempt_number,
     count_repeats,

@@ -1,0 +1,1 @@
+"""Celery task calls that are stored in the outbox, and sent to the broker after the commit."""

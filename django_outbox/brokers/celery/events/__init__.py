@@ -1,0 +1,1 @@
+"""Events that are sent through Celery's broker, with their queues, retries and dead letters."""
