@@ -694,10 +694,22 @@ def _app_path(value: Any) -> str:
     return value
 
 
+def _tick(value: Any) -> timedelta:
+    tick = _duration(value)
+    if not 1 <= tick.total_seconds() <= 3600:
+        raise WrongValue("must be between 1 and 3,600 seconds.")
+    return tick
+
+
 def _celery(reader: SettingsReader) -> CelerySettings:
     outside = _one_of(("send", "enqueue", "error"))
     given = reader.given(
-        OUTSIDE_TRANSACTION=outside, EXCLUDE=pattern_list, SEAL=flag, APP=_app_path
+        OUTSIDE_TRANSACTION=outside,
+        EXCLUDE=pattern_list,
+        SEAL=flag,
+        APP=_app_path,
+        TICK=_tick,
+        KEEP_CONNECTIONS=flag,
     )
     reader.find_unknown()
     return CelerySettings(**given)

@@ -103,6 +103,10 @@ class CelerySettings:
     """Whether task arguments are encrypted while they are stored in the outbox table."""
     app: str = ""
     """The import path of the Celery app whose workers run the relay and the consumers, if any."""
+    tick: timedelta = timedelta(seconds=5)
+    """The time between beat's calls of the relay task, which finds work for which nobody was woken."""
+    keep_connections: bool = True
+    """Whether a worker's process keeps its database connection from one wake-up to the next."""
 
 
 @dataclass(frozen=True, slots=True)
