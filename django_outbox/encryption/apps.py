@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import sys
+from typing import Any
+
 from django.apps import AppConfig
 from django.core.checks import Tags, register
-from django.db.models.signals import post_migrate, pre_save
+from django.db.models.signals import post_migrate, pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.migrating.receiver import install as install_migration_rules
@@ -46,5 +49,14 @@ class EncryptionConfig(AppConfig):
         patches.install_used()
         pre_save.connect(fixtures.merge_key, sender=self.get_model("SubjectKey"))
         install_migration_rules()
+        pre_migrate.connect(_guard_ciphertext, sender=self)
         post_migrate.connect(addresses.remember_after_migrate, sender=self)
         post_migrate.connect(fingerprints.record_after_migrate, sender=self)
+
+
+def _guard_ciphertext(using: str, plan: Any = None, **kwargs: Any) -> None:
+    # Imported here because no other process needs the migration machinery.
+    from django_outbox.encryption.conversion.migration_guard import Guard
+
+    if plan:
+        Guard(plan, kwargs["apps"], using, kwargs.get("stdout", sys.stdout)).install()

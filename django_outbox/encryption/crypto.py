@@ -148,6 +148,11 @@ def is_well_formed(text: str) -> bool:
     return _TOKEN.fullmatch(text) is not None
 
 
+def contains_token(text: str) -> bool:
+    """Return whether any part of the text has the format of an encrypted value."""
+    return _TOKEN.search(text) is not None
+
+
 # Encryption and decryption.
 
 NONCE_BYTES = 12

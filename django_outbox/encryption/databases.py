@@ -91,6 +91,16 @@ def begin(connection: Any) -> None:
                 cursor.execute("BEGIN")
 
 
+def lock_before_altering(connection: Any, table: str) -> None:
+    """Take the lock of ``ALTER TABLE`` now, so that no value is written after it was inspected.
+
+    Only PostgreSQL needs this, because it cuts off a long value without an error. This may connect.
+    """
+    if connection.vendor == "postgresql" and connection.in_atomic_block:
+        with connection.cursor() as cursor:
+            cursor.execute(f"LOCK TABLE {connection.ops.quote_name(table)}")
+
+
 def server_is_replica(connection: Any) -> bool:
     """Ask the server whether it is in recovery (PostgreSQL) or globally read-only (MySQL)."""
     if connection.vendor not in _IS_REPLICA:

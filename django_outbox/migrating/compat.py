@@ -1,11 +1,13 @@
 """The private parts of Django's migration framework that this package uses.
 
-``tests/integration/databases/test_migration_rules.py`` fails if Django changes one of them.
+``tests/integration/databases/test_migration_rules.py`` or
+``tests/integration/encryption/test_migration_guard.py`` fails if Django changes one of them.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Literal
 
@@ -25,6 +27,22 @@ def wrap(
     Each ``migrate`` loads its own migration instances, and ``--fake`` does not call their steps.
     """
     setattr(migration, name, partial(around, getattr(migration, name)))
+
+
+@contextmanager
+def before_alter_field(editor: Any, check: Callable[[Any, Any, Any], None]) -> Iterator[None]:
+    """Make this schema editor call ``check(model, old_field, new_field)`` before it alters a field."""
+    original = editor.alter_field
+
+    def alter_field(model: Any, old_field: Any, new_field: Any, *args: Any, **kwargs: Any) -> Any:
+        check(model, old_field, new_field)
+        return original(model, old_field, new_field, *args, **kwargs)
+
+    editor.alter_field = alter_field
+    try:
+        yield
+    finally:
+        editor.alter_field = original
 
 
 def declines_transactions(connection: Any) -> bool:

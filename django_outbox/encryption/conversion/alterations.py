@@ -1,0 +1,120 @@
+"""Decide from a column's stored values whether its field may be altered.
+
+PostgreSQL silently cuts off text that Django casts to a shorter type, and a token that has lost a
+character can never be decrypted. The rules are the same on every database, so that a rehearsal on
+SQLite shows what will happen in production.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from math import inf
+from typing import Any
+
+from django.db.models import Value
+from django.db.models.functions import Length
+from django.db.models.lookups import Contains, GreaterThan
+
+from django_outbox.encryption import crypto
+from django_outbox.encryption.conf import keyring
+from django_outbox.encryption.exceptions import EncryptionError, SubjectErased, one_line
+from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.guards.queries import stored_text
+from django_outbox.encryption.rotation import next_batch
+from django_outbox.encryption.scanning.locations import all_rows
+
+_GUIDE = "docs/howto/encrypt-a-column.md"
+_LIMITED_TEXT = ("CharField", "SlugField", "FileField", "FilePathField")
+
+
+def capacity(field: Any) -> float:
+    """Return how many characters of arbitrary text the field's column can hold."""
+    kind = field.get_internal_type()
+    if kind in _LIMITED_TEXT:
+        return field.max_length or inf
+    return inf if kind == "TextField" else 0
+
+
+def damage(model: Any, old: Any, new: Any, using: str) -> str | None:
+    """Return why the field ``old`` must not become ``new``, and what to do instead, or None."""
+    __traceback_hide__ = True
+    rows = all_rows(model, using)
+    if isinstance(old, EncryptedField) and isinstance(new, EncryptedField):
+        return _unreadable(rows, old, new)
+    # A plain field can hold ciphertext too, if it was encrypted earlier.
+    limit = capacity(new)
+    if limit >= capacity(old):
+        return None
+    too_long = rows.filter(GreaterThan(Length(stored_text(old)), limit))
+    if any(_encrypted(too_long, old)):
+        return (
+            f"{_name(model, old)} holds ciphertext, which a change to {type(new).__name__} would"
+            f" destroy. {_way_back(model, old)}"
+        )
+    if limit and isinstance(old, EncryptedField):
+        for pk in too_long.values_list("pk", flat=True)[:1]:
+            return (
+                f"{_name(model, old)} has a value of more than {limit} characters (pk"
+                f" {one_line(pk)}), which would be cut off. Shorten it, or raise max_length."
+            )
+    return None
+
+
+def exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
+    """Return a warning if ``new`` is a plain field that would show ciphertext, or else None."""
+    becomes_plain = isinstance(old, EncryptedField) and not isinstance(new, EncryptedField)
+    if not (becomes_plain and any(_encrypted(all_rows(model, using), old))):
+        return None
+    return (
+        f"{_name(model, old)} still holds ciphertext, which {type(new).__name__} will show in place"
+        f" of the values. Undo this step before anybody edits them. {_way_back(model, old)}"
+    )
+
+
+def _unreadable(rows: Any, old: EncryptedField, new: EncryptedField) -> str | None:
+    __traceback_hide__ = True
+    if type(old).from_plaintext is type(new).from_plaintext:
+        return None
+    name, kind = _name(rows.model, old), type(new).__name__
+    for pk, raw in _encrypted(rows, old):
+        try:
+            new.from_plaintext(old.decrypt(raw, keyring(), rows.db))
+        except SubjectErased:
+            continue
+        except EncryptionError as error:
+            return (
+                f"{name} has a value that must be fixed before it can become an {kind}"
+                f" (pk {one_line(pk)}): {error}"
+            )
+        except ValueError:
+            return (
+                f"{name} holds ciphertext that {kind} could not read (pk {one_line(pk)}), because"
+                " the database cannot convert encrypted values. Add a new field, copy the values"
+                f" in Python, and remove the old field. See {_GUIDE}#use-a-second-column."
+            )
+    return None
+
+
+def _encrypted(rows: Any, field: Any) -> Iterator[tuple[Any, str]]:
+    """Yield the primary key and the stored text of each row that has a token or is erased."""
+    __traceback_hide__ = True
+    stored = stored_text(field)
+    rows = rows.filter(Contains(stored, Value(f"{crypto.VERSION}."))).values_list("pk", stored)
+    after = None
+    while batch := next_batch(rows, after, 500):
+        for pk, raw in batch:
+            if raw == crypto.ERASED or crypto.contains_token(raw):
+                yield pk, raw
+        after = batch[-1][0]
+
+
+def _name(model: Any, field: Any) -> str:
+    return f"{model._meta.label_lower}.{field.name}"
+
+
+def _way_back(model: Any, field: Any) -> str:
+    return (
+        "Decrypt the column first: with the encrypted field in the model, list it in"
+        ' OUTBOX_ENCRYPTION["WRITE_PLAINTEXT"] and run manage.py outbox_decrypt'
+        f" {_name(model, field)}. See {_GUIDE}#go-back-to-plaintext."
+    )

@@ -1,0 +1,193 @@
+"""Stop ``migrate`` before it alters a field in a way that destroys ciphertext.
+
+Each alteration is checked when it reaches the schema editor, whichever operation has asked for it.
+By then, earlier steps may have dropped a blind index for good, because MySQL cannot roll them back
+and other databases commit each migration. So the whole plan is also checked before its first step.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from functools import cached_property, partial
+from typing import Any, NamedTuple
+
+from django.core.management import CommandError
+from django.db import connections, router
+from django.db.migrations import Migration
+from django.db.migrations import operations as ops
+from django.db.migrations.loader import MigrationLoader
+
+from django_outbox.encryption.conversion.alterations import capacity, damage, exposure
+from django_outbox.encryption.databases import lock_before_altering
+from django_outbox.encryption.fields import EncryptedField
+from django_outbox.encryption.scanning.locations import all_rows, has_table
+from django_outbox.migrating import compat
+
+#: The name of a model in lower case, and the name of one of its fields.
+_Column = tuple[str, str]
+
+
+class AlterationRefused(CommandError):
+    """Raised by ``migrate`` instead of altering a column whose values would be lost."""
+
+
+class _Alteration(NamedTuple):
+    """An ``AlterField``, and the operations of its app that run before it and after it."""
+
+    migration: Migration
+    operation: Any
+    earlier: list[Any]
+    later: list[Any]
+
+    @property
+    def column(self) -> _Column:
+        return self.operation.model_name_lower, self.operation.name
+
+
+class Guard:
+    """Checks one run of ``migrate``. ``apps`` has the models as they are before that run."""
+
+    def __init__(self, plan: compat.Plan, apps: Any, using: str, stdout: Any) -> None:
+        self.migrations = [migration for migration, _ in plan]
+        self.backwards = plan[0][1]  # Django refuses a plan with both directions.
+        self.apps = apps
+        self.using = using
+        self.stdout = stdout
+        #: The alterations of columns that the plan goes on to drop, as ``migrate app zero`` does.
+        self.exempt = {
+            (each.migration, each.column)
+            for each in self._alterations(self.migrations)
+            if self._is_dropped(each)
+        }
+
+    def install(self) -> None:
+        """Add the checks to the migrations of the plan."""
+        for each in self.migrations:
+            compat.wrap(each, "unapply" if self.backwards else "apply", partial(self._run, each))
+
+    def _run(self, migration: Migration, step: compat.Step, state: Any, editor: Any) -> Any:
+        if migration is self.migrations[0]:
+            self._check_ahead(self.migrations, self.apps, "Nothing was changed.")
+        elif not editor.connection.in_atomic_block and any(self._alterations([migration])):
+            current = migration.mutate_state(state) if self.backwards else state
+            self._check_ahead([migration], current.apps, "The run has stopped before it.")
+        with compat.before_alter_field(editor, partial(self._check_now, migration)):
+            return step(state, editor)
+
+    def _check_now(self, migration: Migration, model: Any, old: Any, new: Any) -> None:
+        if (migration, (model._meta.model_name, old.name)) in self.exempt:
+            return
+        if isinstance(old, EncryptedField) and capacity(new) < capacity(old):
+            lock_before_altering(connections[self.using], model._meta.db_table)
+        if problem := damage(model, old, new, self.using):
+            raise self._refusal(migration, "The column was not changed.", problem)
+        if warning := exposure(model, old, new, self.using):
+            self.stdout.write(f"\nWarning: {warning}\n")
+
+    def _check_ahead(self, migrations: Sequence[Migration], apps: Any, outcome: str) -> None:
+        for each in self._alterations(migrations):
+            if (each.migration, each.column) in self.exempt:
+                continue
+            old = self._current_field(each, apps)
+            if old is None or not capacity(old) or not self._has_rows(old.model):
+                continue
+            new = self._restored_field(each) if self.backwards else each.operation.field
+            if new is not None and (problem := damage(old.model, old, new, self.using)):
+                raise self._refusal(each.migration, outcome, problem)
+
+    def _refusal(self, migration: Migration, outcome: str, problem: str) -> AlterationRefused:
+        verb = "Reversing" if self.backwards else "Applying"
+        return AlterationRefused(
+            f"{verb} {migration} would lose values in the database {self.using!r}. {outcome}"
+            f"\n{problem}"
+        )
+
+    def _has_rows(self, model: Any) -> bool:
+        return bool(
+            model._meta.can_migrate(self.using)
+            and router.allow_migrate_model(self.using, model)
+            and has_table(model, self.using)
+            and all_rows(model, self.using).exists()
+        )
+
+    # Reading the plan.
+
+    def _alterations(self, migrations: Sequence[Migration]) -> Iterator[_Alteration]:
+        order = -1 if self.backwards else 1
+        for app in dict.fromkeys(each.app_label for each in migrations):
+            own = [each for each in migrations if each.app_label == app]
+            steps = [(each, operation) for each in own for operation in each.operations[::order]]
+            operations = [operation for _, operation in steps]
+            for n, (migration, operation) in enumerate(steps):
+                if isinstance(operation, ops.AlterField):
+                    yield _Alteration(migration, operation, operations[:n], operations[n + 1 :])
+
+    def _current_field(self, alteration: _Alteration, apps: Any) -> Any:
+        """Return the field that holds the values now, or None if earlier steps may replace them."""
+        column = alteration.column
+        for operation in reversed(alteration.earlier):
+            if self._runs_code(operation) or _adds_or_drops(operation, column):
+                return None
+            column = _renamed(operation, column, backwards=not self.backwards)
+        try:
+            model = apps.get_model(alteration.migration.app_label, column[0])
+        except LookupError:
+            return None
+        return next((each for each in model._meta.local_fields if each.name == column[1]), None)
+
+    def _is_dropped(self, alteration: _Alteration) -> bool:
+        """Return whether the column is dropped before any code could copy its values."""
+        column = alteration.column
+        for operation in alteration.later:
+            if self._runs_code(operation):
+                break
+            if _adds_or_drops(operation, column):
+                return True
+            column = _renamed(operation, column, backwards=self.backwards)
+        return False
+
+    def _runs_code(self, operation: Any) -> bool:
+        """Return whether the operation may read or change values, for example to decrypt them."""
+        if isinstance(operation, ops.RunPython):
+            code = operation.reverse_code if self.backwards else operation.code
+            return code is not ops.RunPython.noop
+        if isinstance(operation, ops.RunSQL):
+            return bool(operation.reverse_sql if self.backwards else operation.sql)
+        return isinstance(operation, ops.SeparateDatabaseAndState)
+
+    def _restored_field(self, alteration: _Alteration) -> Any:
+        """Return the field that reversing the alteration brings back, or None if it is unknown."""
+        migration = alteration.migration
+        key = (migration.app_label, migration.name)
+        loader = self._loader
+        if key not in loader.graph.nodes:  # The run's target is a part of a squashed migration.
+            loader = MigrationLoader(None, ignore_no_migrations=True, replace_migrations=False)
+        state = loader.project_state(key, at_end=False)
+        for operation in migration.operations[: migration.operations.index(alteration.operation)]:
+            operation.state_forwards(migration.app_label, state)
+        model_name, name = alteration.column
+        return state.models[migration.app_label, model_name].fields.get(name)
+
+    @cached_property
+    def _loader(self) -> MigrationLoader:
+        return MigrationLoader(connections[self.using], ignore_no_migrations=True)
+
+
+def _adds_or_drops(operation: Any, column: _Column) -> bool:
+    if isinstance(operation, ops.AddField | ops.RemoveField):
+        return (operation.model_name_lower, operation.name) == column
+    is_of_table = isinstance(operation, ops.CreateModel | ops.DeleteModel)
+    return is_of_table and operation.name_lower == column[0]
+
+
+def _renamed(operation: Any, column: _Column, *, backwards: bool) -> _Column:
+    """Return what the column is called after the operation has run in this direction."""
+    model, name = column
+    if isinstance(operation, ops.RenameModel):
+        names = [(operation.old_name_lower, name), (operation.new_name_lower, name)]
+    elif isinstance(operation, ops.RenameField) and operation.model_name_lower == model:
+        names = [(model, operation.old_name), (model, operation.new_name)]
+    else:
+        return column
+    before, after = reversed(names) if backwards else names
+    return after if column == before else column

@@ -1,0 +1,125 @@
+"""No migration destroys ciphertext, in either direction."""
+
+from datetime import UTC, datetime
+
+import pytest
+from django.db import migrations, models
+
+from django_outbox.encryption import (
+    BlindIndexField,
+    EncryptedCharField,
+    EncryptedDateField,
+    EncryptedDateTimeField,
+    EncryptedIntegerField,
+)
+from django_outbox.encryption.conversion.migration_guard import AlterationRefused
+from tests.integration.encryption.conftest import put_stored
+from tests.integration.encryption.history import (
+    CONTEXT,
+    TABLE,
+    alter,
+    cards,
+    create,
+    history,
+    migrate,
+)
+from tests.support.databases import on_every_database
+
+pytestmark = [on_every_database, pytest.mark.usefixtures("database")]
+
+PLAIN = models.CharField(max_length=20, null=True)
+ENCRYPTED = EncryptedCharField(max_length=20, null=True, context=CONTEXT)
+ENCRYPT = [*alter(ENCRYPTED), migrations.AddField("Card", "index", BlindIndexField("value"))]
+
+
+def test_a_rollback_is_refused_before_its_first_step_even_across_renames():
+    later = [
+        migrations.RunPython(migrations.RunPython.noop, migrations.RunPython.noop),
+        migrations.RenameField("Card", "value", "number"),
+        migrations.RenameModel("Card", "Pass"),
+    ]
+    with history(create(PLAIN), alter(ENCRYPTED), later):
+        migrate(3)
+        cards(3, "Pass").create(number="123")
+        with pytest.raises(AlterationRefused, match=r"outbox_decrypt encryptionapp\.pass\.number"):
+            migrate(1)
+        assert cards(3, "Pass").get().number == "123"
+        assert "FAKED" in migrate(1, fake=True)
+
+
+@pytest.mark.parametrize(
+    "operations",
+    [
+        alter(PLAIN),
+        alter(models.IntegerField(null=True)),
+        alter(models.JSONField(null=True)),
+        [migrations.SeparateDatabaseAndState(alter(PLAIN), alter(PLAIN))],
+    ],
+)
+def test_a_migration_to_a_type_that_cannot_hold_ciphertext_needs_an_empty_column(operations):
+    with history(create(ENCRYPTED), operations):
+        migrate(1)
+        cards(1).create(value="123")
+        with pytest.raises(AlterationRefused, match=CONTEXT):
+            migrate(2)
+        assert cards(1).get().value == "123"
+        cards(1).update(value=None)
+        assert "Warning" not in migrate(2)
+
+
+@pytest.mark.parametrize("wide", [models.TextField(), models.CharField(max_length=200)])
+def test_a_plain_field_that_keeps_ciphertext_gets_a_warning_and_cannot_be_shortened(wide):
+    with history(create(ENCRYPTED), alter(wide), alter(PLAIN)):
+        migrate(1)
+        cards(1).create(value="123")
+        assert f"Warning: {CONTEXT}" in migrate(2)
+        with pytest.raises(AlterationRefused):
+            migrate(3)
+        migrate(1)
+        assert cards(1).get().value == "123"
+
+
+def test_a_change_of_the_encrypted_type_is_refused_only_if_a_value_would_be_unreadable():
+    with history(create(EncryptedDateTimeField()), alter(EncryptedDateField())):
+        migrate(1)
+        cards(1).create(value=datetime(2020, 1, 2, tzinfo=UTC))
+        with pytest.raises(AlterationRefused, match="EncryptedDateField"):
+            migrate(2)
+    with history(create(ENCRYPTED), alter(EncryptedIntegerField())):
+        migrate(1)
+        cards(1).create(value="123")
+        migrate(2)
+        assert cards(2).get().value == 123
+
+
+def test_a_rollback_that_replaces_the_ciphertext_itself_is_judged_by_its_result():
+    decrypt = migrations.RunSQL("", f"UPDATE {TABLE} SET value = '123' WHERE id = 1")
+    with history(create(PLAIN), ENCRYPT, [decrypt]):
+        migrate(3)
+        cards(3).create(id=1, value="123")
+        cards(3).create(id=2, value="456")
+        with pytest.raises(AlterationRefused):
+            migrate(1)
+        cards(2).get(value="456").delete()
+        migrate(3)
+        cards(3).update(value="123")
+        migrate(1)
+        assert cards(1).get().value == "123"
+
+
+def test_plaintext_that_has_outgrown_the_old_column_is_not_cut_off():
+    with history(create(PLAIN), ENCRYPT):
+        migrate(2)
+        put_stored(cards(2).create(), "value", "x" * 21)
+        with pytest.raises(AlterationRefused, match="max_length"):
+            migrate(1)
+
+
+def test_a_column_with_ciphertext_can_be_dropped(database):
+    remove = [migrations.RemoveField("Card", "value")]
+    with history(create(models.TextField()), alter(ENCRYPTED), remove):
+        for target in (3, 0):
+            migrate(2)
+            cards(2).all().delete()
+            cards(2).create(value="123")
+            assert "Warning" not in migrate(target)
