@@ -10,10 +10,11 @@ from __future__ import annotations
 import re
 from collections.abc import Iterator
 from contextlib import contextmanager
-from contextvars import ContextVar
+from contextvars import Context, ContextVar
 from dataclasses import dataclass
 from datetime import datetime
 from hashlib import sha256
+from threading import Thread
 from typing import Final
 
 #: The maximum length of a correlation id or causation id. AMQP counts it in bytes, and the database
@@ -92,6 +93,14 @@ class InContext:
 
     def __exit__(self, *_: object) -> None:
         _current.reset(self._token)
+
+
+def start_detached(thread: Thread) -> None:
+    """Start a thread that may outlive the request or the attempt which has first needed it.
+
+    Sentry, OpenTelemetry and free-threaded Python would otherwise give it the caller's user and trace.
+    """
+    Context().run(thread.start)
 
 
 def fitted(text: str, characters: int = LONGEST_ID) -> str:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from types import TracebackType
@@ -52,6 +53,8 @@ class Consuming:
     processed: Sequence[Processed] = ()
     """The outcome of each message. It is set before the context exits, unless the consumer raised.
     """
+    is_direct: bool = False
+    """Whether the project's own code has passed the message, as with ``process_once()``."""
 
 
 class Observer:
@@ -84,7 +87,17 @@ class Observer:
     def consuming(self, consuming: Consuming) -> AbstractContextManager[object]:
         """Return a context manager that wraps one transaction of a consumer, including the commit.
 
+        It is entered in the attempt's own copy of the context variables. What it sets there is
+        still set during the attempt's hooks, and is then discarded.
+
         :param consuming: The consumer's name, the messages and, afterwards, their outcomes.
+        """
+        return nullcontext()
+
+    def untraced(self) -> AbstractContextManager[object]:
+        """Return a context manager that keeps the outbox's polling and wake-ups out of traces.
+
+        ``publishing()`` and ``consuming()`` may be called inside it, and should still be traced.
         """
         return nullcontext()
 
@@ -109,6 +122,7 @@ class Observer:
 
 _observers: tuple[Observer, ...] = ()
 _UNOBSERVED = nullcontext()
+_is_untraced = ContextVar("django_outbox_untraced", default=False)
 
 
 def add_observer(observer: Observer) -> None:
@@ -179,11 +193,41 @@ def publishing(round_: Publishing) -> AbstractContextManager[object]:
 
 def consuming(work: Consuming) -> AbstractContextManager[object]:
     """Return a context manager that lets all observers wrap one transaction of a consumer."""
-    return _around("consuming", work) if _observers else _UNOBSERVED
+    return _consuming(work) if _observers else _UNOBSERVED
 
 
 @contextmanager
-def _around(method: str, about: Publishing | Consuming) -> Iterator[None]:
+def _consuming(work: Consuming) -> Iterator[None]:
+    with _around("consuming", work):
+        _is_untraced.set(False)  # This lasts until the attempt's context is discarded.
+        yield
+
+
+def untraced() -> AbstractContextManager[object]:
+    """Return a context manager that keeps its block out of traces, except for publishers and handlers.
+
+    A Celery task that is called in the block is not sampled either.
+    """
+    return _untraced() if _observers and not is_untraced() else _UNOBSERVED
+
+
+@contextmanager
+def _untraced() -> Iterator[None]:
+    token = _is_untraced.set(True)
+    try:
+        with _around("untraced"):
+            yield
+    finally:
+        _is_untraced.reset(token)
+
+
+def is_untraced() -> bool:
+    """Return whether the caller is inside ``untraced()``, and not in an attempt."""
+    return _is_untraced.get()
+
+
+@contextmanager
+def _around(method: str, *about: Publishing | Consuming) -> Iterator[None]:
     """Run the block inside the context manager that each observer's ``method`` returns.
 
     Exceptions that observers raise are logged. Observers cannot suppress the block's exceptions.
@@ -191,7 +235,7 @@ def _around(method: str, about: Publishing | Consuming) -> Iterator[None]:
     with ExitStack() as stack:
         for observer in _observers:
             try:
-                context: AbstractContextManager[object] = getattr(observer, method)(about)
+                context: AbstractContextManager[object] = getattr(observer, method)(*about)
                 context.__enter__()
             except BaseException as error:
                 _log(observer, error)

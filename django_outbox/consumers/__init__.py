@@ -12,7 +12,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from django_outbox.consumers.attempt import handling, process_once
+    from django_outbox.consumers.attempt import process_once
+    from django_outbox.consumers.effect import handling
     from django_outbox.consumers.policy import Processed
     from django_outbox.consumers.registry import Consumer, Mode, consumer
     from django_outbox.idempotency.calls import NOT_MADE, Found, once_outside, same_key_again
@@ -25,7 +26,7 @@ _HOMES = {
     "NOT_MADE": "django_outbox.idempotency.calls",
     "Processed": "django_outbox.consumers.policy",
     "consumer": "django_outbox.consumers.registry",
-    "handling": "django_outbox.consumers.attempt",
+    "handling": "django_outbox.consumers.effect",
     "idempotent_request": "django_outbox.idempotency.http",
     "once_outside": "django_outbox.idempotency.calls",
     "process_once": "django_outbox.consumers.attempt",

@@ -1,45 +1,30 @@
 """Make one attempt to process a message, and decide what the broker should do with the message.
 
-An ``Attempt`` owns the attempt. It holds the message, its number and the worker's lease, runs the
-handler, and turns the result into a disposition: acknowledge, retry, postpone or dead-letter. The
-worker (transports/) applies that disposition. Django tasks (django_tasks/running.py) and Celery
-tasks (brokers/celery/attempt.py) have subclasses.
-
-``apply_once`` is the transaction of an attempt: the inbox row and the handler's changes. Batches
-(batches.py) go through it too.
+``Attempt.execute`` lists the steps. It ends with a disposition: acknowledge, retry, postpone or
+dead-letter, which the worker (transports/) applies. The handler's transaction is in effect.py. Django
+tasks (django_tasks/running.py) and Celery tasks (brokers/celery/attempt.py) have subclasses.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, contextmanager, nullcontext
+from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
-from functools import partial
 from time import monotonic
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeAlias
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.commit import BeforeCommit, effect_transaction
+from django_outbox.consumers.commit import BeforeCommit
+from django_outbox.consumers.effect import Effect, apply_once, apply_unless_seen
 from django_outbox.consumers.failures import NO_CONSUMER, store_failure
-from django_outbox.consumers.guard import RefusingUndoneErasure, guarded
 from django_outbox.consumers.inbox import (
     failure_of,
     inbox_alias,
-    inbox_for,
-    inbox_name,
-    inbox_row,
-    processed_unbound,
-    record,
     refuse_unrecordable,
 )
-from django_outbox.consumers.lost_connections import (
-    CountingLosses,
-    record_success,
-)
-from django_outbox.consumers.other_databases import in_database
 from django_outbox.consumers.outages import LocalOutage, local_outages, waiting
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
@@ -54,11 +39,6 @@ from django_outbox.consumers.policy import (
     wait_for_new_code,
 )
 from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
-from django_outbox.context import HandlingContext, InContext, context
-from django_outbox.databases import database_for
-from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
-from django_outbox.encryption.exceptions import is_about_erased
-from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
     PostponeMessage,
     UnknownTask,
@@ -70,14 +50,17 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.observers import Consuming, consuming
+from django_outbox.runtime.isolation import own_context
 from django_outbox.signals import consumer_failed, notify
 from django_outbox.tenants import (
     in_tenant_of,
-    keeping_tenant,
     unscoped,
 )
 
 logger = get_logger("django_outbox.consumers")
+
+#: A function that is called with each exception that has ended an attempt or a batch.
+OnError: TypeAlias = Callable[[BaseException], object]
 
 
 class Lease(Protocol):
@@ -113,6 +96,7 @@ class LeaseLost(PostponeMessage):
 class Attempt:
     """One attempt of one consumer to process one message. Create it with ``new_attempt()``."""
 
+    on_error: OnError | None = None
     _outage_result: Failed | None = None
     _failures_before = 0
     """How often the consumer's service had failed in this process when the attempt was created."""
@@ -148,23 +132,28 @@ class Attempt:
         """The number of this attempt, starting at 1."""
         return self.message.attempt
 
-    def run(self) -> Result:
-        """Process the message, and return the result.
+    def execute(self, result: Result | None = None) -> Disposition:
+        """Take the steps of the attempt, and return the disposition that the caller must apply.
 
-        An exception is logged, sent in the ``consumer_failed`` signal, and returned as a ``Failed``.
-        Only ``KeyboardInterrupt`` is raised.
+        Call this method in ``own_context()``. If the ``result`` is already known, as after a crash
+        or for a message of a batch, the handler is not called. Of the handler's exceptions, only
+        ``KeyboardInterrupt`` is raised.
         """
-        try:
-            return self.process()
-        except BaseException as error:
-            if is_interrupt(error):
-                raise
-            return self.fail(error)
+        if result is None:
+            try:
+                result = self.process()
+            except BaseException as error:
+                result = self.catch(error)
+        result = self.apply_outage_on(result)
+        disposition = self.decide(result)
+        self.record(result, disposition)
+        self.call_hooks(disposition)
+        return disposition
 
-    def process(self) -> Processed:
-        """Process the message in its tenant, as ``process_once()`` describes."""
+    def process(self, *, is_direct: bool = False) -> Processed:
+        """Process the message in its tenant and its trace, as ``process_once()`` describes."""
         message = unscoped(self.message.identified())
-        work = Consuming(self.consumer.name, (message,))
+        work = Consuming(self.consumer.name, (message,), is_direct=is_direct)
         with consuming(work), Timing(work), in_tenant_of(message):
             refuse_unrecordable(message)
             processed = self.apply(message)
@@ -179,8 +168,16 @@ class Attempt:
             returned = consumer.handler(message)
             return returned if isinstance(returned, Processed) else Processed.HANDLED
         if consumer.mode is Mode.SEEN:
-            return _apply_unless_seen(consumer, message)
+            return apply_unless_seen(consumer, message)
         return apply_once(consumer, [message], Effect(), before_commit=self.before_commit)[0]
+
+    def catch(self, error: BaseException) -> Failed:
+        """Return the result for an exception of ``process()``, or raise it if it is Ctrl-C."""
+        if is_interrupt(error):
+            raise error
+        if self.on_error:
+            self.on_error(error)
+        return self.fail(error)
 
     def fail(self, error: BaseException) -> Failed:
         """Classify and report the exception that has ended the attempt."""
@@ -222,15 +219,14 @@ class Attempt:
 
     def decide(self, result: Result) -> Disposition:
         """Return what happens to the message after this result, without storing or logging it."""
+        if isinstance(result, Processed):
+            return Ack(result)
         policy = retry_policy(self.consumer, self.message)
         return decide(result, self.number, policy, self.lease)
 
-    def conclude(self, result: Result) -> Disposition:
-        """Return whether to acknowledge, retry, postpone or dead-letter the message.
-
-        A failure is also stored for the admin, and a retry is logged. The caller must apply the decision.
-        """
-        consumer, message, result = self.consumer, self.message, self.apply_outage_on(result)
+    def record(self, result: Result, disposition: Disposition) -> None:
+        """Log the outcome, and store a failure for the admin."""
+        consumer, message = self.consumer, self.message
         if isinstance(result, Processed):
             if logger.isEnabledFor(logging.DEBUG):  # This runs for every message.
                 logger.debug(
@@ -240,8 +236,7 @@ class Attempt:
                     result.name.lower(),
                     extra=_extra("delivery_done", consumer, message),
                 )
-            return Ack(result)
-        disposition = self.decide(result)
+            return
         store_failure(consumer.name, message, result, disposition)
         # Dead-lettering is logged by the worker, because another consumer of the same message may
         # still ask for a retry.
@@ -254,7 +249,9 @@ class Attempt:
                 disposition.reason,
                 extra=_extra("delivery_retried", consumer, message),
             )
-        return disposition
+
+    def call_hooks(self, disposition: Disposition) -> None:
+        """Tell the consumer about the disposition. Only a Celery task has such hooks."""
 
     def announce_dead(self, reason: str) -> None:
         """Tell the consumer that the message is about to be dead-lettered. This may be repeated."""
@@ -279,8 +276,7 @@ def deliver(consumer: Consumer, message: Message) -> Disposition:
     Exceptions from the handler are not raised, except for ``KeyboardInterrupt``. When this function
     returns, the handler's transaction has been committed or rolled back.
     """
-    attempt = new_attempt(consumer, message)
-    return attempt.conclude(attempt.run())
+    return own_context().run(new_attempt(consumer, message).execute)
 
 
 def process_once(
@@ -314,126 +310,8 @@ def process_once(
     :raises MalformedMessage: The message has no usable id, or its topic or aggregate is too long.
     :raises UnknownTenant: The message's tenant does not exist.
     """
-    return new_attempt(_resolve(consumer, handler), message).process()
-
-
-def apply_once(
-    consumer: Consumer,
-    messages: Sequence[Message],
-    effect: Effect | None,
-    max_wait: float = INBOX_LOCK_TIMEOUT,
-    *,
-    before_commit: BeforeCommit | None = None,
-) -> list[Processed]:
-    """Record the messages in the inbox and handle the new ones, in one transaction.
-
-    Return the outcome of each message. If ``effect`` is None, the messages are about an erased
-    person and are only recorded. ``max_wait`` is the seconds to wait for another worker.
-    """
-    __traceback_hide__ = True
-    database = database_for(inbox_alias(consumer))
-    database.notice_lost_client()
-    known = processed_unbound(database.alias, inbox_name(consumer), messages)
-    if len(known) == len(messages):
-        return [Processed.DUPLICATE] * len(messages)
-    retries = database.retries()
-    try:
-        with RefusingUndoneErasure():
-            while True:  # The transaction is repeated after a deadlock.
-                transaction = effect_transaction(database, consumer, messages, before_commit)
-                with retries, transaction as handled:
-                    outcomes = record(database, consumer, messages, known, max_wait)
-                    new = [
-                        messages[n]
-                        for n, outcome in enumerate(outcomes)
-                        if outcome is Processed.HANDLED
-                    ]
-                    if effect is None or not new:
-                        return _as_erased(outcomes)
-                    savepoint = database.begin_effect()
-                    with (
-                        effect.prepared(consumer, new) as handler,
-                        CountingLosses(consumer.name, database.alias, new),
-                    ):
-                        with keeping_tenant(), in_database(database.alias, consumer.name, new[0]):
-                            returned = guarded(consumer, new, handler, on_abandon=effect.on_abandon)
-                        effect.store(returned)
-                    handled += new
-                    database.refuse_undone(savepoint)
-                    return outcomes
-    except Exception as error:
-        # A batch is split first, to find the message about the erased person.
-        if effect is None or len(messages) > 1 or not is_about_erased(error):
-            raise
-    return apply_once(consumer, messages, None, max_wait, before_commit=before_commit)
-
-
-def _as_erased(outcomes: Sequence[Processed]) -> list[Processed]:
-    """Return the outcomes of messages that were only recorded, with ``ERASED`` for the new ones."""
-    result = list(outcomes)
-    for position, outcome in enumerate(outcomes):
-        if outcome is Processed.HANDLED:
-            result[position] = Processed.ERASED
-    return result
-
-
-def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
-    """Handle the message outside any transaction, and return what the handler has returned."""
-    __traceback_hide__ = True
-    with (
-        RefusingUndoneErasure(),
-        effect.prepared(consumer, [message]) as handler,
-        CountingLosses(consumer.name, inbox_alias(consumer), [message]),
-        keeping_tenant(),
-    ):
-        return guarded(consumer, [message], handler, on_abandon=effect.on_abandon)
-
-
-def _apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
-    alias, name, processed = inbox_alias(consumer), inbox_name(consumer), Processed.HANDLED
-    seen = inbox_for(alias, Mode.SEEN)
-    if seen.contains(name, message):
-        return Processed.DUPLICATE
-    try:
-        apply_without_transaction(consumer, message, Effect())
-    except Exception as error:
-        if not is_about_erased(error):
-            raise
-        processed = Processed.ERASED
-    record_success(alias, partial(seen.add, name, inbox_row(message)))
-    return processed
-
-
-class Effect:
-    """What an attempt does with new messages: call the consumer's handler.
-
-    A Django task has a subclass, which calls the task and stores its result.
-    """
-
-    on_abandon: Callable[[Exception], None] | None = None
-    """Stores the error of a handler that ignores its interruption. Another thread calls it."""
-
-    def __init__(self, *, is_read: bool = False) -> None:
-        """``is_read`` says that the payloads are already validated and decrypted."""
-        self._is_read = is_read
-
-    @contextmanager
-    def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
-        """Yield the function to call. The messages are the cause of what is enqueued in the block.
-
-        The handler gets its own copy of each payload, so its changes do not affect other handlers.
-        """
-        if not self._is_read:
-            new = [read_message(each, may_decrypt=consumer.open) for each in new]
-        copies, name = [each.unread() for each in new], consumer.name
-        argument = copies if consumer.batch else copies[0]
-        # A batch has no single causation id. The handler can choose one with handling().
-        cause = caused_by(name, copies[0]) if len(copies) == 1 else context(consumer=name)
-        with cause:
-            yield partial(consumer.call, argument)
-
-    def store(self, returned: object) -> None:
-        """Store the handler's return value in its transaction. Only a Django task has one."""
+    attempt = new_attempt(_resolve(consumer, handler), message)
+    return own_context().run(attempt.process, is_direct=True)
 
 
 def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
@@ -444,28 +322,6 @@ def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:
     if handler is None:
         return consumer
     return replace(consumer, handler=handler, keeps_inbox=False, attempt_class=None)
-
-
-@contextmanager
-def handling(consumer: str, message: Message) -> Iterator[HandlingContext]:
-    """Return a context manager that marks the message as the cause of events enqueued inside it.
-
-    These events inherit the message's ``correlation_id``, and their ``causation_id`` is the
-    message's id. If the message has no correlation id, its own id is used instead. You only need
-    this in a batch handler, because it is applied automatically around other handlers.
-
-    :param consumer: The name of the consumer.
-    :param message: The message that is being handled.
-    :returns: A context manager that yields the ``HandlingContext``.
-    """
-    with caused_by(consumer, message) as entered:
-        yield entered
-
-
-def caused_by(consumer: str, message: Message) -> InContext:
-    """Do the same as ``handling()``, but faster. The result cannot be used as a decorator."""
-    event_id = message.canonical_event_id
-    return InContext(message.correlation_id or event_id, event_id, consumer, message.scheduled_for)
 
 
 class Timing:

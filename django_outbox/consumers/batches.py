@@ -16,16 +16,16 @@ from itertools import groupby, repeat
 from typing import TypeAlias
 
 from django_outbox.consumers.attempt import (
-    Effect,
     Lease,
+    OnError,
     Timing,
-    apply_once,
     decide,
     new_attempt,
     report_failure,
     retry_policy,
 )
 from django_outbox.consumers.commit import BeforeCommit
+from django_outbox.consumers.effect import Effect, apply_once
 from django_outbox.consumers.inbox import (
     failure_of,
     inbox_alias,
@@ -37,6 +37,7 @@ from django_outbox.consumers.policy import (
     Failed,
     Failure,
     GiveUp,
+    Processed,
     Result,
 )
 from django_outbox.consumers.registry import Consumer
@@ -50,6 +51,7 @@ from django_outbox.exceptions import (
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.observers import Consuming, consuming
+from django_outbox.runtime.isolation import own_context
 from django_outbox.tenants import (
     in_tenant_of,
     tenant_of,
@@ -71,12 +73,13 @@ def deliver_batch(
     stop_at_dead: bool = False,
     leases: Sequence[Lease | None] = (),
     before_commit: BeforeCommit | None = None,
+    on_error: OnError | None = None,
 ) -> list[Disposition]:
     """Process the messages with a batch consumer, and return their dispositions in the same order.
 
     With ``in_order``, processing stops at the first message that must be redelivered, so the result
     can be shorter than ``messages``. With ``stop_at_dead`` too, processing also stops at the first
-    message that must be dead-lettered. ``leases`` and ``before_commit`` are as for an ``Attempt``.
+    message that must be dead-lettered. The other arguments are as for an ``Attempt``.
     """
     report = partial(report_failure, consumer)
     results = process_batch(
@@ -86,9 +89,10 @@ def deliver_batch(
         in_order=in_order,
         stop_at_dead=stop_at_dead,
         before_commit=before_commit,
+        on_error=on_error,
     )
     return [
-        new_attempt(consumer, message, lease).conclude(result)
+        new_attempt(consumer, message, lease).execute(result)
         for message, lease, result in zip(messages, leases or repeat(None), results, strict=False)
     ]
 
@@ -101,6 +105,7 @@ def process_batch(
     in_order: bool = False,
     stop_at_dead: bool = False,
     before_commit: BeforeCommit | None = None,
+    on_error: OnError | None = None,
 ) -> list[Result]:
     """Process the messages with a batch consumer, and return their results in the same order.
 
@@ -118,7 +123,13 @@ def process_batch(
     results: dict[int, Result] = {}
     for group in _by_tenant(messages, in_order=in_order):
         batch = _Batch(
-            consumer, on_failure, in_order, stop_at_dead, INBOX_LOCK_TIMEOUT, before_commit
+            consumer,
+            on_failure,
+            in_order,
+            stop_at_dead,
+            INBOX_LOCK_TIMEOUT,
+            before_commit,
+            on_error,
         )
         batch.process_in_tenant(group)
         results |= batch.results
@@ -152,6 +163,7 @@ class _Batch:
     stop_at_dead: bool
     lock_timeout: float
     before_commit: BeforeCommit | None
+    on_error: OnError | None
     results: dict[int, Result] = field(default_factory=dict)
     is_over: bool = False
     """Whether processing has stopped, because later messages must wait for a failed one."""
@@ -177,8 +189,7 @@ class _Batch:
                     refuse_unrecordable(read)
                     readable.append((position, read))
                 except BaseException as error:
-                    if is_interrupt(error):
-                        raise
+                    self._catch(error)
                     if self.in_order:
                         self._process_all(readable)
                         readable = []
@@ -186,6 +197,12 @@ class _Batch:
                         break
                     self._fail([(position, message)], error)
             self._process_all(readable)
+
+    def _catch(self, error: BaseException) -> None:
+        if is_interrupt(error):
+            raise error
+        if self.on_error:
+            self.on_error(error)
 
     def _fail(self, group: _Group, error: BaseException) -> None:
         """Store the error as the result of each message, and call ``on_failure``.
@@ -221,29 +238,20 @@ class _Batch:
         if self.outage:
             self.results |= dict.fromkeys(positions, self.outage)
             return
-        work, effect = Consuming(self.consumer.name, list(messages)), Effect(is_read=True)
+        context = own_context()
         try:
-            with consuming(work), Timing(work):
-                outcomes = apply_once(
-                    self.consumer,
-                    messages,
-                    effect,
-                    self.lock_timeout,
-                    before_commit=self.before_commit,
-                )
-                work.processed = list(outcomes)
+            outcomes = context.run(self._apply, messages)
             self.results |= zip(positions, outcomes, strict=True)
             self.in_a_row = 0
         except BaseException as error:
-            if is_interrupt(error):
-                raise
+            self._catch(error)
             failed = failure_of(error, inbox_alias(self.consumer))
             stopped = error.message_ids if isinstance(error, HandlerStopped) else frozenset()
             if failed.failure is Failure.UNAVAILABLE:
                 self.outage = failed
                 self._process(group)
             elif len(group) == 1:
-                self._fail(group, error)
+                context.run(self._fail, group, error)
             elif any(each.id in stopped for each in messages):
                 # Fail the messages that an operator has stopped, and process the others again.
                 for is_stopped, run in groupby(group, lambda each: each[1].id in stopped):
@@ -256,3 +264,16 @@ class _Batch:
                     self.lock_timeout = _SHORT_LOCK_TIMEOUT
                 self._process(group[: len(group) // 2])
                 self._process(group[len(group) // 2 :])
+
+    def _apply(self, messages: Sequence[Message]) -> list[Processed]:
+        work = Consuming(self.consumer.name, list(messages))
+        with consuming(work), Timing(work):
+            outcomes = apply_once(
+                self.consumer,
+                messages,
+                Effect(is_read=True),
+                self.lock_timeout,
+                before_commit=self.before_commit,
+            )
+            work.processed = list(outcomes)
+        return outcomes

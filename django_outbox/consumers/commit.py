@@ -7,11 +7,11 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
-from functools import partial, update_wrapper
+from functools import update_wrapper
 from time import monotonic
 from typing import TypeAlias
 
-from django_outbox.consumers.guard import guarded
+from django_outbox.consumers.guard import restoring_state
 from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import Database, compat
@@ -57,7 +57,11 @@ def effect_transaction(
         is_committed = True
 
     def guard(callback: Callable[[], object]) -> Callable[[], object]:
-        wrapped = partial(guarded, consumer, messages, callback, is_committed=True)
+        def wrapped() -> None:
+            with restoring_state(consumer, messages) as call:
+                call.is_committed = True
+                call.invoke(callback)
+
         return update_wrapper(wrapped, callback)  # Django logs the name of a callback that fails.
 
     try:

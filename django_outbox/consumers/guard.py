@@ -11,11 +11,11 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
-from contextlib import nullcontext, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, nullcontext, suppress
 from datetime import tzinfo
 from pathlib import Path
-from typing import Any, Final, NoReturn, TypeVar
+from typing import Any, Final, NoReturn
 
 from django.core.cache import caches
 from django.db import Error as DatabaseError
@@ -45,8 +45,6 @@ from django_outbox.messages import Message
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.stop import is_in_command, log_handlers
 
-T = TypeVar("T")
-
 _REENTRANT_LOCK: Final = type(threading.RLock())
 _LEFT_OPEN: Final = (
     "the handler left a transaction open on the database {!r}, so it was rolled back."
@@ -66,34 +64,29 @@ def time_limit(consumer: Consumer, messages: Sequence[Message] = ()) -> float | 
     return limit.total_seconds() if limit else None
 
 
-def guarded(
+@contextmanager
+def restoring_state(
     consumer: Consumer,
     messages: Sequence[Message],
-    handler: Callable[[], T],
-    *,
     on_abandon: Callable[[Exception], None] | None = None,
-    is_committed: bool = False,
-) -> T:
-    """Return ``handler()``, which handles the messages for the consumer, and clean up.
+) -> Iterator[Call]:
+    """Yield the ``Call`` with which to invoke the consumer's handler, and clean up after it.
 
     ``on_abandon`` is called in another thread if the handler ignores its interruption.
-    ``is_committed`` says that the function is an ``on_commit`` callback of the real handler.
 
-    :raises TimeLimitExceeded: The handler was interrupted.
-    :raises TransactionMisused: It left a transaction open, or closed the connection inside one.
+    :raises TransactionMisused: The handler left a transaction open, or closed the connection inside one.
     """
     __traceback_hide__ = True
     pid, language, zone = os.getpid(), translation.get_language(), timezone.get_current_timezone()
     known = [each for each in connections.all(initialized_only=True) if uses_sql(each)]
     depths = {each: compat.transaction_depth(each) for each in known}
     call = Call(consumer.name, messages, time_limit(consumer, messages), known)
-    call.is_committed = is_committed
     if on_abandon:  # Of nested calls, only the outer one can be interrupted.
         (running_in(call.thread) or call).on_abandon = on_abandon
     signals = _stop_handlers()
     try:
         with labelled_statements() if call.limit else nullcontext():
-            returned = call.run(handler)
+            yield call
     except BaseException as error:
         if os.getpid() != pid:
             _exit_child(error)
@@ -116,7 +109,6 @@ def guarded(
         raise TransactionMisused(_CLOSED.format(broken[0].alias))
     if left_open:
         raise TransactionMisused(_LEFT_OPEN.format(left_open))
-    return returned
 
 
 class RefusingUndoneErasure:

@@ -13,7 +13,8 @@ from typing import Any
 from uuid import UUID
 
 from django_outbox.causes import Cause
-from django_outbox.consumers.attempt import Attempt, Effect, apply_once
+from django_outbox.consumers.attempt import Attempt
+from django_outbox.consumers.effect import Effect, apply_once
 from django_outbox.consumers.policy import Processed
 from django_outbox.consumers.registry import Consumer
 from django_outbox.deliveries.source import LeasedDelivery

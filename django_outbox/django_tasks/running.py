@@ -24,14 +24,8 @@ from django.utils.module_loading import import_string
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.attempt import (
-    Attempt,
-    Effect,
-    LeaseLost,
-    apply_once,
-    apply_without_transaction,
-    caused_by,
-)
+from django_outbox.consumers.attempt import Attempt, LeaseLost
+from django_outbox.consumers.effect import Effect, apply_once, apply_without_transaction, caused_by
 from django_outbox.consumers.inbox import InboxCache, failure_of, inbox_for, inbox_name, inbox_row
 from django_outbox.consumers.lost_connections import record_success
 from django_outbox.consumers.policy import Failed, Failure, Processed, may_be_retried

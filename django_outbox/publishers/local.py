@@ -27,6 +27,7 @@ from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.publishers.base import ConsumersPublisher, Outcome, Receipt
+from django_outbox.runtime.isolation import own_context
 
 #: If a consumer takes at least this many seconds to fail because a service is down, it is assumed
 #: to have waited for a timeout.
@@ -126,8 +127,7 @@ class LocalPublisher(ConsumersPublisher):
         previous = self._slow_outages.get(key)
         if previous is not None and began < previous[1]:
             return previous[0]
-        attempt = new_attempt(consumer, message)
-        result = attempt.apply_outage_on(attempt.run())
+        result = own_context().run(result_of, consumer, message)
         seconds = monotonic() - began
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)
@@ -149,6 +149,16 @@ class LocalPublisher(ConsumersPublisher):
 
 #: If consumers fail in different ways, the receipt gets the outcome that is last in this list.
 _PRECEDENCE = [Outcome.REJECTED, Outcome.FAILED, Outcome.POSTPONED]
+
+
+def result_of(consumer: Consumer, message: Message) -> Result:
+    """Take the steps of an attempt up to its result. The relay decides what follows from it."""
+    attempt = new_attempt(consumer, message)
+    try:
+        result: Result = attempt.process()
+    except BaseException as error:
+        result = attempt.catch(error)
+    return attempt.apply_outage_on(result)
 
 
 def _is_outbox_down() -> bool:

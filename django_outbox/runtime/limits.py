@@ -78,7 +78,7 @@ class Call:
         self._interrupted_at = inf
         self._cancelling: threading.Thread | None = None
 
-    def run(self, function: Callable[..., T], *arguments: Any) -> T:
+    def invoke(self, function: Callable[..., T], *arguments: Any) -> T:
         """Return ``function(*arguments)``, or raise ``error`` if the call was interrupted.
 
         If this thread is already in a call, only the outer one can be interrupted.
@@ -132,7 +132,7 @@ class Call:
         self.interrupt(error)
 
     def interrupt(self, error: Exception) -> None:
-        """Interrupt the handler and make ``run()`` raise ``error``. Only the first call has an effect."""
+        """Interrupt the handler and make ``invoke()`` raise ``error``. Only the first call has an effect."""
         with self._lock:
             if not self._is_inside or self.error is not None:
                 return
@@ -154,7 +154,7 @@ class Call:
     def abandon_if_stuck(self) -> bool:
         """Give up on the handler if it has ignored its interruption, and return whether it has.
 
-        Its transactions are then rolled back, and its thread never returns from ``run()``.
+        Its transactions are then rolled back, and its thread never returns from ``invoke()``.
         """
         with self._lock:
             is_late = monotonic() > self._interrupted_at + GRACE
@@ -182,7 +182,7 @@ class Call:
         """Return the handler's current frames as a traceback, without those of this package."""
         frame: FrameType | None = sys._current_frames().get(self.thread)
         frames = []
-        while frame is not None and frame.f_code is not Call.run.__code__:
+        while frame is not None and frame.f_code is not Call.invoke.__code__:
             frames.append(frame)
             frame = frame.f_back
         # This thread's frames are the inner ones, because it runs the calls of sync_to_async().

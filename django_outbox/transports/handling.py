@@ -22,6 +22,7 @@ from django_outbox.consumers.activity import Activity, Subscriber, attempted
 from django_outbox.consumers.attempt import (
     Attempt,
     LeaseLost,
+    OnError,
     dispose_unknown,
     new_attempt,
     report_failure,
@@ -50,6 +51,7 @@ from django_outbox.history.recorder import count_attempt, count_running_time
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.routing import overlap
+from django_outbox.runtime.isolation import own_context
 from django_outbox.runtime.limits import Call, running_calls
 from django_outbox.signals import message_unwanted, notify
 from django_outbox.tenants import tenant_of
@@ -133,6 +135,10 @@ class Received:
         """Return the consumer's attempt to process this message."""
         return new_attempt(consumer, self.message, self.item.lease, before_commit)
 
+    def conclude(self, consumer: Consumer, result: Result) -> Disposition:
+        """Finish an attempt whose handler never returned, and return its disposition."""
+        return own_context().run(self.attempt_of(consumer).execute, result)
+
     def at_attempt(self, attempt: int) -> Received:
         """Return a copy of this object whose message has the given attempt number."""
         return replace(self, message=replace(self.message, attempt=attempt))
@@ -188,6 +194,8 @@ class Handlers:
             source.transport or type(source).__name__, self._subscriptions(), subscriber
         )
         """The counts that the process's heartbeat reports."""
+        self.on_error: OnError | None = None
+        """Is called with each exception that has ended an attempt or a batch."""
         self.turns: Turns | None = None
         """Coordinates the handlers of the process's threads, so that one can run alone.
 
@@ -281,7 +289,8 @@ class Handlers:
         if self.turns and self._take_over(received):
             return [_without_running(received, received.message.attempt, _TAKEN_OVER)]
         if not item.redelivered:
-            return self.run([received])
+            with self._turn(received, alone=False):
+                return self._dispose([received])
         record = _record_of(received)
         if unfinished := record.unfinished(received.max_attempts):
             received, disposition = _without_running(received, *unfinished)
@@ -296,7 +305,7 @@ class Handlers:
             for each in received.consumers
         )
         with self._turn(received, alone=is_last), record.recorded(attempt):
-            return self._run([received])
+            return self._dispose([received])
 
     def _take_over(self, received: Received) -> bool:
         """Interrupt another thread that has handled the message for longer than ``CONSUMER_TIMEOUT``.
@@ -336,7 +345,7 @@ class Handlers:
             return [(each, None) for each in affected]
         [received] = affected
         report_failure(consumer, received.message, call.error, failed)
-        disposition = received.attempt_of(consumer).conclude(failed)
+        disposition = received.conclude(consumer, failed)
         self.count(received.item, consumer.name, disposition, received.message)
         count_running_time(consumer.name, received.message, monotonic() - call.began)
         # A retry in memory would end with the process, and its attempt would not count.
@@ -362,18 +371,22 @@ class Handlers:
         and try again. The result is empty if, during that wait, the worker is stopped or the
         transport takes a message back.
         """
-        if self.turns is None:
-            return self._run(batch)
         with self._turn(batch[0], alone=False):
-            return self._run(batch)
+            return self._dispose(batch)
 
-    def _run(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
+    def _dispose(self, batch: Sequence[Received]) -> list[tuple[Received, Disposition]]:
         if self._leased:
             self._leased.start([each.item for each in batch])
         batch = [each for each in batch if not self._source.is_lost(each.item)]
+        in_order = any([each.is_ordered for each in batch])  # noqa: C419 - a generator is slower
         while batch:
             began = monotonic()
-            decided, down = self._run_consumers(batch)
+            consumers = batch[0].consumers
+            if len(consumers) == 1 and all([each.consumers == consumers for each in batch]):  # noqa: C419
+                decided = self._deliver(consumers[0], batch, in_order)
+                down = _unreachable_database(consumers[0], decided)
+            else:
+                decided, down = self._deliver_to_each(batch, in_order)
             if self._timed:
                 self._timed.record_duration(monotonic() - began, len(batch))
             if not down or not self._source.waits_for_database(down):
@@ -384,21 +397,17 @@ class Handlers:
                 break
         return []
 
-    def _run_consumers(self, batch: Sequence[Received]) -> tuple[list[Disposition], str]:
+    def _deliver_to_each(
+        self, batch: Sequence[Received], in_order: bool
+    ) -> tuple[list[Disposition], str]:
         """Return the decisions about the first messages, and the alias of a database that is down.
 
         There are fewer decisions than messages if later messages must wait for a failed one. The
         alias is empty if no consumer failed because of its database.
         """
-        in_order = any([each.is_ordered for each in batch])  # noqa: C419 - a generator is slower
-        consumers = batch[0].consumers
-        if len(consumers) == 1 and all([each.consumers == consumers for each in batch]):  # noqa: C419
-            reached = self._deliver(consumers[0], batch, in_order)
-            return reached, _unreachable_database(consumers[0], reached)
         dispositions: list[list[Disposition]] = [[] for _ in batch]
         decided, down = len(batch), ""
-        if len(batch) > 1:
-            consumers = self._consumers
+        consumers = self._consumers if len(batch) > 1 else batch[0].consumers
         for consumer in consumers:
             positions = [n for n, each in enumerate(batch[:decided]) if consumer in each.consumers]
             if not positions:
@@ -434,10 +443,12 @@ class Handlers:
                     stop_at_dead=any(each.item.retries_durably for each in part),
                     leases=[each.item.lease for each in part],
                     before_commit=ack,
+                    on_error=self.on_error,
                 )
             else:
                 attempt = first.attempt_of(consumer, ack)
-                dispositions.append(attempt.conclude(attempt.run()))
+                attempt.on_error = self.on_error
+                dispositions.append(own_context().run(attempt.execute))
             self._delivering = None
             self.activity.end()
             for each, disposition in zip(part, dispositions[known:], strict=False):
@@ -494,7 +505,7 @@ class Handlers:
         # One error can come from a broken connection. If it recurs on a new one, waiting will not help.
         while errors < 2:
             with suppress(Exception):
-                call()
+                own_context().run(call)
                 break
             if database_answers(alias) or not self._source.waits_for_database(alias):
                 errors += 1
@@ -577,7 +588,7 @@ def _without_running(
     received: Received, attempt: int, result: Result
 ) -> tuple[Received, Disposition]:
     received = received.at_attempt(attempt)
-    dispositions = [received.attempt_of(each).conclude(result) for each in received.consumers]
+    dispositions = [received.conclude(each, result) for each in received.consumers]
     return received, combined(dispositions)
 
 

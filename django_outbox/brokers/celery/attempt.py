@@ -186,15 +186,15 @@ def _intercept_run(task: Any) -> None:
         return
 
     @wraps(original)
-    def run(*args: Any, **kwargs: Any) -> Any:
+    def intercepted(*args: Any, **kwargs: Any) -> Any:
         __traceback_hide__ = True
         attempt = getattr(task.request, "outbox_attempt", None)
         if attempt is None or attempt.is_in_handler:
             return original(*args, **kwargs)
         return attempt.handle(*args, **kwargs)
 
-    vars(run)["is_intercepted"] = True
-    task.run = run
+    vars(intercepted)["is_intercepted"] = True
+    task.run = intercepted
 
 
 class EventAttempt(CeleryAttempt):
@@ -245,9 +245,8 @@ class EventAttempt(CeleryAttempt):
             return RetryLater(delay, result.reason, result.cause.value, result.details)
         return super().decide(result)
 
-    def conclude(self, result: Result) -> Disposition:
-        """Return the disposition, after calling the task's hooks for it."""
-        disposition = super().conclude(result)
+    def call_hooks(self, disposition: Disposition) -> None:
+        """Call the task's hooks for the disposition, in the message's tenant."""
         if not self._is_ignored and _has_hooks(self._task):
             with (
                 suppress(UnknownTenant),
@@ -255,7 +254,6 @@ class EventAttempt(CeleryAttempt):
                 compat.as_current(self._task, self._request),
             ):
                 self._call_hooks(disposition)
-        return disposition
 
     def _call_hooks(self, disposition: Disposition) -> None:
         call = self._request.id, self._request.args, self._request.kwargs

@@ -13,11 +13,12 @@ This module can be imported before Django has its settings.
 
 from __future__ import annotations
 
+import contextvars
 import copy
 import inspect
 from collections.abc import Callable
 from functools import partial
-from typing import Any, Final
+from typing import Any, Final, TypeVar
 
 from billiard.einfo import ExceptionInfo
 from celery import Task, states
@@ -28,8 +29,11 @@ from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.exceptions import RetryMessage
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.runtime.isolation import own_context
 
 logger = get_logger("django_outbox.consumers.celery")
+
+T = TypeVar("T")
 
 ROLLED_BACK: Final = "the __call__() of its class has rolled the attempt back"
 
@@ -59,6 +63,22 @@ def ending_of(request: Any) -> str | Exception | None:
     return getattr(request, "outbox_ending", None)
 
 
+def in_context_of(request: Any, call: Callable[[], T]) -> T:
+    """Return ``call()``, in the context that the handler and the hooks of one task message share."""
+    if request.called_directly:  # All threads share that request.
+        return own_context().run(call)
+    if not hasattr(request, "outbox_context"):
+        request.outbox_context = own_context()
+    context: contextvars.Context | None = request.outbox_context
+    if context is None:  # The caller is already in it.
+        return call()
+    request.outbox_context = None
+    try:
+        return context.run(call)
+    finally:
+        request.outbox_context = context
+
+
 def _is_in_worker(task: Any) -> bool:
     # After a hard time limit, the worker's main process calls hooks without a current request.
     request = task.request
@@ -79,9 +99,11 @@ def _wrap(cls: Any, name: str, stock: Any, guard: Callable[..., Any]) -> None:
 
     def guarded(self: Any, /, *args: Any, **kwargs: Any) -> Any:
         own = _bound(method, self)
-        if not _is_in_worker(self):
+        if _is_in_worker(self):
+            own = partial(guard, self, own)
+        if self.request.called_directly or getattr(self.request, "outbox_is_event", False):
             return own(*args, **kwargs)
-        return guard(self, own, *args, **kwargs)
+        return in_context_of(self.request, partial(own, *args, **kwargs))
 
     vars(guarded)["outbox_guard"] = guard
     setattr(cls, name, guarded)

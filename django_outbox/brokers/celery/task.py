@@ -34,7 +34,7 @@ from django_outbox.brokers.celery.events.republishing import (
     sending,
 )
 from django_outbox.brokers.celery.events.task_message import NO_ARGUMENT, TaskMessage
-from django_outbox.brokers.celery.hooks import ending_of, guard_hooks
+from django_outbox.brokers.celery.hooks import ending_of, guard_hooks, in_context_of
 from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings
@@ -51,6 +51,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy, retry_delay
+from django_outbox.runtime.isolation import own_context
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -150,10 +151,12 @@ class ConsumerMixin:
         if isinstance(argument, Message):
             running = getattr(self.request, "outbox_attempt", None)
             if running is None or running.is_in_handler:
-                return self._new_attempt(argument).process().name.lower()
+                attempt = self._new_attempt(argument)
+                return own_context().run(attempt.process, is_direct=True).name.lower()
             parent: Any = super()  # An EventAttempt has called the task, so go on to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
-        return TaskMessage(self, self._new_attempt).process(argument, args, kwargs)
+        message = TaskMessage(self, self._new_attempt)
+        return in_context_of(self.request, partial(message.process, argument, args, kwargs))
 
     def _new_attempt(self, message: Message) -> CeleryAttempt:
         from django_outbox.brokers.celery.attempt import CeleryAttempt

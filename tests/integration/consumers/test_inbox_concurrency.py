@@ -12,8 +12,9 @@ from django.db.models import F
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, Processed, batches, process_once
-from django_outbox.consumers.attempt import apply_once, deliver
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import deliver_batch
+from django_outbox.consumers.effect import apply_once
 from django_outbox.consumers.policy import Ack, Postpone
 from django_outbox.exceptions import EffectUndone, MessageInProgress
 from django_outbox.models import AggregateCursor, ProcessedMessage

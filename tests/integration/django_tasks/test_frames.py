@@ -12,20 +12,21 @@ def callers():
     return [frame.name for frame in traceback.extract_stack()]
 
 
-def test_nine_frames_lead_from_an_attempt_to_a_task(project, outbox_settings):
+def test_ten_frames_lead_from_a_worker_to_a_task(project, outbox_settings):
     outbox_settings(**SETTINGS)
     store_consumers()
     result = callers.enqueue()
     consume()
     result.refresh()
     names = result.return_value
-    assert names[names.index("_deliver") + 1 :] == [
-        "run",  # Attempt.run()
+    assert names[names.index("run_alone") + 1 :] == [
+        "_dispose",
+        "_deliver",
+        "execute",
         "process",
         "apply",
         "apply_once",
-        "guarded",
-        "run",
+        "invoke",
         "call",  # Framework.call()
         "call",  # Django's Task.call()
         "callers",

@@ -123,7 +123,7 @@ def test_an_async_task_does_not_run_on_after_its_time_limit(run):
 def test_the_error_of_an_async_task_names_the_line_that_it_had_reached():
     call = Call("django-tasks", [], 0.5, [])
     with pytest.raises(TimeLimitExceeded, match=r"test_options.py:\d+ in pay_async\(\)"):
-        call.run(framework_of(pay_async).call, pay_async.enqueue())
+        call.invoke(framework_of(pay_async).call, pay_async.enqueue())
 
 
 def test_an_async_task_is_cancelled_outside_the_main_thread_too():
@@ -132,7 +132,7 @@ def test_an_async_task_is_cancelled_outside_the_main_thread_too():
     call = Call("django-tasks", [], 0.5, [])
     with ThreadPoolExecutor(1) as pool:
         call.thread = pool.submit(threading.get_ident).result()
-        error = pool.submit(call.run, framework_of(pay_async).call, result).exception()
+        error = pool.submit(call.invoke, framework_of(pay_async).call, result).exception()
     assert (type(error), steps) == (TimeLimitExceeded, ["cleaned up"])
 
 

@@ -9,7 +9,7 @@ from django.db import transaction
 from django.utils import timezone
 
 from django_outbox.causes import Cause
-from django_outbox.consumers import attempt, outages
+from django_outbox.consumers import effect, outages
 from django_outbox.django_tasks import non_atomic, task_options, with_expiry
 from django_outbox.django_tasks import options as options_module
 from django_outbox.exceptions import MessageInProgress, RejectMessage
@@ -125,7 +125,7 @@ def test_waiting_for_another_workers_transaction_is_no_attempt(monkeypatch):
 
     result = count.enqueue()
     with monkeypatch.context() as patch:
-        patch.setattr(attempt, "record", wait_in_vain)
+        patch.setattr(effect, "record", wait_in_vain)
         for _ in range(3):
             consume()
             make_due()

@@ -14,7 +14,7 @@ from django_outbox import Cancellation, Unique, cancel, enqueue
 from django_outbox.brokers.celery.events.format import to_celery
 from django_outbox.brokers.kafka.records import from_kafka, headers_of, to_kafka
 from django_outbox.consumers import consumer, process_once
-from django_outbox.consumers.attempt import deliver, new_attempt
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import process_batch
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.crashes import AttemptRecord
@@ -26,6 +26,7 @@ from django_outbox.idempotency.http import idempotent_request
 from django_outbox.messages.amqp import from_amqp
 from django_outbox.models import OutboxMessage, ProcessedMessage
 from django_outbox.publishers.base import Outcome
+from django_outbox.publishers.local import result_of
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant, scoped_id
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.messages import received
@@ -87,7 +88,7 @@ def test_an_unknown_tenant_fails_and_runs_nowhere(name):
     with tenant("acme"):
         with pytest.raises(UnknownTenant):
             process_once("ledger", of(name))
-        result = new_attempt(consumer_named("ledger"), of(name)).run()
+        result = result_of(consumer_named("ledger"), of(name))
     assert result.failure is Failure.RAISED
     assert "UnknownTenant" in result.reason
     assert calls == []

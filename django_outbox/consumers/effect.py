@@ -1,0 +1,186 @@
+"""Apply the effect of a message once: the inbox row and the handler's changes.
+
+``apply_once`` is the transaction of an attempt (attempt.py) and of a batch (batches.py).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from django_outbox.consumers.commit import BeforeCommit, effect_transaction
+from django_outbox.consumers.guard import RefusingUndoneErasure, restoring_state
+from django_outbox.consumers.inbox import (
+    inbox_alias,
+    inbox_for,
+    inbox_name,
+    inbox_row,
+    processed_unbound,
+    record,
+)
+from django_outbox.consumers.lost_connections import (
+    CountingLosses,
+    record_success,
+)
+from django_outbox.consumers.other_databases import in_database
+from django_outbox.consumers.policy import (
+    Processed,
+)
+from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.context import HandlingContext, InContext, context
+from django_outbox.databases import database_for
+from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
+from django_outbox.encryption.exceptions import is_about_erased
+from django_outbox.event_types.reading import read_message
+from django_outbox.messages import Message
+from django_outbox.tenants import (
+    keeping_tenant,
+)
+
+
+def apply_once(
+    consumer: Consumer,
+    messages: Sequence[Message],
+    effect: Effect | None,
+    max_wait: float = INBOX_LOCK_TIMEOUT,
+    *,
+    before_commit: BeforeCommit | None = None,
+) -> list[Processed]:
+    """Record the messages in the inbox and handle the new ones, in one transaction.
+
+    Return the outcome of each message. If ``effect`` is None, the messages are about an erased
+    person and are only recorded. ``max_wait`` is the seconds to wait for another worker.
+    """
+    __traceback_hide__ = True
+    database = database_for(inbox_alias(consumer))
+    database.notice_lost_client()
+    known = processed_unbound(database.alias, inbox_name(consumer), messages)
+    if len(known) == len(messages):
+        return [Processed.DUPLICATE] * len(messages)
+    retries = database.retries()
+    try:
+        with RefusingUndoneErasure():
+            while True:  # The transaction is repeated after a deadlock.
+                transaction = effect_transaction(database, consumer, messages, before_commit)
+                with retries, transaction as handled:
+                    outcomes = record(database, consumer, messages, known, max_wait)
+                    new = [
+                        messages[n]
+                        for n, outcome in enumerate(outcomes)
+                        if outcome is Processed.HANDLED
+                    ]
+                    if effect is None or not new:
+                        return _as_erased(outcomes)
+                    savepoint = database.begin_effect()
+                    with (
+                        effect.prepared(consumer, new) as handler,
+                        CountingLosses(consumer.name, database.alias, new),
+                    ):
+                        with (
+                            keeping_tenant(),
+                            in_database(database.alias, consumer.name, new[0]),
+                            restoring_state(consumer, new, effect.on_abandon) as call,
+                        ):
+                            returned = call.invoke(handler)
+                        effect.store(returned)
+                    handled += new
+                    database.refuse_undone(savepoint)
+                    return outcomes
+    except Exception as error:
+        # A batch is split first, to find the message about the erased person.
+        if effect is None or len(messages) > 1 or not is_about_erased(error):
+            raise
+    return apply_once(consumer, messages, None, max_wait, before_commit=before_commit)
+
+
+def _as_erased(outcomes: Sequence[Processed]) -> list[Processed]:
+    """Return the outcomes of messages that were only recorded, with ``ERASED`` for the new ones."""
+    result = list(outcomes)
+    for position, outcome in enumerate(outcomes):
+        if outcome is Processed.HANDLED:
+            result[position] = Processed.ERASED
+    return result
+
+
+def apply_without_transaction(consumer: Consumer, message: Message, effect: Effect) -> object:
+    """Handle the message outside any transaction, and return what the handler has returned."""
+    __traceback_hide__ = True
+    with (
+        RefusingUndoneErasure(),
+        effect.prepared(consumer, [message]) as handler,
+        CountingLosses(consumer.name, inbox_alias(consumer), [message]),
+        keeping_tenant(),
+        restoring_state(consumer, [message], effect.on_abandon) as call,
+    ):
+        return call.invoke(handler)
+
+
+def apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
+    """Handle the message without a transaction unless the inbox has it, and then record it."""
+    alias, name, processed = inbox_alias(consumer), inbox_name(consumer), Processed.HANDLED
+    seen = inbox_for(alias, Mode.SEEN)
+    if seen.contains(name, message):
+        return Processed.DUPLICATE
+    try:
+        apply_without_transaction(consumer, message, Effect())
+    except Exception as error:
+        if not is_about_erased(error):
+            raise
+        processed = Processed.ERASED
+    record_success(alias, partial(seen.add, name, inbox_row(message)))
+    return processed
+
+
+class Effect:
+    """What an attempt does with new messages: call the consumer's handler.
+
+    A Django task has a subclass, which calls the task and stores its result.
+    """
+
+    on_abandon: Callable[[Exception], None] | None = None
+    """Stores the error of a handler that ignores its interruption. Another thread calls it."""
+
+    def __init__(self, *, is_read: bool = False) -> None:
+        """``is_read`` says that the payloads are already validated and decrypted."""
+        self._is_read = is_read
+
+    @contextmanager
+    def prepared(self, consumer: Consumer, new: list[Message]) -> Iterator[Callable[[], object]]:
+        """Yield the function to call. The messages are the cause of what is enqueued in the block.
+
+        The handler gets its own copy of each payload, so its changes do not affect other handlers.
+        """
+        if not self._is_read:
+            new = [read_message(each, may_decrypt=consumer.open) for each in new]
+        copies, name = [each.unread() for each in new], consumer.name
+        argument = copies if consumer.batch else copies[0]
+        # A batch has no single causation id. The handler can choose one with handling().
+        cause = caused_by(name, copies[0]) if len(copies) == 1 else context(consumer=name)
+        with cause:
+            yield partial(consumer.call, argument)
+
+    def store(self, returned: object) -> None:
+        """Store the handler's return value in its transaction. Only a Django task has one."""
+
+
+@contextmanager
+def handling(consumer: str, message: Message) -> Iterator[HandlingContext]:
+    """Return a context manager that marks the message as the cause of events enqueued inside it.
+
+    These events inherit the message's ``correlation_id``, and their ``causation_id`` is the
+    message's id. If the message has no correlation id, its own id is used instead. You only need
+    this in a batch handler, because it is applied automatically around other handlers.
+
+    :param consumer: The name of the consumer.
+    :param message: The message that is being handled.
+    :returns: A context manager that yields the ``HandlingContext``.
+    """
+    with caused_by(consumer, message) as entered:
+        yield entered
+
+
+def caused_by(consumer: str, message: Message) -> InContext:
+    """Do the same as ``handling()``, but faster. The result cannot be used as a decorator."""
+    event_id = message.canonical_event_id
+    return InContext(message.correlation_id or event_id, event_id, consumer, message.scheduled_for)
