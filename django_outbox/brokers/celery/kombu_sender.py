@@ -111,12 +111,24 @@ class KombuTaskSender:
                 receipts.append(self._send(connection.default_channel, call))
             except Exception as error:  # Each kombu transport raises its own errors.
                 receipts.append(_receipt_for(call.message.id, error, connection))
+                if _may_be_too_large(call, error) and self._reconnects():
+                    receipts[-1] = Receipt(call.message.id, Outcome.FAILED, _TOO_LARGE)
+                    connection = self._open()
             if receipts[-1].outcome is Outcome.BROKER_DOWN:
                 outcome, reason = Outcome.BROKER_DOWN, receipts[-1].reason
                 self._drop()
                 break
         left = calls[len(receipts) :]
         return receipts + [Receipt(call.message.id, outcome, reason) for call in left]
+
+    def _reconnects(self) -> bool:
+        """Replace the connection, and return whether the broker answers on the new one."""
+        self._drop()
+        try:
+            self._open()
+        except Exception:  # Each kombu transport raises its own errors.
+            return False
+        return True
 
     def _send(self, channel: Any, call: TaskCall) -> Receipt:
         exchange, key = call.address.exchange, call.address.routing_key
@@ -206,6 +218,21 @@ _ACCOUNT_WORDS: Final = (
     "Token",
     "UnrecognizedClient",
 )
+#: Redis accepts requests of at least a megabyte. Proxies in front of it may accept less.
+_LARGE: Final = 100_000
+_SIZE_WORDS: Final = ("invalid bulk length", "request size", "too large", "too big")
+_TOO_LARGE: Final = (
+    "Redis is up, but has refused this large message. Pass smaller arguments, or raise its limit"
+    " for a request (proto-max-bulk-len and client-query-buffer-limit)"
+)
+
+
+def _may_be_too_large(call: TaskCall, error: Exception) -> bool:
+    """Return whether Redis has reacted as it does to an oversized request, often by hanging up."""
+    kind = type(error)
+    if not kind.__module__.startswith("redis") or len(call.message.body) < _LARGE:
+        return False
+    return kind.__name__ == "ConnectionError" or any(word in str(error) for word in _SIZE_WORDS)
 
 
 def _receipt_for(message_id: UUID, error: Exception, connection: Any) -> Receipt:

@@ -178,3 +178,18 @@ def test_the_errors_of_sqs_that_moto_never_answers(status, code, outcome):
     answer = {"Error": {"Code": code}, "ResponseMetadata": {"HTTPStatusCode": status}}
     error = ClientError(answer, "SendMessage")
     assert kombu_sender._receipt_for(uuid4(), error, Connection("memory://")).outcome is outcome
+
+
+@pytest.mark.parametrize("limit", ["proto-max-bulk-len", "client-query-buffer-limit"])
+@pytest.mark.parametrize("size", [900_000, 8_000_000])
+def test_a_message_that_is_too_large_for_redis_fails_alone(
+    redis_server, publisher, app_on, limit, size
+):
+    redis_server.client.config_set(limit, "1mb")
+    made = publisher(APP=app_on(redis_server.url), QUEUE="ledger")
+    large = replace(make_message(), body=json.dumps({"text": "x" * size}))
+    receipts = made.publish([make_message(), large, make_message()])
+    assert outcomes(receipts) == {Outcome.CONFIRMED: 2, Outcome.FAILED: 1}
+    assert redis_server.client.llen("ledger") == 2
+    redis_server.stop()
+    assert outcomes(made.publish([large])) == {Outcome.BROKER_DOWN: 1}
