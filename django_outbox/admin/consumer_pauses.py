@@ -18,6 +18,7 @@ from django_outbox.admin.pause_pages import (
     PauseTermsForm,
     create_pause,
     end_pause,
+    with_scope,
 )
 from django_outbox.admin.steps import KINDS
 from django_outbox.encryption.tenancy import confined_tenant
@@ -100,7 +101,8 @@ def _pause_selected(
             admin.message_user(request, str(error), messages.ERROR)
     if done:
         names = ", ".join(each.partition(":")[2] for each in done)
-        admin.message_user(request, _("Paused: %s.") % names, messages.SUCCESS)
+        text = with_scope(_("Paused: %s.") % names, "outbox_pause")
+        admin.message_user(request, text, messages.SUCCESS)
     # The warnings about ignored pauses depend only on the kind, and take a while to collect.
     for stored in {each.kind: each for each in done.values()}.values():
         for warning in pause_warnings(stored):
@@ -120,7 +122,8 @@ def _resume_selected(
             end_pause(request, stored, terms["reason"])
         (done if own else others).append(name)
     if done:
-        admin.message_user(request, _("Resumed: %s.") % ", ".join(done), messages.SUCCESS)
+        text = with_scope(_("Resumed: %s.") % ", ".join(done), "outbox_resume")
+        admin.message_user(request, text, messages.SUCCESS)
     if others:
         text = _("These have no pause of their own, so nothing was changed for them: %s.")
         admin.message_user(request, text % ", ".join(others), messages.WARNING)

@@ -15,6 +15,8 @@ from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.links import Links
 from django_outbox.admin.pauses import PauseAdmin
 from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
@@ -96,7 +98,8 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
         except PauseRefused as error:
             form.add_error("name", forms.ValidationError(str(error), code=error.code))
         else:
-            site.message_user(request, _("'%s' is paused.") % stored.name, messages.SUCCESS)
+            text = with_scope(_("'%s' is paused.") % stored.name, "outbox_pause")
+            site.message_user(request, text, messages.SUCCESS)
             for warning in pause_warnings(stored):
                 site.message_user(request, warning, messages.WARNING)
             return HttpResponseRedirect(site.list_address())
@@ -114,11 +117,21 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
     form = OptionalReasonForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
         end_pause(request, stored, form.cleaned_data["reason"])
-        return site.redirect_with_message(
-            request, _("'%s' is resumed.") % stored.name, level=messages.SUCCESS
-        )
+        text = with_scope(_("'%s' is resumed.") % stored.name, "outbox_resume")
+        return site.redirect_with_message(request, text, level=messages.SUCCESS)
     context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
     return site.respond(request, "form.html", context)
+
+
+def with_scope(text: str, command: str) -> str:
+    """Add to the confirmation of a pause or its end which outboxes were not changed, if there are any."""
+    alias = outbox_alias()
+    others = ", ".join(repr(each) for each in listed_aliases() if each != alias)
+    scope = _(
+        "This applies only to the database %(alias)r, and not to %(others)s. Repeat it there, or"
+        " run manage.py %(command)s, which covers all databases."
+    ) % {"alias": alias, "others": others, "command": command}
+    return f"{text} {scope}" if others else text
 
 
 def create_pause(request: HttpRequest, kind: str, name: str, terms: dict[str, Any]) -> Pause:

@@ -53,6 +53,8 @@ class Choice(NamedTuple):
     alias: str
     is_named: bool
     """True if the project has named the database, and False if it is that of a handler's transaction."""
+    is_inherited: bool = False
+    """Whether a Celery task has it from its caller. The task's own transaction then comes first."""
 
 
 chosen: ContextVar[Choice | None] = ContextVar("django_outbox_chosen", default=None)
@@ -73,7 +75,13 @@ def outbox_alias() -> str:
     ``routed_alias()``.
     """
     choice = chosen.get()
-    return choice.alias if choice else _served_alias() or routed_alias()
+    if choice is None:
+        return _served_alias() or routed_alias()
+    if choice.is_inherited and not database_for(choice.alias).is_in_transaction:
+        routed = routed_alias()
+        if database_for(routed).is_in_transaction:
+            return routed
+    return choice.alias
 
 
 def routed_alias() -> str:
@@ -102,7 +110,8 @@ def describe_database(alias: str) -> str:
 def current_outbox() -> str | None:
     """Return the alias of the outbox that the running code works for, or None.
 
-    It is set in a handler, inside ``using_outbox()``, and while a command works on one of
+    It is set in a handler, inside ``using_outbox()``, in a Celery task that was called from either,
+    and while a command works on one of
     ``OUTBOX["DATABASES"]``. A database router can use it to send a handler's queries to the shard that
     its message came from.
     """

@@ -19,6 +19,7 @@ from django_outbox.databases import (
     Database,
     chosen,
     compat,
+    current_outbox,
     database_for,
     outbox_alias,
     routed_alias,
@@ -161,9 +162,15 @@ def _report(alias: str, other: str, what: str) -> None:
         f"A message goes to the outbox in the database {alias!r}, but {what} is in {other!r}, so they"
         " cannot commit or roll back together."
     )
-    fix = f"ass using={other!r}, or wrap the call in using_outbox({other!r})."
-    advice = f"P{fix}" if other in listed else f"Add {other!r} to OUTBOX['DATABASES'], and p{fix}"
-    advice += f" If this is intended, name {alias!r} in the same way."
+    advice = f"Wrap the call in using_outbox({other!r})."
+    if other not in listed:
+        advice = f"Add {other!r} to OUTBOX['DATABASES']. {advice}"
+    elif alias == current_outbox():
+        advice = (
+            f"This code works for {alias!r}, so open its transaction with"
+            f" atomic(using=current_outbox()), or else wrap the call in using_outbox({other!r})."
+        )
+    advice += f" If this is intended, use using_outbox({alias!r})."
     if listed:
         raise WrongDatabase(f"{problem} {advice}")
     if (place := _caller()) not in _warned:

@@ -19,7 +19,8 @@ from django.urls import path
 from django_outbox import Event, admin, cancel, current_outbox, enqueue, enqueue_many, using_outbox
 from django_outbox.admin.audit import audit_rows, entries_of
 from django_outbox.conf import settings_problems
-from django_outbox.consumers import Consumer, process_once
+from django_outbox.consumers import Consumer, consumer, once_outside, process_once
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.health.views import HealthView
 from django_outbox.databases import serving
 from django_outbox.deliveries.runners import needed_runners, registered_runners
@@ -29,10 +30,13 @@ from django_outbox.mail import EmailBackend, forget_recipient
 from django_outbox.messages import Message
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.producer import uuid7
+from django_outbox.producer.placement import named
 from django_outbox.tasks import relay
 from django_outbox.tenants import TENANT_HEADER
+from django_outbox.testing import Outbox
 from django_outbox.webhooks.outgoing import capture, publisher
 from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
+from tests.support.deliveries import SETTINGS
 from tests.support.tables import empty_tables
 from tests.support.tasks import default_task_backend, task
 from tests.support.tenants import OwnTables, active, tenant
@@ -129,8 +133,9 @@ def test_a_database_without_an_outbox_is_refused():
 @pytest.mark.parametrize("write", [event, mail, django_task])
 def test_a_write_beside_the_transaction_is_refused_unless_it_is_named(listed, write):
     with transaction.atomic(using=OTHER):
-        with pytest.raises(WrongDatabase, match=f"'default'.*'{OTHER}'"):
+        with pytest.raises(WrongDatabase, match=f"'default'.*'{OTHER}'") as refused:
             write()
+        assert "using=" not in str(refused.value)  # Tasks and mail have no such argument.
         with using_outbox(OTHER):
             write()
         assert stored() == [0, 1]
@@ -150,6 +155,63 @@ def test_a_celery_call_is_refused_beside_the_transaction_and_stored_in_the_named
         with using_outbox(OTHER):
             charge.delay()
     assert stored() == [0, 1]
+
+
+@pytest.mark.usefixtures("no_app_stays")
+@pytest.mark.parametrize("origin", [OTHER, None])
+def test_a_celery_task_works_for_the_outbox_of_its_caller(listed, origin):
+    from django_outbox.contrib.celery import OutboxCelery
+
+    app = OutboxCelery("several", broker="memory://", set_as_current=False)
+
+    @app.task(name="charge", shared=False)
+    def charge():
+        return current_outbox()
+
+    with named(origin):
+        charge.delay()
+    call = json.loads(OutboxMessage.objects.using(origin).get().payload["call"])
+    assert charge.apply(headers=call["headers"]).get() == origin
+    assert current_outbox() is None
+
+
+@pytest.mark.usefixtures("no_app_stays")
+@pytest.mark.django_db(databases=["default", OTHER], transaction=True)
+def test_a_celery_task_enqueues_in_the_database_of_its_own_transaction(listed, request):
+    from django_outbox.contrib.celery import OutboxCelery
+
+    @OutboxCelery("several", broker="memory://", set_as_current=False).task(shared=False)
+    def announce():
+        for alias in ("default", OTHER):
+            transaction.atomic(using=alias)(event)()
+
+    request.addfinalizer(empty_tables)
+    announce.apply(headers={"outbox-database": OTHER}).get()
+    assert stored() == [1, 1]
+
+
+@pytest.mark.parametrize("recorded_in", [None, "default"])
+def test_a_second_outbox_reacts_to_an_unknown_outcome_and_requeues_it(
+    listed, settings, recorded_in
+):
+    settings.OUTBOX = {**settings.OUTBOX, **SETTINGS}
+    seen = []
+
+    def pay(message):
+        seen.append(once_outside(message, lambda key: 1 / 0, using=recorded_in))
+
+    def drain():
+        with using_outbox(OTHER):
+            Outbox().drain(allow_failures=True)
+
+    with isolated_registry():
+        options = {"max_attempts": 1, "on_give_up": lambda *_: seen.append(current_outbox())}
+        consumer("order.#", name="pay", mode="seen", **options)(pay)
+        enqueue("order.placed", {}, using=OTHER)
+        drain()
+        run("outbox_calls", "--consumer", "pay", "--took-effect", "--outcome", "7", "--requeue")
+        drain()
+    assert seen == [OTHER, 7]
 
 
 def test_an_aggregate_in_another_database_is_refused(listed):

@@ -12,13 +12,14 @@ from typing import Any
 
 from celery import Celery, current_app
 from celery.app.amqp import AMQP
-from celery.signals import worker_init, worker_process_init
+from celery.signals import task_postrun, task_prerun, worker_init, worker_process_init
 from django.apps import apps
 from django.core import checks
 from kombu.utils.imports import symbol_by_name
 from kombu.utils.objects import cached_property
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.calls.origin import enter_origin, leave_origin
 from django_outbox.brokers.celery.calls.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.conf import add_route, celery_app_path, outbox_settings
@@ -75,12 +76,18 @@ def send_through_outbox(app: Celery) -> None:
     compat.forget_cached_classes(app)
     compat.for_every_task(app, adapt)
     compat.for_every_backend(app, compat.subscribe_late)
+    _follow_origins()
     send_heartbeats()
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
         PublisherConfig("django_outbox.brokers.celery.calls.publisher.CallPublisher", {"APP": app}),
     )
+
+
+def _follow_origins() -> None:
+    task_prerun.connect(enter_origin)
+    task_postrun.connect(leave_origin)
 
 
 def send_heartbeats() -> None:
@@ -163,6 +170,7 @@ def _adapt_copied_app(**kwargs: Any) -> None:
     """
     if uses_outbox(current_app):
         compat.for_every_task(current_app, adapt)
+        _follow_origins()
 
 
 def _check_app_is_installed(**kwargs: Any) -> list[checks.Warning]:

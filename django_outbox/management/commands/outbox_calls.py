@@ -123,6 +123,10 @@ class Command(OutboxCommand):
         if problems := [text for each in visits.items() if (text := shortfall(*each))]:
             entry.outcome = AuditOutcome.PARTIAL
             raise CommandError(lines(problems))
+        if not number:
+            self.stdout.write(
+                "No dead letter was found. Unless the messages still wait for a retry, replay them."
+            )
 
     def _list(self, found: list[ExternalCallQuerySet]) -> None:
         calls = [call for each in found for call in each.order_by("updated_at")[:_LISTED]]

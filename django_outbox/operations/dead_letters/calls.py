@@ -6,10 +6,12 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence
+from functools import partial
 from typing import Final
 from uuid import UUID
 
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import is_secondary, outbox_alias, serving
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import OutboxError
@@ -45,6 +47,26 @@ def requeue_for(
     Return a ``Visit`` with the counts for each queue name. If a broker is unreachable, the error is
     in ``Visit.interruption`` and is not raised.
     """
+    requeue = partial(_requeue, reason=reason, is_bounded=is_bounded)
+    listed = listed_aliases()
+    if not listed:
+        return requeue(calls, with_brokers=with_brokers)
+    visits: dict[str, Visit] = {}
+    messages = len({(call._state.db, call.consumer, call.message_id) for call in calls})
+    homes = {call._state.db for call in calls}
+    # A request is recorded in the outbox of its message, unless once_outside() was given another.
+    for alias in sorted(listed, key=lambda each: each not in homes):
+        if alias not in homes and sum(each.requeued for each in visits.values()) >= messages:
+            break
+        with serving(alias):
+            found = requeue(calls, with_brokers=with_brokers and not is_secondary(alias))
+        visits |= {f"{queue} in {alias}": visit for queue, visit in found.items()}
+    return visits
+
+
+def _requeue(
+    calls: Sequence[ExternalCall], *, reason: str, is_bounded: bool, with_brokers: bool
+) -> dict[str, Visit]:
     stores = AllDeadLetters(needs_database=True, is_bounded=is_bounded, with_brokers=with_brokers)
     wanted: defaultdict[str, set[UUID]] = defaultdict(set)
     for consumer in {call.consumer for call in calls}:

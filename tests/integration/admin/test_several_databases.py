@@ -135,3 +135,12 @@ def test_a_database_without_webhook_tables_has_no_webhook_pages(settings, client
     assert client.get(f"{ENDPOINTS}in/{OTHER}/").status_code == 404
     assert f"{ENDPOINTS}in/{OTHER}/" not in client.get(ENDPOINTS).text
     assert f"{ENDPOINTS}in/{OTHER}/" not in client.get(f"{THERE}dashboard/").text
+
+
+def test_a_pause_says_which_databases_it_leaves_running(client):
+    form = {"selected": "task:shop.tasks.charge", "confirmed": "1", "reason": "a bug"}
+    for action in ("pause", "resume"):
+        page = client.post(f"{THERE}selected/{action}/", form, follow=True)
+        told = next(iter(page.context["messages"])).message
+        assert f"'{OTHER}', and not to 'default'" in told
+        assert f"outbox_{action}" in told

@@ -1,6 +1,9 @@
 """Erasure, export and re-encryption in a project that is split by customer."""
 
+import re
 from contextlib import contextmanager
+from datetime import timedelta
+from pathlib import Path
 from uuid import uuid4
 
 import pytest
@@ -8,10 +11,11 @@ from django.apps import apps
 from django.contrib import admin
 from django.contrib.auth.models import User
 from django.db import connections, transaction
+from django.db.models import Q
 from django.test import Client
 from django.urls import path
 
-from django_outbox import current_outbox, using_outbox
+from django_outbox import current_outbox, enqueue, using_outbox
 from django_outbox.encryption import Erased, begin_anew, erase, export_subject, is_erased, keyring
 from django_outbox.encryption.admin import EraseMixin
 from django_outbox.encryption.crypto import seal, subject_key_id
@@ -19,6 +23,7 @@ from django_outbox.encryption.erasure import NOT_FOUND, addresses, subject_erase
 from django_outbox.encryption.exceptions import SubjectErased
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.models import SubjectKey
+from django_outbox.models import OutboxMessage
 from tests.integration.erasure.conftest import patient, receiving, run, subject
 from tests.integration.erasure.models import Patient
 from tests.support.tables import empty_tables
@@ -217,3 +222,27 @@ def test_the_admin_says_that_an_outage_may_have_interrupted_an_erasure(
     assert "may be erased in only some databases" in said
     erase_in_the_admin(ada, erase="yes")
     assert all(isinstance(Patient.objects.using(it).get().name, Erased) for it in SHARDS)
+
+
+def test_the_manuals_recipe_moves_a_customer_with_their_key_and_delayed_events():
+    page = (Path(__file__).parents[3] / "docs/howto/several-databases.md").read_text()
+    recipe = {}
+    exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[-1], recipe)
+    ada = patient_in("default", uuid4())
+    with transaction.atomic():
+        for customer in (17, 18, 17):
+            enqueue("trial.ended", {"customer": customer}, delay=timedelta(days=3))
+    events = OutboxMessage.objects.order_by("id").values_list("message_id", "available_at")
+    before = list(events)
+
+    recipe["copy_keys"](subject(ada), "default", NORTH)
+    with using_outbox(NORTH):
+        ada.save(using=NORTH)
+    recipe["move_events"](Q(payload__customer=17), "default", NORTH)
+
+    assert (list(events.all()), list(events.using(NORTH))) == (before[1:2], before[::2])
+    assert list(SubjectKey.objects.using(NORTH)) == list(SubjectKey.objects.all())
+    with using_outbox(NORTH):
+        assert Patient.objects.get().name == "Ada"
+    erase(subject(ada))
+    assert [SubjectKey.objects.using(each).get().wrapped for each in SHARDS] == ["", ""]

@@ -26,6 +26,7 @@ from kombu.utils import json
 from django_outbox.brokers.celery import compat, declarations
 from django_outbox.brokers.celery.calls.bypass import Bypass, reason_to_bypass, report_bypass
 from django_outbox.brokers.celery.calls.keys import KEY_OPTION, KeyedCall
+from django_outbox.brokers.celery.calls.origin import note_origin
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context
 from django_outbox.databases import Database, database_for, outbox_alias
@@ -64,7 +65,9 @@ def send_task_message(
     open and the database is down, the message is sent directly.
     """
     keyed: KeyedCall | None = options.pop(KEY_OPTION, None)
-    if reason := reason_to_bypass(app, name, has_key=keyed is not None):
+    reason = reason_to_bypass(app, name, has_key=keyed is not None)
+    note_origin(name, message.headers, is_stored=reason is None)
+    if reason:
         report_bypass(name, reason)
         return send(producer, name, message, **options)
     kept = _CapturingProducer(
