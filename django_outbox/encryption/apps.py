@@ -10,6 +10,7 @@ from django.core.checks import Tags, register
 from django.db.models.signals import post_migrate, pre_migrate, pre_save
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.encryption.query_caches import exclude_from_query_caches
 from django_outbox.migrating.receiver import install as install_migration_rules
 
 
@@ -20,6 +21,10 @@ class EncryptionConfig(AppConfig):
     label = "django_outbox_encryption"
     verbose_name = _("Encryption")
     default_auto_field = "django.db.models.BigAutoField"
+
+    def __init__(self, *args: Any) -> None:
+        super().__init__(*args)
+        exclude_from_query_caches()
 
     def ready(self) -> None:
         """Register the checks, lookups and hooks, and record key fingerprints after ``migrate``."""
