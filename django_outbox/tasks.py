@@ -26,17 +26,20 @@ def _plain_function(**options: Any) -> Callable[[Any], Any]:
 
 
 try:
-    from celery import Task, shared_task
+    from celery import current_task, shared_task
 except ModuleNotFoundError as error:
     if error.name != "celery":
         raise
     if not TYPE_CHECKING:
-        Task, shared_task = object, _plain_function
+        OwnTask = object
+        current_task = None
+        shared_task = _plain_function
 else:
     import django_outbox.brokers.celery.events.queues  # noqa: F401 - keeps expired calls out of the dead letters
+    from django_outbox.brokers.celery.wakeups.own_task import OwnTask
 
 
-@shared_task(name="django_outbox.tasks.relay", ignore_result=True)
+@shared_task(name="django_outbox.tasks.relay", base=OwnTask)
 def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     """Publish the messages that are due, including queued mail.
 
@@ -71,19 +74,12 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     return asdict(totals)
 
 
-#: The project's task class and its defaults for tasks are meant for its own tasks.
-_WAKE_UP_OPTIONS: dict[str, Any] = {
-    "bind": True,
-    "base": Task,
-    "Strategy": "django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
-    "rate_limit": 0,
-    "acks_late": False,
-    "ignore_result": True,
-    "store_errors_even_if_ignored": False,
-}
-
-
-@shared_task(name="django_outbox.tasks.wake_up", **_WAKE_UP_OPTIONS)
+@shared_task(
+    name="django_outbox.tasks.wake_up",
+    base=OwnTask,
+    bind=True,
+    Strategy="django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
+)
 def wake_up(self: Any, **wake_up: Any) -> None:
     """Work briefly on the job that the wake-up names, such as the deliveries of one consumer."""
     from django_outbox.wakeups.running import receive
@@ -91,9 +87,12 @@ def wake_up(self: Any, **wake_up: Any) -> None:
     receive(self, wake_up)
 
 
-@shared_task(name="django_outbox.tasks.prune", ignore_result=True)
+@shared_task(name="django_outbox.tasks.prune", base=OwnTask)
 def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     """Delete the rows that are older than ``OUTBOX["RETENTION"]`` allows.
+
+    In a worker of an app that calls ``add_periodic_tasks()``, delete for about a second, and send
+    another call if rows remain.
 
     :param max_seconds: How long to keep deleting. The next run deletes any remaining rows.
     :returns: A report of what was deleted, as a dictionary. Of several outboxes, it covers the first.
@@ -102,9 +101,24 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     from django_outbox.operations.prune import prune as prune_now
     from django_outbox.relay.periodic import in_each_listed
 
+    if _is_periodic_pruning():
+        from django_outbox.wakeups.pruning import prune_and_continue
+
+        return prune_and_continue(current_task, max_seconds)
     if celery_app_path():
         from django_outbox.wakeups.running import prune_outboxes
 
         return prune_outboxes(max_seconds)
     reports = in_each_listed("prune", lambda seconds: prune_now(max_seconds=seconds), max_seconds)
     return asdict(reports[0]) if reports else {}
+
+
+def _is_periodic_pruning() -> bool:
+    """Return whether a broker has delivered the prune task to an app with ``add_periodic_tasks()``."""
+    task: Any = current_task
+    if not task or task.name != "django_outbox.tasks.prune":
+        return False
+    from django_outbox.brokers.celery.state import is_from_broker
+    from django_outbox.brokers.celery.wakeups.periodic import has_periodic_tasks
+
+    return is_from_broker(task.request) and has_periodic_tasks(task.app)

@@ -50,6 +50,10 @@ if "CHILD_BROKER" in os.environ:
         **json.loads(os.environ.get("CHILD_CONF", "{}")),
     )
     add_periodic_tasks(app)
+    if "CHILD_PRUNE_SLICE" in os.environ:
+        from django_outbox.wakeups import pruning
+
+        pruning.SLICE = float(os.environ["CHILD_PRUNE_SLICE"])
     if os.environ.get("CHILD_WEBHOOKS"):
         from tests.support.webhooks import event_types
 

@@ -88,6 +88,16 @@ def test_a_broken_task_module_is_reported_until_it_can_be_imported(shop, monkeyp
     assert "django_outbox.W212" not in reported()
 
 
+@pytest.mark.parametrize(
+    ("tick", "interval", "max_seconds"), [(1, 1, 0.8), (30, 30, 24), (600, 600, 50), ("soon", 5, 4)]
+)
+def test_beats_entry_follows_the_tick(shop, settings, tick, interval, max_seconds):
+    settings.OUTBOX = {"CELERY": {"TICK": tick}}
+    signals.import_modules.send(sender=shop.app)
+    entry = shop.app.conf.beat_schedule[RELAY]
+    assert (entry["schedule"], entry["kwargs"]) == (interval, {"max_seconds": max_seconds})
+
+
 def test_the_entries_survive_a_schedule_that_is_assigned_later(shop):
     shop.app.conf.beat_schedule = {"report": {"task": "report", "schedule": 60}}
     signals.import_modules.send(sender=shop.app)

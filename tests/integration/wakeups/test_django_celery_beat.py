@@ -1,6 +1,8 @@
 """django-celery-beat, which is installed only beside the versions of Django that it allows."""
 
 import json
+import sqlite3
+from contextlib import closing
 
 import pytest
 
@@ -36,5 +38,21 @@ def test_the_database_scheduler_of_django_celery_beat_runs_the_relay_task(
         woken.workers.manage(woken.outbox, "migrate", "--skip-checks", **more, **broker).wait() == 0
     )
     woken.worker()
-    woken.beat("--scheduler", "django_celery_beat.schedulers:DatabaseScheduler", **more)
+    scheduler = "--scheduler=django_celery_beat.schedulers:DatabaseScheduler"
+    beat = woken.beat(scheduler, **more)
     wait_until(RelayProcess.objects.alive().exists, "the relay task has run", every=0.1)
+
+    beat.kill()
+    woken.outbox["CELERY"]["TICK"] = 40
+    woken.beat(scheduler, **more)
+    intervals = """
+        SELECT every FROM django_celery_beat_periodictask
+        JOIN django_celery_beat_intervalschedule AS schedule ON schedule.id = interval_id
+        WHERE task = 'django_outbox.tasks.relay'
+    """
+    with closing(sqlite3.connect(tmp_path / "db")) as stored:
+        wait_until(
+            lambda: stored.execute(intervals).fetchall() == [(40,)],
+            "the entry has the new tick",
+            every=0.1,
+        )

@@ -18,13 +18,19 @@ from django.apps import apps
 from django.core import checks
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK, RELAY_TASK, TICK
-from django_outbox.conf import celery_app_path, settings_problems
+from django_outbox.brokers.celery.names import (
+    PRUNE_INTERVAL,
+    PRUNE_TASK,
+    RELAY_TASK,
+    TICK,
+    WAKE_UP_TASK,
+)
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.other_apps import name_project, warn_of_second_app
+from django_outbox.conf import OutboxSettings, celery_app_path, outbox_settings, settings_problems
 from django_outbox.startup.installation import check_app_is_installed
 from django_outbox.startup.lazy import on_use
 
-#: For each task, the seconds between its runs, and for how many seconds a run may work.
-_ENTRIES: Final = {RELAY_TASK: (TICK, TICK - 1), PRUNE_TASK: (PRUNE_INTERVAL, 20.0)}
 #: If the relay task's queue is long, beat waits between two calls of that task: one second for every
 #: ``_MESSAGES_PER_SECOND`` messages in the queue, but at most ``_LONGEST_PAUSE`` seconds.
 _MESSAGES_PER_SECOND: Final = 20
@@ -34,7 +40,9 @@ _prepared: WeakSet[Celery] = WeakSet()
 
 
 def add_periodic_tasks(app: Celery) -> None:
-    """Make Celery beat run the relay every five seconds, and delete old rows every ten minutes.
+    """Make Celery beat run the relay at every tick, and delete old rows every ten minutes.
+
+    ``OUTBOX["CELERY"]["TICK"]`` is the time between two ticks, which is five seconds by default.
 
     This also registers the tasks of this package. With ``OUTBOX["CELERY"]["APP"]``, the app's workers
     then run all consumers.
@@ -49,6 +57,8 @@ def add_periodic_tasks(app: Celery) -> None:
     signals.import_modules.connect(add, sender=app, weak=False, dispatch_uid=__name__)
     signals.beat_init.connect(_slow_down_behind_long_queues)
     signals.worker_init.connect(_add_worker_steps)
+    for task in (RELAY_TASK, WAKE_UP_TASK):
+        signals.before_task_publish.connect(name_project, sender=task)
     checks.register(_check_app_is_installed, "django_outbox")
     checks.register(_check_app_is_named, "django_outbox")
 
@@ -59,13 +69,21 @@ def has_periodic_tasks(app: Any) -> bool:
 
 
 def _add_entries(app: Any, **kwargs: Any) -> None:
-    for task, (interval, max_seconds) in _ENTRIES.items():
+    # celery.py may run before the settings exist. Beat calls this again after it has set Django up.
+    settings = outbox_settings() if apps.ready and not settings_problems() else OutboxSettings()
+    tick = settings.celery.tick.total_seconds()
+    entries = [(RELAY_TASK, tick, min(0.8 * tick, 50.0)), (PRUNE_TASK, PRUNE_INTERVAL, 20.0)]
+    for task, interval, max_seconds in entries:
         call = app.signature(task, kwargs={"max_seconds": max_seconds})
         app.add_periodic_task(interval, call, name=task)
 
 
 def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
-    if apps.ready and apps.is_installed("django_outbox") and celery_app_path():
+    if not (apps.ready and apps.is_installed("django_outbox") and celery_app_path()):
+        return
+    signals.worker_ready.connect(warn_of_second_app)
+    # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
+    if sender.app.conf.broker_url == project_app().conf.broker_url:
         sender.app.steps["worker"].add("django_outbox.brokers.celery.wakeups.presence:ReportsJobs")
         sender.app.steps["consumer"].add(
             "django_outbox.brokers.celery.wakeups.presence:ResumesJobs"
