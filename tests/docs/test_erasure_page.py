@@ -138,6 +138,38 @@ def test_existing_customers_get_a_uuid_and_two_of_them_are_merged(tmp_path, data
     assert "left: [<erased>, 'cem@example.com']" in printed
 
 
+MANY_CUSTOMERS = """
+from django.db import connection
+from crm.models import *
+customers = Customer.objects.bulk_create(Customer(email="x" * (n % 60) + f"{n}@example.com") for n in range(1000))
+Order.objects.bulk_create(Order(customer=each, total=1) for each in customers)
+Order.objects.filter(customer__in=customers[::10]).delete()
+Customer.objects.filter(order=None).delete()  # Like every table in use, it now has free space.
+connection.cursor().execute("VACUUM ANALYZE")
+"""
+COUNT_SCANS = """
+from django.core.management import call_command
+from django.db import connection, transaction
+with transaction.atomic(), connection.cursor() as cursor:
+    call_command("migrate", skip_checks=True)
+    cursor.execute("SELECT seq_scan FROM pg_stat_xact_user_tables WHERE relname = 'crm_customer'")
+    print(*cursor.fetchone())
+"""
+
+
+@pytest.mark.thorough
+@on_postgresql
+def test_adding_the_uuid_does_not_scan_the_customers_for_each_order(tmp_path, database):
+    migration = "crm/migrations/0002_uid.py"
+    before = re.sub(r'subject=\(.*?\)|    uid = .*\n|to_field="uid"', "", EXAMPLES["crm/models.py"])
+    with small_project(tmp_path, "postgresql", "crm") as project:
+        write_examples(project)
+        project.write("crm/models.py", before)
+        project.run("$ makemigrations crm", "$ migrate", MANY_CUSTOMERS)
+        project.write(migration, EXAMPLES[migration])
+        assert int(project.run(COUNT_SCANS).split()[-1]) < 50
+
+
 DELETE_CEM = """
 from crm.models import *
 Order.objects.filter(customer=customer).delete()
