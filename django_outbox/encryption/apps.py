@@ -35,6 +35,7 @@ class EncryptionConfig(AppConfig):
         from django_outbox.encryption.keys import checks as key_checks
         from django_outbox.encryption.keys import fingerprints
         from django_outbox.encryption.other_packages import checks as package_checks
+        from django_outbox.encryption.other_packages import query_caches
         from django_outbox.encryption.subjects import checks as subject_checks
         from django_outbox.encryption.subjects import rotation as subject_rotation
 
@@ -49,6 +50,7 @@ class EncryptionConfig(AppConfig):
         register(subject_checks.check_subjects, Tags.models)
         register(subject_checks.check_journal, Tags.database)
         register(package_checks.check_audit_trails, Tags.security)
+        register(query_caches.check_query_caches, Tags.security)
         rotation.source_finders.add(subject_rotation.sources)
         debug.install()
         patches.install_used()

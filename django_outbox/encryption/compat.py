@@ -257,3 +257,18 @@ def versioned_fields(model: type[Model]) -> tuple[str, ...]:
     from reversion import revisions  # The package is optional.
 
     return tuple(revisions._get_options(model).fields) if revisions.is_registered(model) else ()
+
+
+def is_cached_by_cacheops(model: type[Model]) -> bool:
+    """Return whether django-cacheops stores the model's rows without a call of ``cache()``."""
+    from cacheops.conf import model_profile  # The package is optional.
+
+    profile = model_profile(model)
+    return bool(profile and (profile["ops"] & {"get", "fetch"} or profile.get("cache_on_save")))
+
+
+def is_cached_by_cachalot(model: type[Model]) -> bool:
+    """Return whether django-cachalot stores the model's rows."""
+    from cachalot.utils import is_cachable  # The package is optional.
+
+    return bool(is_cachable(model._meta.db_table))

@@ -7,7 +7,10 @@ import pytest
 from tests.integration.encryption.conftest import entry
 from tests.support.databases import on_postgresql
 from tests.support.pages import DOCS
+from tests.support.redis_server import redis_server
 from tests.support.small_project import SETTINGS, small_project
+
+__all__ = ["redis_server"]
 
 pytestmark = pytest.mark.thorough
 
@@ -556,3 +559,51 @@ def test_a_history_can_track_some_fields_and_have_conditions(tmp_path, database)
         project.write("settings.py", SITE)
         project.write("crm/models.py", CUSTOMER + SOME_FIELDS)
         run(project, CONDITIONS, *MIGRATE)
+
+
+# Query caches.
+
+READ_AND_ERASE = """
+from django.conf import settings
+from redis import Redis
+
+from django_outbox.encryption import is_erased
+from django_outbox.encryption.models import SubjectKey
+
+redis = Redis.from_url(settings.CACHEOPS_REDIS)
+redis.flushdb()
+ada = Customer.objects.create(tax_id=TAX_ID)
+with connection.cursor() as cursor:
+    cursor.execute(f"SELECT MAX(wrapped) FROM {SubjectKey._meta.db_table}")
+    [key] = cursor.fetchone()
+assert Customer.objects.get(pk=ada.pk).tax_id == TAX_ID
+assert not is_erased(("customer", ada.uid))
+before = str(redis.mget(["none", *redis.keys()]))
+erase(("customer", ada.uid))
+after = str(redis.mget(["none", *redis.keys()]))
+print("plaintext:", TAX_ID in after, bool(warnings("W110")))
+print("key:", key in before + after, bool(warnings("W111")))
+print("returned:", Customer.objects.get(pk=ada.pk).tax_id == TAX_ID)
+"""
+
+
+@pytest.mark.parametrize(("app", "has_plaintext"), [("cacheops", True), ("cachalot", False)])
+def test_checks_warn_of_what_a_query_cache_keeps(tmp_path, redis_server, app, has_plaintext):
+    caching = f"""{SITE}
+CACHEOPS_REDIS = "redis://127.0.0.1:{redis_server.port}/0"
+CACHEOPS = {{"*.*": {{"ops": "all", "timeout": 3600}}}}
+CACHES = {{"default": {{"BACKEND": "django.core.cache.backends.redis.RedisCache", "LOCATION": CACHEOPS_REDIS}}}}
+"""
+    with small_project(tmp_path, "sqlite", "crm", app) as project:
+        project.write("crm/models.py", CUSTOMER)
+        project.write("settings.py", caching)
+        printed = run(project, READ_AND_ERASE, *MIGRATE)
+        assert printed.splitlines()[-3:] == [
+            f"plaintext: {has_plaintext} {has_plaintext}",
+            "key: True True",
+            f"returned: {has_plaintext}",
+        ]
+        assert "crm.Customer: (django_outbox_encryption.W11" in printed
+        project.write("settings.py", caching + EXAMPLES[f"settings.py, with django-{app}"])
+        printed = run(project, READ_AND_ERASE)
+        assert printed.endswith("plaintext: False False\nkey: False False\nreturned: False\n")
