@@ -14,7 +14,9 @@ from django.core.exceptions import BadRequest
 from django.db.models import QuerySet
 from django.utils.translation import gettext as _
 
+from django_outbox.encryption import autocomplete
 from django_outbox.encryption.erasure.admin import EraseMixin
+from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.keys.admin import register
 from django_outbox.encryption.search_box import encrypted_matches, help_text
 
@@ -36,6 +38,8 @@ class BlindSearchMixin:
     Unless you set ``search_help_text``, a text below the box says what matches each encrypted field.
 
     Other admins can name the model in ``autocomplete_fields`` even if it has no ``search_fields``.
+    Define ``get_autocomplete_label(self, obj)`` to give their widgets another text than ``str(obj)``.
+    That text is not written to the admin's log, so it may include encrypted fields.
     """
 
     #: The blind indexes to search, such as ``["tax_id", "tax_id__last4"]``. A word or the whole
@@ -46,6 +50,7 @@ class BlindSearchMixin:
 
     def __init__(self, *args: Any, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
+        autocomplete.install()
         if self._encrypted_search_fields() and not getattr(self, "search_fields", ()):
             vars(self)["search_fields"] = _NoPlaintextFields()
 
@@ -90,14 +95,17 @@ class BlindSearchMixin:
         )
         found |= rows
         may_repeat |= any(lookup_spawns_duplicates(queryset.model._meta, path) for path in blind)
-        _report(request, list(map(str, refusals)))
+        _report(request, refusals)
         return found, may_repeat
 
 
-def _report(request: Any, refusals: list[str]) -> None:
+def _report(request: Any, refusals: list[SearchRefused]) -> None:
     """Tell the user which fields were not searched."""
+    if hasattr(request, "outbox_refusals"):  # Django's autocomplete view lists them as notices.
+        request.outbox_refusals.extend(refusals)
+        return
     if refusals and getattr(request.resolver_match, "url_name", None) == "autocomplete":
-        raise BadRequest(refusals[0])  # The widget cannot show a warning beside its results.
+        raise BadRequest(str(refusals[0]))  # A project's own view would not show a warning.
     # Facet counts repeat the search without one filter, after the page has shown its messages.
     if request is not None and not getattr(request, "outbox_has_searched", False):
         request.outbox_has_searched = True

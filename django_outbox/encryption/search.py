@@ -6,8 +6,6 @@ returns all matches or raises ``SearchRefused``.
 
 from __future__ import annotations
 
-import re
-import unicodedata
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing
@@ -16,7 +14,7 @@ from itertools import islice
 from typing import Any, TypeVar
 
 from django.core.exceptions import FieldError
-from django.db.models import Model, QuerySet
+from django.db.models import DateField, DecimalField, Model, QuerySet
 from django.db.models.constants import LOOKUP_SEP
 from django.utils.translation import gettext
 
@@ -24,19 +22,19 @@ from django_outbox.encryption.conf import encryption_settings
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
 from django_outbox.encryption.masking import Undecryptable, searched_values
+from django_outbox.encryption.spelling import BETWEEN_VALUES, Word, fold, words_of
 from django_outbox.encryption.untagged import log_unreadable
 
 Rows = TypeVar("Rows", bound="QuerySet[Any, Any]")
 
 #: The number of rows whose plaintext is in memory at one time.
 _BATCH = 2000
-_WORD = re.compile(r'"([^"]*)"|([^\s,]+)')
-#: The accents of Latin, Greek and Cyrillic letters, and the optional vowels of Hebrew and Arabic.
-#: Combining marks of other scripts distinguish letters.
-_ACCENTS = re.compile("[\u0300-\u036f\u0591-\u05bd\u05c1\u05c2\u064b-\u065f]")
-#: Letters that Unicode does not split into a plain letter and an accent, and the curly apostrophe.
-_PLAIN = dict(zip("\u0131øłđðħæœ\u2019", [*"iolddh", "ae", "oe", "'"], strict=True))
-_SPECIAL = re.compile(f"[{''.join(_PLAIN)}]")
+#: A row's primary key, its text, that text folded, and its dates and decimals.
+_Row = tuple[Any, str, str, str]
+
+
+class TooManyMatches(SearchRefused):
+    """More rows match than the limit allows. A longer text may succeed."""
 
 
 def search_encrypted(
@@ -49,7 +47,8 @@ def search_encrypted(
 ) -> Rows:
     """Return the rows in which every word of the text occurs in one of the encrypted fields.
 
-    The search runs at once. It ignores case and accents, and skips erased and unreadable values.
+    The search runs at once. It ignores case, accents, invisible characters and the separators in
+    names and numbers. It skips erased and unreadable values.
 
     :param queryset: The rows to search. Apply your other filters first.
     :param fields: The names of encrypted fields, also across relations, such as ``customer__name``.
@@ -95,7 +94,7 @@ def search_beside(
         raise TypeError(f"The text to search for must be a string, not {type(text).__name__}.")
     if not text.strip():
         return queryset.all()
-    words = {each: fold(each) for each in words_of(text)}
+    words = list(map(Word, words_of(text)))
     if not words:
         return queryset.none()
     place = ", ".join(map(label_of, encrypted))
@@ -145,32 +144,26 @@ def searched_fields(model: type[Model], names: Sequence[str]) -> list[Any]:
     return found
 
 
-def words_of(text: str) -> list[str]:
-    """Return the different words and quoted phrases of a search text."""
-    __traceback_hide__ = True
-    return [each for each in dict.fromkeys(map("".join, _WORD.findall(text))) if fold(each).strip()]
-
-
-def fold(text: str) -> str:
-    """Return the text in lowercase and without accents."""
-    __traceback_hide__ = True
-    if text.isascii():
-        return text.lower()
-    text = _ACCENTS.sub("", unicodedata.normalize("NFKD", text)).casefold()
-    return text if text.isascii() else _SPECIAL.sub(lambda found: _PLAIN[found[0]], text)
-
-
-def _texts(batch: list[Any], fields: list[Any], unreadable: Counter[Any]) -> list[tuple[Any, str]]:
-    """Return the primary key and the folded text of each row, and count the unreadable values."""
+def _texts(batch: list[Any], fields: list[Any], unreadable: Counter[Any]) -> list[_Row]:
+    """Return what is searched in each row, and count the unreadable values."""
     __traceback_hide__ = True
     pks, *columns = zip(*batch, strict=True)
-    folded: list[Iterable[str]] = []
+    texts: list[Iterable[str]] = []
+    figures: list[Iterable[str]] = []
     for field, column in zip(fields, columns, strict=True):
         kinds = set(map(type, column))
         if Undecryptable in kinds:
             unreadable[field] += sum(isinstance(each, Undecryptable) for each in column)
-        folded.append(map(fold, column if kinds == {str} else map(_as_text, column)))
-    return list(zip(pks, map("\n".join, zip(*folded, strict=True)), strict=True))
+        # Their separators have a meaning: 2001 is not in 2020-01-05, and 1250 is not 12.50.
+        group = figures if isinstance(field, DateField | DecimalField) else texts
+        group.append(column if kinds == {str} else map(_as_text, column))
+    joined = _joined(texts, len(pks))
+    return list(zip(pks, joined, map(fold, joined), _joined(figures, len(pks)), strict=True))
+
+
+def _joined(columns: list[Iterable[str]], length: int) -> list[str]:
+    __traceback_hide__ = True
+    return list(map(BETWEEN_VALUES.join, zip(*columns, strict=True))) or [""] * length
 
 
 def _as_text(value: object) -> str:
@@ -179,16 +172,20 @@ def _as_text(value: object) -> str:
 
 
 def _matches(
-    rows: list[tuple[Any, str]], words: dict[str, str], plain_matches: Callable[[str], set[Any]]
+    rows: list[_Row], words: list[Word], plain_matches: Callable[[str], set[Any]]
 ) -> set[Any]:
     __traceback_hide__ = True
-    for word, folded in words.items():
-        others = plain_matches(word)
-        rows = [row for row in rows if folded in row[1] or (others and row[0] in others)]
+    decrypted = set[_Row]()
+    for word in words:
+        found = {row for row in rows if word.is_in(row[1], row[2]) or word.folded in row[3]}
+        decrypted |= found
+        if others := plain_matches(word.typed):
+            found.update(row for row in rows if row[0] in others)
+        rows = list(found)
         if not rows:
             break
     # Rows that only their other fields match do not count towards the limit.
-    return {pk for pk, text in rows if any(folded in text for folded in words.values())}
+    return {row[0] for row in decrypted.intersection(rows)}
 
 
 def _limit(name: str, given: int | None, default: int) -> int:
@@ -211,4 +208,4 @@ def _too_many_matches(limit: int, place: str) -> SearchRefused:
         "More than %(limit)s rows match. Search for a longer text, or apply a filter first."
     ) % {"limit": f"{limit:,}"}
     hint = 'Developers can raise OUTBOX_ENCRYPTION["SEARCH_MAX_MATCHES"].'
-    return SearchRefused(f"{advice} {hint}", advice=advice, place=place)
+    return TooManyMatches(f"{advice} {hint}", advice=advice, place=place)

@@ -17,7 +17,8 @@ from django_outbox.encryption import untagged
 from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import SearchRefused
 from django_outbox.encryption.guards.queries import encrypted_field_at
-from django_outbox.encryption.search import search_beside, words_of
+from django_outbox.encryption.search import search_beside
+from django_outbox.encryption.spelling import trim, words_of
 
 
 def encrypted_matches(
@@ -35,7 +36,7 @@ def encrypted_matches(
     """
     __traceback_hide__ = True
     words, refusals = words_of(text), []
-    indexed = dict.fromkeys([text, *words], Q())
+    indexed = dict.fromkeys([text, trim(text), *words], Q())
     for path in blind:
         try:
             indexed = {
@@ -49,7 +50,7 @@ def encrypted_matches(
         rows = queryset.filter(indexed[word]) if indexed[word] else queryset.none()
         return rows | plain_search(word) if plain_search else rows
 
-    found = [queryset.filter(indexed[text])] if indexed[text] else []
+    found = [queryset.filter(indexed[each]) for each in {text, trim(text)} if indexed[each]]
     conditions = [indexed[word] for word in words]
     if words != [text] and any(conditions):
         if plain_search is None:

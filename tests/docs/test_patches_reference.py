@@ -27,6 +27,13 @@ IMPORTS = """
 from django_outbox.encryption import BlindIndexField, EncryptedTextField
 from django_outbox.event_types import event_type
 """
+ADMIN = """
+from django.contrib import admin
+from django.contrib.auth.models import Permission
+from django_outbox.encryption.admin import BlindSearchMixin
+
+admin.site.register(Permission, type("Admin", (BlindSearchMixin, admin.ModelAdmin), {}))
+"""
 DRF = "With an encrypted field, or an event type with a subject"
 
 
@@ -64,6 +71,7 @@ def test_encryption_patches_only_what_each_feature_needs(tmp_path):
             (f"{IMPORTS}EncryptedTextField()", ["With an encrypted field", DRF]),
             (f"{IMPORTS}BlindIndexField('a')", ["With a blind index"]),
             (f"{IMPORTS}EncryptedTextField({subject})", ["With a field that has a subject"]),
+            (ADMIN, ["With an admin that has BlindSearchMixin"]),
         ],
     )
 

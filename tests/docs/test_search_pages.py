@@ -32,6 +32,7 @@ for text in ("mull", "6789", "123456789"):
     assert [row["name"] for row in CustomerList.as_view()(request).data] == ["José Müller"]
     rows, _ = CustomerAdmin(Customer, admin.site).get_search_results(request, Customer.objects.all(), text)
     assert rows.get().name == "José Müller"
+assert CustomerAdmin(Customer, admin.site).get_autocomplete_label(rows.get()) == "José Müller, Bonn"
 assert area_code("0301234") == "30"
 """
 

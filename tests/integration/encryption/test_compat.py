@@ -24,10 +24,13 @@ from django.db.models.sql.subqueries import UpdateQuery
 from django.forms import inlineformset_factory
 from django.utils.module_loading import import_string
 
-from django_outbox.encryption import compat
+from django_outbox.encryption import autocomplete, compat
 from django_outbox.encryption.autodetector import Autodetector
 from django_outbox.encryption.guards import queries
 from tests.encryptionapp.models import Customer, Order
+
+AUTOCOMPLETE_VIEW = "django.contrib.admin.views.autocomplete.AutocompleteJsonView"
+BASE_ADMIN = "django.contrib.admin.options.BaseModelAdmin"
 
 
 def changed(what, where):
@@ -52,6 +55,10 @@ def changed(what, where):
             "queryset view context",
             "ordering",
         ),
+        (AUTOCOMPLETE_VIEW, "get", "request args kwargs", "autocomplete"),
+        (AUTOCOMPLETE_VIEW, "serialize_result", "obj to_field_name", "autocomplete"),
+        (BASE_ADMIN, "formfield_for_foreignkey", "db_field request kwargs", "autocomplete"),
+        (BASE_ADMIN, "formfield_for_manytomany", "db_field request kwargs", "autocomplete"),
         ("django_filters.OrderingFilter", "filter", "qs value", "ordering"),
         ("rest_framework.serializers.Field", "get_value", "dictionary", "rest_framework"),
         ("rest_framework.serializers.Field", "validate_empty_values", "data", "rest_framework"),
@@ -71,6 +78,7 @@ def changed(what, where):
     ],
 )
 def test_a_wrapped_method_has_the_expected_parameters(path, method, parameters, where):
+    autocomplete.install()
     owner, message = import_string(path), changed(f"{path}.{method}", f"{where}.py")
     assert (owner, method) in compat.wrapped, message
     assert list(inspect.signature(getattr(owner, method)).parameters)[1:] == parameters.split(), (

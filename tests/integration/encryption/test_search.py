@@ -8,7 +8,8 @@ from datetime import date
 
 import pytest
 from django.contrib import admin
-from django.contrib.auth.models import User
+from django.contrib.admin.models import LogEntry
+from django.contrib.auth.models import Permission, User
 from django.core.exceptions import FieldError
 from django.db import connection
 from django.db.models import Count
@@ -94,6 +95,15 @@ def test_fields_of_related_rows_and_of_other_types_are_searched(members):
     rows = Member.objects.all()
     assert search_encrypted(rows, ["sponsored__name"], "bo", max_matches=1).get() == sponsor
     assert search_encrypted(rows, ["name", "sponsor__born"], "1990-05 bo").first() == first
+
+
+def test_the_separators_of_dates_and_decimals_count_and_no_word_spans_two_fields(database):
+    Everything.objects.create(date="2020-01-05", decimal="12.50", integer=777888, char="99 a")
+    fields = ["date", "decimal", "integer", "char"]
+    expected = dict.fromkeys(["2020–01", "12.5", "777-888", "99a"], True)
+    expected |= dict.fromkeys(["2001", "1250", "88899", '"888 99"', "-777888"], False)
+    rows = Everything.objects.all()
+    assert {text: search_encrypted(rows, fields, text).exists() for text in expected} == expected
 
 
 def test_erased_and_unreadable_values_are_skipped(customers, caplog):
@@ -191,6 +201,10 @@ site.register(Order, autocomplete_fields=["customer"])
 class CustomerAdmin(BlindSearchMixin, admin.ModelAdmin):
     ordering = ["pk"]
     decrypt_search_fields = ["notes"]
+    blind_search_fields = ["surname"]
+
+    def get_autocomplete_label(self, customer):
+        return customer.surname
 
 
 urlpatterns = [path("admin/", site.urls)]
@@ -199,6 +213,9 @@ EXPECTED = {
     "lovel": {"London"},
     "ada": {"London", "Paris", "Adana"},
     "ada paris": {"Paris"},
+    "\u202aada paris\u202c": {"Paris"},
+    "\u200e1815": {"London"},
+    "\u200b": set(),
     "6789": {"London"},
     "1815": {"London"},
     "555 0000": {"Paris"},
@@ -295,14 +312,61 @@ def test_an_unfinished_index_is_reported_and_the_other_index_keeps_working(clien
     assert api("7777").status_code == 400
 
 
-def test_autocomplete_decrypts_and_fails_if_the_search_is_refused(client, customers, rings):
+def suggested(client, term):
     field = {"app_label": "encryptionapp", "model_name": "order", "field_name": "customer"}
+    results = client.get("/admin/autocomplete/", {**field, "term": term}).json()["results"]
+    assert all(("id" in each) != each.get("disabled", False) for each in results)
+    return [each["text"] for each in results]
+
+
+def test_autocomplete_decrypts_and_shows_the_admins_label(client, customers, monkeypatch):
     with CaptureQueriesContext(connection) as queries:
-        results = client.get("/admin/autocomplete/", {**field, "term": "monday"}).json()["results"]
-    assert len(results) == 2
+        assert suggested(client, "monday") == ["José Müller-Straße", "IŞIK Søren"]
     assert "monday" not in str(queries.captured_queries)
+    monkeypatch.delattr(CustomerAdmin, "get_autocomplete_label")
+    assert suggested(client, "\u202aIŞIK Søren\u202c") == [str(Customer.objects.get(name="isik"))]
+
+
+def test_autocomplete_says_that_a_search_was_refused(client, customers, rings):
     rings(SEARCH_MAX_MATCHES=1)
-    assert client.get("/admin/autocomplete/", {**field, "term": "monday"}).status_code == 400
+    assert suggested(client, "monday") == ["Too many matches. Keep typing."]
+    rings(SEARCH_MAX_ROWS=1)
+    assert suggested(client, "IŞIK Søren") == [
+        "The results are incomplete. Not searched: encryptionapp.Customer.notes",
+        "IŞIK Søren",
+    ]
+    assert listed(client, "")[1] == []
+
+
+def test_the_label_is_not_logged_and_needs_the_permission_to_view(client, customers):
+    jose = Customer.objects.get(name="jose")
+    client.post("/admin/encryptionapp/order/add/", {"customer": jose.pk, "number": 1})
+    client.post(f"/admin/encryptionapp/customer/{jose.pk}/change/", {"surname": "Lovelace"})
+    assert LogEntry.objects.count() == 2
+    assert "Lovelace" not in str(list(LogEntry.objects.values()))
+    order = f"/admin/encryptionapp/order/{Order.objects.get().pk}/change/"
+    assert "selected>Lovelace<" in client.get(order).text
+    clerk = User.objects.create_user("clerk", is_staff=True)
+    clerk.user_permissions.add(Permission.objects.get(codename="change_order"))
+    client.force_login(clerk)
+    assert f"selected>{jose}<" in client.get(order).text
+
+
+def test_the_selected_rows_of_a_many_to_many_field_are_labelled(client, rf):
+    class PermissionAdmin(BlindSearchMixin, admin.ModelAdmin):
+        def get_autocomplete_label(self, permission):
+            return permission.codename
+
+    own_site = admin.AdminSite("search")
+    own_site.register(Permission, PermissionAdmin, search_fields=["name"])
+    own_site.register(User, autocomplete_fields=["user_permissions"])
+    request = rf.get("/")
+    request.user = User.objects.get()
+    field = own_site.get_model_admin(User).formfield_for_manytomany(
+        User._meta.get_field("user_permissions"), request
+    )
+    selected = [Permission.objects.get(codename="add_user").pk]
+    assert "selected>add_user<" in field.widget.render("permissions", selected)
 
 
 def test_checks_report_fields_that_the_admin_cannot_search():
