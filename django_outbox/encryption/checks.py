@@ -493,7 +493,8 @@ def _check_str(model: type[Model]) -> Iterator[CheckMessage]:
             )
             hint = (
                 "The result of __str__ appears in plaintext in the admin's log table, in"
-                " logs and on exception pages. Return the primary key instead."
+                " logs and on exception pages. Return the primary key instead. For autocomplete"
+                " widgets, define get_autocomplete_label() in an admin with BlindSearchMixin."
             )
             yield finding("W020", text, hint, model)
 
@@ -704,7 +705,8 @@ def _check_tags(source: FieldSource, alias: str, applied: Any) -> Iterator[Check
         and isinstance(before, BlindIndexField)
         and before.normalisers != default.normalisers
     )
-    hint = f"Run: manage.py outbox_reencrypt --index {source.name}"
+    # With the name of a column, the command would leave out its history tables.
+    hint = "Run: manage.py outbox_reencrypt --index"
     labels = {index.label for index in indexes}
     unindexed, has_leftovers = set(), False
     for raw in filter(crypto.is_well_formed, source.stored(alias, sample=not changes)):
@@ -727,7 +729,8 @@ def _check_tags(source: FieldSource, alias: str, applied: Any) -> Iterator[Check
                     f"{label_of(index)}: the stored values were indexed with {rule} or another key."
                     " Lookups would miss them, and duplicates would not be detected."
                 )
-                yield finding("E032", text, hint, index)
+                # Before a migration, other columns may be missing. Each table gets its own error.
+                yield finding("E032", text, f"{hint} {source.name}" if changes else hint, index)
                 return
     for index in sorted(unindexed):
         effect = "are slow or refused" if index.is_named else "do not find them"

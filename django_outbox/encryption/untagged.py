@@ -55,10 +55,9 @@ def count(index: Any, using: str) -> int:
     """Count the values without a tag, or raise ``SearchRefused`` if there are too many."""
     found = len(_rows(index, using).values_list(index.name)[: LIMIT + 1])
     if found > LIMIT:
-        field = index.source
         raise SearchRefused(
             f"more than {LIMIT:,} values are not indexed yet, so the lookup would miss rows. Run:"
-            f" manage.py outbox_reencrypt --index {field.model._meta.label_lower}.{field.name}",
+            " manage.py outbox_reencrypt --index",
             advice=gettext("The search index is not ready yet. Try again later."),
             place=label_of(index),
         )

@@ -435,6 +435,7 @@ def test_values_that_the_index_does_not_find_are_reported(
         Customer.objects.filter(pk=unindexed.pk).update(tax_id="1 2")
     (warning,) = check_stored(databases=["default"])
     assert ids([warning]) == ["W031"]
+    assert warning.hint == "Run: manage.py outbox_reencrypt --index"
     call_command(*str(warning.hint).removeprefix("Run: manage.py ").split(), stdout=StringIO())
     assert check_stored(databases=["default"]) == []
     assert Customer.objects.get(tax_id="12") == unindexed

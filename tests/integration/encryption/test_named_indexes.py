@@ -152,7 +152,7 @@ def test_a_lookup_is_refused_while_many_values_have_no_tag(members, monkeypatch)
     monkeypatch.setattr(untagged, "LIMIT", 1)
     with without_named_indexes("tax_id"):
         Member.objects.bulk_create(Member(city="a", tax_id=each) for each in ("16789", "26789"))
-    with pytest.raises(SearchRefused, match=r"--index encryptionapp\.member\.tax_id"):
+    with pytest.raises(SearchRefused, match=r"outbox_reencrypt --index$"):
         cities(tax_id__last4="6789")
     assert cities(tax_id="16789") == {"a"}
 
