@@ -49,8 +49,7 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
     if series is None and monotonic() < _continued_at + _SERIES_TIMEOUT:
         return asdict(Pruned(others_at_work=True))
     position, sent_at = series or (0, inf)
-    limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
-    longest = min(max_seconds, min(filter(None, limits), default=inf) / 3)
+    longest = min(max_seconds, _time_limit(task) / 3)
     # In a long queue the calls are rare, so each must do more to keep up.
     ends = monotonic() + min(max(SLICE, (time() - sent_at) / 4), longest)
 
@@ -76,6 +75,13 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
     if errors:
         raise errors[0]
     return asdict(report)
+
+
+def _time_limit(task: Any) -> float:
+    """Return the lowest time limit of the running call. Before Celery 5.7, a task lacks the defaults."""
+    soft = task.soft_time_limit or task.app.conf.task_soft_time_limit
+    hard = task.time_limit or task.app.conf.task_time_limit
+    return float(min(filter(None, (soft, hard, *(task.request.timelimit or ()))), default=inf))
 
 
 def _step(outbox: Outbox, max_seconds: float) -> tuple[Pruned, bool]:

@@ -79,6 +79,12 @@ def test_a_series_ends_if_another_process_prunes(call, database):
         assert elsewhere(call).result(60) == []
 
 
+def test_a_call_stays_within_the_projects_time_limit(call, shop):
+    shop.app.conf.task_soft_time_limit = 1e-9
+    call()
+    assert OutboxMessage.objects.count() == 12
+
+
 def test_a_series_that_deletes_nothing_in_its_time_ends(call):
     assert call(max_seconds=0) == []
 

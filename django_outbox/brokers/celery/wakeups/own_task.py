@@ -12,6 +12,7 @@ from celery.app.annotations import resolve_all
 
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
+from django_outbox.observers import untraced
 
 #: The options that decide whether a call reaches a worker, and for how long it may run there.
 _INHERITED: Final = (
@@ -61,6 +62,11 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
                 cls.add_around(name[1:], value)
             else:
                 setattr(cls, name, value)
+
+    def apply_async(self, *args: Any, **options: Any) -> Any:
+        """Send a call without starting a trace, because beat sends one every few seconds."""
+        with untraced():
+            return super().apply_async(*args, **options)
 
     def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
         """Warn if another project has sent this call."""
