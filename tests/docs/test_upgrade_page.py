@@ -10,7 +10,14 @@ import pytest
 from tests.support import services
 from tests.support.children import python_path
 from tests.support.pages import section
-from tests.support.previous_release import ROOT, commands, extract_release
+from tests.support.previous_release import (
+    OLDER_RELEASE,
+    RELEASE,
+    ROOT,
+    commands,
+    extract_release,
+    rollback_commands,
+)
 from tests.support.small_project import RUN, SETTINGS, small_project
 
 pytestmark = pytest.mark.thorough
@@ -94,12 +101,13 @@ def still_running(project, before, after):
     "vendor",
     ["postgresql", *(pytest.param(v, marks=pytest.mark.deep) for v in ("mysql", "sqlite"))],
 )
-def test_no_message_is_lost_or_repeated(vendor, tmp_path, django_db_blocker):
+@pytest.mark.parametrize("commit", [RELEASE, OLDER_RELEASE])
+def test_no_message_is_lost_or_repeated(commit, vendor, tmp_path, django_db_blocker):
     if vendor == "postgresql":
         services.require(services.POSTGRESQL_URL, "PostgreSQL")
     elif vendor == "mysql":
         services.require(services.MYSQL_URL, "MariaDB")
-    release = extract_release(tmp_path / "release")
+    release = extract_release(tmp_path / "release", commit)
     apps = ("django_outbox", "django_outbox.webhooks", "shop")
     with django_db_blocker.unblock(), small_project(tmp_path, vendor, *apps) as project:
 
@@ -123,7 +131,7 @@ def test_no_message_is_lost_or_repeated(vendor, tmp_path, django_db_blocker):
             )
 
         # The commands must lead to exactly the schema of the release.
-        project.run(enqueue(9), *commands("Roll back"))
+        project.run(enqueue(9), *rollback_commands(commit))
         only_released = """
 from django.db import connection
 from django.db.migrations.loader import MigrationLoader
@@ -157,7 +165,7 @@ def fail(message):
 
 
 def test_a_rollback_is_refused_until_on_give_up_has_run(tmp_path, django_db_blocker):
-    release = extract_release(tmp_path / "release")
+    release = extract_release(tmp_path / "release", OLDER_RELEASE)
     with (
         django_db_blocker.unblock(),
         small_project(tmp_path, "sqlite", "django_outbox", "shop") as project,
@@ -168,11 +176,11 @@ def test_a_rollback_is_refused_until_on_give_up_has_run(tmp_path, django_db_bloc
         pause = "$ outbox_pause --consumer notes.on_give_up --reason test"
         project.run("$ makemigrations shop", "$ migrate", pause, enqueue(0), DRAIN)
 
-        refusal = project.run(*commands("Roll back"), fails=True)
+        refusal = project.run(*rollback_commands(OLDER_RELEASE), fails=True)
         assert "django_outbox.delivery.give_ups" in refusal
 
         resume = "$ outbox_resume --consumer notes.on_give_up"
-        project.run(resume, DRAIN, handled_once(1), *commands("Roll back"))
+        project.run(resume, DRAIN, handled_once(1), *rollback_commands(OLDER_RELEASE))
         project.write("shop/consumers.py", CONSUMERS)
         project.env["PYTHONPATH"] = python_path(tmp_path, release)
         project.run(enqueue(1), DRAIN, handled_once(2))

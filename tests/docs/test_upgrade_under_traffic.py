@@ -6,13 +6,29 @@ import pytest
 
 from tests.support import services
 from tests.support.busy_shop import Deployment, busy_shop
-from tests.support.previous_release import ROOT, commands, extract_release
+from tests.support.previous_release import (
+    OLDER_RELEASE,
+    RELEASE,
+    ROOT,
+    commands,
+    extract_release,
+    rollback_commands,
+)
 
 # Each test starts many processes one after another, which takes long on a busy machine.
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(1200)]
 
 DATABASE_TRANSPORT = """
 OUTBOX = {"PUBLISHERS": {"default": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"}}}
+"""
+RABBITMQ = """
+OUTBOX = {
+    "PUBLISHERS": {"default": {
+        "BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher",
+        "URL": env("BROKER"), "EXCHANGE": env("QUEUE"),
+    }},
+    "TOPOLOGY": {"QUEUES": {env("QUEUE"): {"CONSUMERS": ["ledger"], "RETRY_DELAYS": [1]}}},
+}
 """
 CONSUMERS = """
 from django_outbox.consumers import consumer
@@ -22,7 +38,8 @@ consumer("invoice.*", name="ledger")(book)
 """
 
 # STEP is the number of completed steps of "Move from CeleryPublisher". With 0, these three files
-# are the Celery set-up that 0.3.0 documented, except that beat and the retries are quicker.
+# are the Celery set-up that 0.3.0 documented, except that beat and the retries are quicker. With 5,
+# they are the recommended set-up.
 CELERY_SETTINGS = """
 STEP, QUEUE = env.int("STEP"), env("QUEUE")
 CELERY_BROKER_URL = env("BROKER")
@@ -82,8 +99,13 @@ def vendor():
 
 
 @pytest.fixture
-def release(tmp_path):
-    return extract_release(tmp_path / "release")
+def commit():
+    return RELEASE
+
+
+@pytest.fixture
+def release(commit, tmp_path):
+    return extract_release(tmp_path / "release", commit)
 
 
 @pytest.fixture
@@ -96,7 +118,7 @@ def shop(vendor, tmp_path, django_db_blocker):
         yield shop
 
 
-def install_celery(shop, broker_url, release):
+def install_celery(shop, broker_url, release, step=0):
     """Start the previous release with a Celery worker and beat."""
     shop.configure(CELERY_SETTINGS)
     shop.project.write("shop/celery.py", CELERY_APP)
@@ -107,45 +129,79 @@ def install_celery(shop, broker_url, release):
     shop.commands["worker"] = [*celery, "worker", "--concurrency=2", "--without-mingle"]
     shop.commands["worker"] += ["--without-gossip"]
     shop.commands["beat"] = [*celery, "beat", "--scheduler=celery.beat:Scheduler"]
-    topology = ["$ outbox_topology"] if broker_url.startswith("amqp") else []
-    shop.install(Deployment("old", release, {"STEP": "0"}), *topology)
+    topology = ["$ outbox_topology"] if step < 5 and broker_url.startswith("amqp") else []
+    shop.install(Deployment("old", release, {"STEP": str(step)}), *topology)
 
 
-def upgrade_and_roll_back(shop, release):
+def upgrade_and_roll_back(shop, release, commit):
     new = Deployment("new", ROOT)
     shop.run(new, *commands("Upgrade"))
     shop.wait_for_traffic()
     shop.deploy(new)
     shop.deploy(Deployment("old again", release))
-    shop.run(new, *commands("Roll back"))
+    shop.run(new, *rollback_commands(commit))
     shop.wait_for_traffic()
 
 
 @pytest.mark.parametrize("vendor", ["postgresql", pytest.param("mysql", marks=pytest.mark.deep)])
-def test_the_database_transport_handles_each_event_once_and_in_order(shop, release):
+@pytest.mark.parametrize("commit", [pytest.param(RELEASE, marks=pytest.mark.deep), OLDER_RELEASE])
+def test_the_database_transport_handles_each_event_once_and_in_order(shop, release, commit):
     shop.configure(DATABASE_TRANSPORT)
     shop.project.write("shop/consumers.py", CONSUMERS)
     shop.commands["worker"] = ["django", "outbox_consume", "--relay"]
     shop.install(Deployment("old", release))
 
-    upgrade_and_roll_back(shop, release)
+    upgrade_and_roll_back(shop, release, commit)
 
     shop.assert_booked_once()
     shop.assert_booked_in_order()
 
 
-def test_the_released_celery_set_up_handles_each_event_once(rabbitmq, shop, release):
+@pytest.mark.parametrize(
+    "broker", ["redis_server", pytest.param("rabbitmq", marks=pytest.mark.deep)]
+)
+def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, release, commit):
+    install_celery(shop, request.getfixturevalue(broker).url, release, step=5)
+
+    upgrade_and_roll_back(shop, release, commit)
+
+    shop.assert_booked_once()
+    shop.assert_booked_in_order()
+    # A tick would cover up for a wake-up that the other release cannot run.
+    for name in ("old", "new", "old again"):
+        log = (shop.project.directory / f"{name} worker.log").read_text()
+        assert "raised unexpected" not in log
+        assert "unregistered task" not in log
+
+
+def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, release, commit):
+    queue = f"ledger-{uuid4().hex[:8]}"
+    shop.configure(RABBITMQ)
+    shop.project.write("shop/consumers.py", CONSUMERS)
+    shop.project.env |= {"BROKER": rabbitmq.url, "QUEUE": queue}
+    shop.commands["relay"] = ["django", "outbox_relay"]
+    shop.commands["worker"] = ["django", "outbox_consume", "--queue", queue]
+    shop.install(Deployment("old", release), "$ outbox_topology")
+
+    upgrade_and_roll_back(shop, release, commit)
+
+    shop.assert_booked_once()
+
+
+@pytest.mark.parametrize("commit", [OLDER_RELEASE])
+def test_the_released_celery_set_up_handles_each_event_once(rabbitmq, shop, release, commit):
     install_celery(shop, rabbitmq.url, release)
 
-    upgrade_and_roll_back(shop, release)
+    upgrade_and_roll_back(shop, release, commit)
 
     shop.assert_booked_once()
 
 
 @pytest.mark.deep
 @pytest.mark.parametrize("broker", ["rabbitmq", "redis_server"])
+@pytest.mark.parametrize("commit", [OLDER_RELEASE])
 def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
-    broker, request, shop, release
+    broker, request, shop, release, commit
 ):
     def step(number, name="step"):
         return Deployment(f"{name} {number}", ROOT, {"STEP": str(number)})
@@ -167,7 +223,7 @@ def test_the_move_from_celery_publisher_and_back_handles_each_event_once(
     for number in (2, 1):
         shop.deploy(step(number, "back to"))
     shop.deploy(Deployment("old again", release, {"STEP": "0"}))
-    shop.run(step(0), *commands("Roll back"))
+    shop.run(step(0), *rollback_commands(commit))
     shop.wait_for_traffic()
 
     shop.assert_booked_once()

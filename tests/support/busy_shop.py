@@ -160,8 +160,9 @@ class BusyShop:
         self._start(new)
         self.wait_for_traffic()
         self._running.remove(old)
-        old.processes["producer"].kill()
-        assert old.processes["worker"].stop() == 0, old.processes["worker"].text
+        old.processes.pop("producer").kill()
+        for process in old.processes.values():
+            assert process.stop() == 0, process.text
         self.wait_for_traffic()
 
     def wait_for_traffic(self) -> None:

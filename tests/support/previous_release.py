@@ -11,19 +11,21 @@ from tests.support import services
 from tests.support.pages import section
 
 ROOT = Path(__file__).parents[2]
-#: The commit of version 0.3.0.
-RELEASE = "0ffb456"
+#: The commit of version 0.4.0.
+RELEASE = "69f57e5"
+#: The commit of version 0.3.0, for projects that skip a release.
+OLDER_RELEASE = "0ffb456"
 
 
-def extract_release(directory: Path) -> Path:
+def extract_release(directory: Path, commit: str = RELEASE) -> Path:
     """Write the package as it was released into the directory, and return the directory."""
     if not shutil.which("git"):
         services.do_without("git is not installed")
     archive = subprocess.run(
-        ["git", "archive", RELEASE, "django_outbox"], cwd=ROOT, capture_output=True
+        ["git", "archive", commit, "django_outbox"], cwd=ROOT, capture_output=True
     )
     if archive.returncode:
-        services.do_without(f"this clone lacks the commit {RELEASE}: run git fetch --unshallow")
+        services.do_without(f"this clone lacks the commit {commit}: run git fetch --unshallow")
     with tarfile.open(fileobj=io.BytesIO(archive.stdout)) as files:
         files.extraction_filter = getattr(tarfile, "data_filter", None)
         files.extractall(directory)
@@ -35,3 +37,8 @@ def commands(heading: str, page: str = "howto/upgrade.md") -> list[str]:
     found = re.findall(r"^ *\$ python manage.py (.+)$", section(page, heading), re.MULTILINE)
     assert found
     return [f"$ {line}" for line in found]
+
+
+def rollback_commands(commit: str) -> list[str]:
+    """Return the management commands that lead back to the schema of this release."""
+    return commands("Roll back" if commit == RELEASE else "Older releases")
