@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import socket
 import subprocess
 from contextlib import ExitStack, contextmanager
 
@@ -14,6 +13,7 @@ from tests.integration.encryption.conftest import entry
 from tests.support import services
 from tests.support.children import python_path
 from tests.support.databases import EVERY_DATABASE
+from tests.support.ports import free_port
 from tests.support.small_project import own_database
 from tests.support.threads import wait_until
 
@@ -38,8 +38,7 @@ from example_project.settings import *
 
 @contextmanager
 def serving(variables):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     address = f"127.0.0.1:{port}"
     arguments = command("runserver", "--noreload", "--insecure", address)
     with subprocess.Popen(arguments, env=environment(**variables)) as server:

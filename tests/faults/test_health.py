@@ -19,6 +19,7 @@ from tests.support.databases import on_postgresql
 from tests.support.messages import received
 from tests.support.outages import database_away
 from tests.support.plants import plant
+from tests.support.ports import free_port
 from tests.support.relay_children import rabbitmq_outbox, relay_process
 from tests.support.threads import Worker, wait_until
 from tests.support.workers import scrape, workers
@@ -30,12 +31,6 @@ def enqueued(count: int = 1) -> None:
     with transaction.atomic():
         for n in range(count):
             enqueue("invoice.issued", {"n": n})
-
-
-def free_port() -> int:
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
 
 
 def end_the_relays_connection() -> None:

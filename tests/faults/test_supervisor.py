@@ -2,7 +2,6 @@
 
 import os
 import signal
-import socket
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -20,6 +19,7 @@ from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.runtime.stop import stop_on_signals
 from tests.support.databases import on_postgresql
 from tests.support.deliveries import SETTINGS, states
+from tests.support.ports import free_port
 from tests.support.threads import PATIENCE, wait_until
 from tests.support.workers import workers
 
@@ -98,8 +98,7 @@ def test_a_child_that_dies_is_replaced(workers):
 
 
 def test_recycling_waits_for_no_handler_abandons_none_and_keeps_the_counts(workers, tmp_path):
-    with socket.create_server(("127.0.0.1", 0)) as free:
-        port = free.getsockname()[1]
+    port = free_port()
     order(do="wait", file=str(tmp_path / "go on"))
     options = ("--processes=1", "--concurrency=2", "--max-messages=2", f"--metrics-port={port}")
     supervisor = start(workers, *options)

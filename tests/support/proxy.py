@@ -10,6 +10,8 @@ import time
 from dataclasses import dataclass, field
 from types import TracebackType
 
+from tests.support.ports import free_port
+
 _RESET = struct.pack("ii", 1, 0)  # SO_LINGER: close by RST, whatever is in the buffers
 _CHUNK = 64 * 1024
 _CANCEL_REQUEST = struct.pack("!I", 80877102)
@@ -51,7 +53,7 @@ class TcpProxy:
         self._wake_r, self._wake_w = socket.socketpair()
         self._selector.register(self._wake_r, selectors.EVENT_READ, None)
         self._listener: socket.socket | None = None
-        self.port = 0
+        self.port = free_port()
         self._is_running = True
         self.accept()
         self._thread = threading.Thread(target=self._run, name="tcp-proxy", daemon=True)
@@ -152,7 +154,6 @@ class TcpProxy:
             listener.bind(("127.0.0.1", self.port))
             listener.listen(50)
             listener.setblocking(False)
-            self.port = listener.getsockname()[1]
             self._selector.register(listener, selectors.EVENT_READ, None)
             self._listener = listener
             self._wake()

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import random
 import signal
-import socket
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
@@ -16,7 +14,7 @@ from uuid import uuid4
 import pytest
 
 from tests.support import services
-from tests.support.ports import listens
+from tests.support.ports import free_port, listens
 from tests.support.rabbitmq import Broker
 from tests.support.threads import wait_until
 
@@ -27,16 +25,6 @@ _FRUGAL = (
     "+S 1:1 +sbwt none +sbwtdcpu none +sbwtdio none -kernel inet_dist_use_interface {127,0,0,1}"
 )
 _PATIENCE = 300
-
-
-def _quiet_ports(count: int) -> list[int]:
-    """Return free ports that no outgoing connection can take while a node is down."""
-    ports: set[int] = set()
-    while len(ports) < count:
-        with suppress(OSError), socket.socket() as sock:
-            sock.bind(("127.0.0.1", random.SystemRandom().randrange(10_000, 15_000)))
-            ports.add(sock.getsockname()[1])
-    return list(ports)
 
 
 class ClusterNode:
@@ -147,7 +135,7 @@ def cluster(tmp_path: Path) -> Iterator[list[ClusterNode]]:
             for number, name in enumerate(names, 1)
         )
     )
-    mapper_port, *ports = _quiet_ports(10)
+    mapper_port, *ports = (free_port() for _ in range(10))
     shared = {
         "PATH": f"{_PROGRAMS}{os.pathsep}{os.environ['PATH']}",
         "HOME": str(base),
