@@ -3,6 +3,7 @@
 #   docker build -t myproject .
 # Your requirements.txt must list this package with the extras that you use. It is not on PyPI yet, so
 # give its git URL or a wheel. The build stage then needs git, or a COPY of the wheel.
+# The option --metrics-port in the Compose and Kubernetes files needs the extra "prometheus".
 
 FROM python:3.13-slim AS build
 WORKDIR /app

@@ -4,14 +4,12 @@
 
 x-celery: &celery
   environment:
-    OUTBOX_CELERY_URL: amqp://outbox:outbox@rabbitmq//
+    # Celery reads this variable itself, and prefers it to the URL in your settings.
+    CELERY_BROKER_URL: amqp://outbox:outbox@rabbitmq//
 
 services:
   migrate: *celery
-  # The broker carries only wake-ups, so no queues have to be created.
-  topology:
-    <<: *celery
-    command: ["check"]
+  topology: *celery
   web: *celery
 
   # A service with a profile does not start unless you ask for that profile.

@@ -9,6 +9,7 @@ x-project: &project
   environment: &environment
     DEBUG: "true" # lets runserver serve the admin's static files; never use it in production
     ALLOWED_HOSTS: localhost
+    # Your settings must read these variables, as example_project/settings.py does.
     DATABASE_URL: postgres://outbox:outbox@postgres/outbox
     OUTBOX_BROKER_URL: amqp://outbox:outbox@rabbitmq/%2F
     OUTBOX_KEYRING: ${OUTBOX_KEYRING:?see the first lines of this file}
@@ -25,12 +26,14 @@ services:
     volumes:
       - postgres:/var/lib/postgresql/data
     healthcheck:
-      test: ["CMD", "pg_isready", "-U", "outbox"]
+      # Without -h, the temporary server that initialises the database would pass the check.
+      test: ["CMD", "pg_isready", "-h", "127.0.0.1", "-U", "outbox"]
       interval: 2s
       retries: 30
 
   rabbitmq:
     image: rabbitmq:4-management
+    user: rabbitmq # A health check as root could create a cookie file that the server cannot read.
     environment:
       RABBITMQ_DEFAULT_USER: outbox
       RABBITMQ_DEFAULT_PASS: outbox

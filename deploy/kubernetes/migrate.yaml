@@ -1,4 +1,5 @@
 # Run this job before each rollout. It migrates the database, then declares the broker's exchanges and queues.
+# If your events pass through neither RabbitMQ nor Kafka, the second step does nothing.
 apiVersion: batch/v1
 kind: Job
 metadata:

@@ -15,11 +15,14 @@ from typing import Any
 
 import pytest
 import yaml
+from celery import Celery
 from celery.bin.celery import celery
 from django.core.management import load_command_class
 
 from django_outbox.conf import OutboxSettings
 from tests.support.services import do_without
+from tests.support.small_project import SETTINGS as PROJECT_SETTINGS
+from tests.support.small_project import small_project
 
 ROOT = Path(__file__).parents[2]
 DEPLOY = ROOT / "deploy"
@@ -28,6 +31,7 @@ KEDA = DEPLOY / "kubernetes" / "keda.yaml"
 MANIFESTS = sorted(set(KEDA.parent.iterdir()) - {KEDA})
 COMPOSE = DEPLOY / "compose.yaml"
 COMPOSE_CELERY = DEPLOY / "compose.celery.yaml"
+COMPOSE_TESTS = ROOT / "tests" / "compose.yaml"
 SETTINGS = OutboxSettings()
 #: How long a turn of a relay may take, and so a sign of life stay away.
 TURN = max(SETTINGS.lease, SETTINGS.breaker_cap)
@@ -128,7 +132,7 @@ def test_several_consumer_units_can_share_a_queue(instance: str) -> None:
 
 
 def test_the_compose_file_follows_the_specification() -> None:
-    files = str(COMPOSE), str(COMPOSE_CELERY)
+    files = str(COMPOSE), str(COMPOSE_CELERY), str(COMPOSE_TESTS)
     run(tool("check-jsonschema"), "--builtin-schema", "vendor.compose-spec", *files)
 
 
@@ -203,7 +207,26 @@ def test_with_celery_compose_gives_every_service_of_the_project_the_broker() -> 
     ours = {name for name, service in plain.items() if service["image"] == "myproject"}
     assert set(added) == ours | {"celery-worker", "celery-beat"}
     for service in added.values():
-        assert "profiles" in service or "OUTBOX_CELERY_URL" in service["environment"]
+        assert "profiles" in service or "CELERY_BROKER_URL" in service["environment"]
+
+
+def test_celery_itself_reads_the_variable_that_compose_sets(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    [(name, url)] = documents(COMPOSE_CELERY)[0]["x-celery"]["environment"].items()
+    monkeypatch.setenv(name, url)
+    with Celery(broker="memory://", set_as_current=False, fixups=[]) as app:
+        assert app.conf.broker_url == url
+
+
+def test_the_migration_job_completes_if_celerys_workers_run_the_consumers(tmp_path: Path) -> None:
+    steps = [f"$ {' '.join(words)}" for where, words in commands() if where == "migrate.yaml"]
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
+        project.write("workers.py", "import celery\napp = celery.Celery(broker='memory://')")
+        project.write(
+            "settings.py", PROJECT_SETTINGS + "OUTBOX = {'CELERY': {'APP': 'workers:app'}}"
+        )
+        assert "Nothing to create" in project.run(*steps)
 
 
 def test_nobody_is_taken_for_dead_within_the_time_that_a_turn_may_take() -> None:

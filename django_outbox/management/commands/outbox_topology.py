@@ -9,6 +9,7 @@ from typing import Any
 
 from django.core.management.base import CommandError
 
+from django_outbox.conf import outbox_settings
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.pika import quiet_pika
 from django_outbox.management.arguments import outbox_errors_in_words
@@ -18,12 +19,15 @@ from django_outbox.operations.audit import audited
 from django_outbox.operations.monitoring.subscriptions import record_bindings
 from django_outbox.operations.monitoring.topics import all_bindings, dead_ends
 from django_outbox.publishers.broker import Broker, Finding, State
-from django_outbox.publishers.registry import configured_brokers
+from django_outbox.publishers.registry import broker_of, configured_brokers
 
 #: The words for the states that are not printed as their name in lower case.
 _WORDS = {State.UNKNOWN: "to bind", State.CONFLICT: "CONFLICT", State.REFUSED: "REFUSED"}
 _NO_EVENT_TYPES = (
     "No event type is registered, so the topics that this project sends were not checked."
+)
+_NOTHING_TO_CREATE = (
+    "Nothing to create: OUTBOX has no TOPOLOGY, and no publisher for RabbitMQ or Kafka."
 )
 
 
@@ -55,6 +59,8 @@ class Command(OutboxCommand):
     def handle(self, *args: Any, **options: Any) -> None:
         if options["compare"]:
             self._compare()
+        elif not _uses_a_broker():
+            self.stdout.write(_NOTHING_TO_CREATE)
         else:
             with _recorded() as findings:
                 for broker in configured_brokers():
@@ -87,6 +93,16 @@ class Command(OutboxCommand):
             self.stdout.write(_NO_EVENT_TYPES)
         for caveat in (each.caveat for each in bindings if each.caveat):
             self.stdout.write(caveat)
+
+
+def _uses_a_broker() -> bool:
+    """Return whether the settings describe a broker, even if they lack its address."""
+    settings = outbox_settings()
+    return (
+        bool(settings.topology)
+        or any(broker.is_configured for broker in configured_brokers())
+        or any(broker_of(alias) for alias in settings.publishers)
+    )
 
 
 @contextmanager

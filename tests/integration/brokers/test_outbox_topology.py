@@ -190,6 +190,25 @@ def test_partitions_need_a_plugin_and_the_refusal_says_which(
     assert len(found) == 1
 
 
+@pytest.mark.parametrize(
+    "keys",
+    [
+        {"TOPOLOGY": {"EXCHANGE": "shop"}},
+        {
+            "PUBLISHERS": {
+                "default": {"BACKEND": "django_outbox.publishers.rabbitmq.RabbitMQPublisher"}
+            }
+        },
+    ],
+)
+def test_there_is_nothing_to_create_without_a_broker_but_a_missing_url_is_an_error(
+    outbox_settings, keys
+):
+    assert run()[0].startswith("Nothing to create")
+    outbox_settings(**keys)
+    assert "URL" in refused()[1]
+
+
 def test_a_broker_that_takes_the_connection_and_says_nothing_is_unavailable(
     outbox_settings: Settings,
 ) -> None:
