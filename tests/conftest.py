@@ -46,27 +46,40 @@ _NAMES = {"postgresql": "PostgreSQL", "mysql": "MariaDB"}
 
 #: Whole processes that are started and killed, browsers, and projects that are built from nothing.
 _THOROUGH = {"acceptance", "browser", "deploy", "faults"}
-#: The tests that depend most on the versions of Python, Django and other libraries.
+#: These tests get the marker ``compatibility``, because they examine other libraries themselves.
 _COMPATIBILITY = (
-    "test_",
+    "test_autodiscovery.py",
+    "test_start_up.py",
+    "test_surface.py",
     "unit/test_",
     "docs/test_patches_reference.py",
+    "integration/consumers/test_guard.py",
+    "integration/django_tasks/test_backport.py",
+)
+#: These get it unless they are slow. They test the parts that extend Django, Celery or another library.
+_COMPATIBILITY_IF_QUICK = (
+    "unit/",
+    "contract/test_database_",
     "integration/admin/test_bulk.py",
     "integration/admin/test_message",
     "integration/checks/",
     "integration/consumers/test_celery",
-    "integration/consumers/test_guard.py",
     "integration/contrib/",
     "integration/databases/test_connections.py",
     "integration/databases/test_failover.py",
     "integration/databases/test_migration",
     "integration/django_tasks/",
-    "integration/encryption/test_kms.py",
+    "integration/encryption/",
+    "integration/erasure/test_fields.py",
     "integration/erasure/test_model_shapes.py",
     "integration/mail/",
+    "integration/outgoing_webhooks/test_http.py",
+    "integration/producer/",
     "integration/publishers/",
     "integration/testing/",
-    "integration/transports/",
+    "integration/transports/test_conformance_kafka.py",
+    "integration/transports/test_conformance_rabbitmq.py",
+    "integration/wakeups/",
 )
 _NEXT_TEST_EMPTIES = pytest.StashKey[bool]()
 
@@ -122,7 +135,9 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         }:
             item.add_marker("slow")
         # Each version of Django has its own version of the MongoDB backend.
-        if path.startswith(_COMPATIBILITY) or alias == "mongodb":
+        if path.startswith(_COMPATIBILITY) or "_compat" in path or alias == "mongodb":
+            item.add_marker("compatibility")
+        if path.startswith(_COMPATIBILITY_IF_QUICK) and not item.get_closest_marker("slow"):
             item.add_marker("compatibility")
         is_slow_here = any(alias in mark.args for mark in item.iter_markers("deep_on"))
         # .ci/run has a step for Debezium's tests, which installs it.
