@@ -11,7 +11,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.databases import compat
 from django_outbox.databases.sessions import SESSIONS
-from django_outbox.databases.watchdog import is_watched, watch
+from django_outbox.databases.watchdog import is_watched, session_of, watch
 
 View = TypeVar("View", bound=Callable[..., Any])
 
@@ -124,6 +124,8 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
     process id that the driver received differs from the one that the server reports.
     """
     with connection.cursor() as cursor:
+        if session_of(connection):  # The watchdog has already made this comparison.
+            return True
         cursor.execute("SELECT pg_backend_pid()")
         (pid,) = cursor.fetchone()
     return bool(pid == connection.connection.info.backend_pid)

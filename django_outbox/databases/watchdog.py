@@ -33,6 +33,7 @@ from typing import Any, Final, TypeAlias, TypeVar
 from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.conf import outbox_settings
+from django_outbox.context import start_detached
 from django_outbox.databases import compat
 from django_outbox.databases.sessions import SESSIONS, Session
 from django_outbox.logs.safety import get_logger
@@ -69,14 +70,38 @@ def watch(connection: BaseDatabaseWrapper) -> None:
     The connection must be one of PostgreSQL, MySQL or MariaDB. This applies from the next time that
     it connects. It does not apply while the connection uses Django's pool.
     """
+    _watch_of(connection).is_lasting = True
+
+
+@contextmanager
+def watching(connection: BaseDatabaseWrapper) -> Iterator[None]:
+    """Do the same as ``watch()``, but only during the block, and also for an open or pooled connection."""
+    watched = _watch_of(connection)
+    try:
+        watched.is_in_block = True
+        watched.adopt()
+        yield
+    finally:
+        watched.is_in_block = False
+
+
+def _watch_of(connection: BaseDatabaseWrapper) -> _Watch:
     if "_outbox_watch" not in vars(connection):
         vars(connection)["_outbox_watch"] = _Watch(connection)
+    watched: _Watch = vars(connection)["_outbox_watch"]
+    return watched
 
 
 def is_watched(connection: BaseDatabaseWrapper) -> bool:
-    """Return whether ``watch()`` has been called for this connection, and applies to it."""
-    is_pooled = connection.settings_dict["OPTIONS"].get("pool")
-    return "_outbox_watch" in vars(connection) and not is_pooled
+    """Return whether ``watch()`` or ``watching()`` applies to this connection now."""
+    watched: _Watch | None = vars(connection).get("_outbox_watch")
+    if watched is None:
+        return False
+    return watched.is_in_block or (watched.is_lasting and not _is_pooled(connection))
+
+
+def _is_pooled(connection: BaseDatabaseWrapper) -> bool:
+    return bool(connection.settings_dict["OPTIONS"].get("pool"))
 
 
 def note_transaction(connection: BaseDatabaseWrapper, identity: str) -> None:
@@ -193,15 +218,16 @@ class _Watch:
         shortest, longest = _CONNECT_TIMEOUTS
         self._connect_timeout = min(max(ceil(self._patience), shortest), longest)
         self._link: _Link | None = None
+        self.is_lasting = self.is_in_block = False
         compat.wrap_method(connection, "get_new_connection", self._connect)
-        compat.wrap_method(connection, "init_connection_state", self._identify)
+        compat.wrap_method(connection, "init_connection_state", self._initialize)
         compat.wrap_round_trips(connection, self._waiting)
 
     def _connect(self, connect: Callable[[Any], Any], params: dict[str, Any]) -> Any:
         __traceback_hide__ = True
         self._link = None
         _watchdog.waits.pop(self, None)  # An interrupted handler may have left one behind.
-        if not is_watched(self._connection):
+        if not is_watched(self._connection) or _is_pooled(self._connection):
             return connect(params)
         if silence := self._silence:
             _watchdog.probe(self._server, self._probe)
@@ -239,18 +265,36 @@ class _Watch:
         _watchdog.silences.pop(server, None)
         return _Link(driver, compat.socket_of(driver))
 
-    def _identify(self, initialize: Callable[[], None]) -> None:
+    def adopt(self) -> None:
+        """Watch an open connection that this object has not opened itself."""
+        driver = self._connection.connection
+        if (
+            driver is not None
+            and self._link is None
+            and not compat.in_atomic_block(self._connection)
+        ):
+            with suppress(self._error):  # If it is broken, the next statement says so.
+                self._link = _Link(driver, compat.socket_of(driver))
+                self._identify()
+
+    def _initialize(self, initialize: Callable[[], None]) -> None:
+        if self._link:
+            self._identify()
+        elif self.is_in_block:
+            self.adopt()
+        self._waiting(initialize)
+
+    def _identify(self) -> None:
         link = self._link
         if link and self._connection.settings_dict["AUTOCOMMIT"]:
             # If the connection is broken, the next statement says so.
             with suppress(self._error):
                 link.session = self._waiting(self._sessions.identify, link.driver)
-        self._waiting(initialize)
 
     def _waiting(self, call: Callable[..., T], *args: Any) -> T:
         __traceback_hide__ = True  # The arguments include the statement's parameters.
         link = self._link
-        if link is None:
+        if link is None or not (self.is_lasting or self.is_in_block):
             return call(*args)
         waits = _watchdog.waits
         outer = waits.get(self)
@@ -354,7 +398,9 @@ class _Watch:
     def _second_connection(self) -> Iterator[Any]:
         """Yield a new connection of the driver to the same database. It is cut after a few seconds."""
         __traceback_hide__ = True
-        other = type(self._connection)(self._connection.settings_dict, self._connection.alias)
+        settings = self._connection.settings_dict
+        options = {name: value for name, value in settings["OPTIONS"].items() if name != "pool"}
+        other = type(self._connection)({**settings, "OPTIONS": options}, self._connection.alias)
         params = {**other.get_connection_params(), "connect_timeout": self._connect_timeout}
         link = self._open(other.get_new_connection, params)
         deadline = threading.Timer(self._connect_timeout, link.cut)
@@ -422,7 +468,7 @@ class _Watchdog:
 
 
 def _in_background(work: Callable[[], object]) -> None:
-    threading.Thread(target=work, name="outbox watchdog", daemon=True).start()
+    start_detached(threading.Thread(target=work, name="outbox watchdog", daemon=True))
 
 
 _watchdog: Final = _Watchdog()

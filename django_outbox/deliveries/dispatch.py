@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -95,6 +95,19 @@ class Claim:
     """Whether the claim has taken as many deliveries as it wanted, so that more may be due."""
 
 
+class ClaimObserver:
+    """Is told when other processes could help. Only workers that must wake each other need that."""
+
+    def claimed(self, claim: Claim) -> None:
+        """Note that the claim's deliveries are about to be handled."""
+
+    def held_up(self, claim: Claim, seconds: float) -> None:
+        """Note that a handler has been running for ``seconds``. Another thread repeats this call."""
+
+    def released(self, claim: Claim) -> None:
+        """Note that another thread has given back deliveries that waited behind a slow handler."""
+
+
 class Claimer:
     """Claims deliveries for the threads of one process.
 
@@ -124,13 +137,9 @@ class Claimer:
         self.is_draining = False
         """Whether the workers will stop as soon as no delivery is due, instead of waiting for more.
         """
-        self.on_surplus: Callable[[], object] = lambda: None
-        """Called after a full claim or a release, when other processes may find due deliveries.
-
-        The thread that extends leases calls it too.
-        """
-        self.starts_batches = True
-        """Whether the claim of a batch may also mark its deliveries as started.
+        self.observer = ClaimObserver()
+        self.starts_at_once = True
+        """Whether a claim may also mark its first delivery, or its whole batch, as started.
 
         That is right only if the handler is called at once, and not if a thread may have to wait
         for another thread's handler first.
@@ -164,8 +173,10 @@ class Claimer:
 
         The queue that has waited longest is served first.
         """
-        self._backlog: Lane | None = None
-        """Where the last claim came from, if it was a full batch and no other work was due."""
+        self.lanes: Sequence[Lane] = ()
+        """The lanes that had pending deliveries at the last survey."""
+        self.next_lanes: list[Lane] = []
+        """The lanes from which the next claims can take deliveries without another survey, in order."""
         self._surveyed_at = 0.0
         """The monotonic time at which the database was last asked which consumers have work."""
         self._query_at = 0.0
@@ -312,25 +323,23 @@ class Claimer:
         self._query_at = 0.0  # It stays so if a statement fails or a claim succeeds.
         paused = self.pauses.current()
         names = [name for name in names if name not in paused.consumers]
-        if claim := self._continue_backlog(limit, names):
+        known, self.next_lanes = [each for each in self.next_lanes if each.name in names], []
+        # An old survey would keep consumers waiting whose deliveries have become due since.
+        if monotonic() < self._surveyed_at + SLICE and (claim := self._claim_first(known, limit)):
             return claim
-        is_moving = self.gate.catch_up()
+        self._is_moving = self.gate.catch_up()
         self._surveyed_at = monotonic()
-        if is_exact or is_moving or paused.topic_pauses != self._topic_pauses:
+        if is_exact or self._is_moving or paused.topic_pauses != self._topic_pauses:
             self._topic_pauses = paused.topic_pauses
             self._lane_finder.forget()
         # If other processes have recently been quicker, a survey is cheaper than a claim that finds nothing.
-        if self._futile_wake_ups <= 1 and (announced := self._lane_finder.announced(names)):
-            [lane] = self._in_fair_order([announced])
-            if claim := self._claim_from(lane, limit, is_only=True):
-                return claim
-            is_moving |= self.gate.has_parked
-        lanes = self._lane_finder.lanes(names)
-        due = [each for each in lanes if each.due_in <= 0]
-        for lane in self._in_fair_order(due):
-            if claim := self._claim_from(lane, limit, is_only=len(due) == 1):
-                return claim
-            is_moving |= self.gate.has_parked
+        announced = self._lane_finder.announced(names) if self._futile_wake_ups <= 1 else None
+        if announced and (claim := self._claim_first(self._in_fair_order([announced]), limit)):
+            return claim
+        self.lanes = lanes = self._lane_finder.lanes(names)
+        due = self._in_fair_order([each for each in lanes if each.due_in <= 0])
+        if claim := self._claim_first(due, limit):
+            return claim
         self._ignores_until = (
             monotonic()
             + _IGNORE_NOTIFICATIONS_FOR[
@@ -338,25 +347,28 @@ class Claimer:
             ]
         )
         self.store.database.require_primary()
-        self._is_moving = is_moving
-        seconds = 0.0 if is_moving else self._seconds_to_wait(lanes)
+        seconds = 0.0 if self._is_moving else self._seconds_to_wait(lanes)
         # Neither the end of a pause nor the end of a lock wakes anybody.
         if paused.consumers or paused.topic_pauses or self.gate.is_behind:
             seconds = min(seconds, INTERVAL)
         self._query_at = monotonic() + seconds
         return None
 
-    def _continue_backlog(self, limit: int, names: Sequence[str]) -> Claim | None:
-        """Claim another batch for the consumer whose last batch was full, without looking for other
-        work.
-
-        Return None once ``SLICE`` seconds have passed since the last survey, so that other consumers
-        are served too.
-        """
-        lane, self._backlog = self._backlog, None
-        if lane is None or lane.name not in names or monotonic() > self._surveyed_at + SLICE:
-            return None
-        return self._claim_from(lane, limit, is_only=True)
+    def _claim_first(self, lanes: Sequence[Lane], limit: int) -> Claim | None:
+        """Claim from the first of these lanes that has anything, and note which lanes come next."""
+        for position, lane in enumerate(lanes):
+            if (claim := self._claim_from(lane, limit)) is None:
+                self._is_moving |= self.gate.has_parked
+                continue
+            others = list(lanes[position + 1 :])
+            if claim.is_full:
+                self.next_lanes = [lane] if claim.consumer.batch and not others else []
+            elif not any(each.has_successor for each in claim.deliveries):
+                self.next_lanes = (
+                    others  # This lane is now empty, so a survey would find only those.
+                )
+            return claim
+        return None
 
     def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
         interval, self._interval = self._interval, min(2 * self._interval, self._longest)
@@ -392,22 +404,23 @@ class Claimer:
             ),
         )
 
-    def _claim_from(self, lane: Lane, limit: int, *, is_only: bool) -> Claim | None:
-        """Claim deliveries of this lane. ``is_only`` says that no other lane has any that are due."""
+    def _claim_from(self, lane: Lane, limit: int) -> Claim | None:
         consumer, began = self.consumers[lane.name], monotonic()
         rows = min(consumer.batch or self.paces[lane.name].rows, limit)
         size = self._settings.batch_bytes
         lease = Lease.new(self._settings.lease, self._name)
-        # While a topic is paused, some of the claimed deliveries may have to be given back.
-        is_batch = consumer.batch and self.starts_batches and self.pauses.paused.topics.is_nothing
-        claim = self.store.claim_batch if is_batch else self.store.claim
+        claim = self.store.claim
+        # During a pause or an outage, some of the claimed deliveries may have to be given back.
+        if self.starts_at_once and self.pauses.paused.topics.is_nothing:
+            if consumer.batch:
+                claim = self.store.claim_batch
+            elif not (consumer.outage_on or consumer.has_outages_by_topic):
+                claim = self.store.claim_and_start
         services = Services(self.store, consumer, lane.destination_id)
         claimed = services.admit(self.gate, self.gate.admit(lane, claim(lane, rows, size, lease)))
         if not claimed:
             return None
         self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
-        if is_batch and is_only and len(claimed) == rows:
-            self._backlog = lane
         self._served[lane.destination_id, lane.queue] = began
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += SLICE / 100

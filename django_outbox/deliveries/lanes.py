@@ -18,7 +18,6 @@ import json
 from collections import deque
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
-from functools import partial
 from math import inf
 from time import monotonic
 from typing import Final
@@ -143,12 +142,7 @@ class LaneFinder:
         is_known = self._store.surveys_from_a_time and self._names.issuperset(names)
         try:
             self.was_partial = is_partial = is_known and self.seconds_to_survey > 0
-            for lane, first_ordered in finished:
-                self._rewind(lane)
-                if first_ordered is not None:
-                    is_unheard = is_partial and not self.is_listening
-                    then = partial(self._rewind_to, lane.name) if is_unheard else None
-                    self._unblock(lane.destination_id, first_ordered, then)
+            self._unblock_after(finished, is_unheard=is_partial and not self.is_listening)
             return self._survey_watched(frozenset(names)) if is_partial else self._survey(names)
         except BaseException:
             self.forget()
@@ -159,8 +153,7 @@ class LaneFinder:
         survey = self._store.survey(self._kind, names)
         self._costs.append(self._clock() - began)
         if survey.to_unblock:
-            for destination_id in survey.to_unblock:
-                self._unblock(destination_id, 0)
+            self._store.unblock(dict.fromkeys(survey.to_unblock, 0))
             survey = self._store.survey(self._kind, names)
         self._names, self._surveyed_at, self.is_unsure = frozenset(names), began, False
         self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
@@ -188,16 +181,22 @@ class LaneFinder:
             self._note(lane)
         return [*with_work, *later]
 
-    def _unblock(
-        self, destination_id: int, first_id: int, then: Callable[[list[int]], None] | None = None
-    ) -> None:
-        while self._store.unblock(destination_id, first_id, then=then):
-            pass
-
-    def _rewind_to(self, name: str, unblocked: list[int]) -> None:
-        """Watch these deliveries. After a retry, they are due before the one that they waited for."""
-        for lane in filter(self._serves, self._store.lanes_of(unblocked, name)):
+    def _unblock_after(self, finished: list[tuple[Lane, int | None]], *, is_unheard: bool) -> None:
+        """Unblock the successors of these claims. ``is_unheard`` says that nothing will announce them."""
+        first_ids: dict[int, int] = {}
+        for lane, first in finished:
             self._rewind(lane)
+            if first is not None:
+                first_ids[lane.destination_id] = min(
+                    first_ids.get(lane.destination_id, first), first
+                )
+        unblocked = self._store.unblock(first_ids)
+        if (
+            unblocked and is_unheard
+        ):  # After a retry, they are due before the one that they waited for.
+            names = {lane.destination_id: lane.name for lane, _ in finished}
+            for lane in filter(self._serves, self._store.lanes_of(unblocked, names)):
+                self._rewind(lane)
 
     def _is_kept(self, watched: _Watched) -> bool:
         """Return whether to go on reading a lane in which no delivery was found."""

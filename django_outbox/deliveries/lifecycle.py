@@ -31,7 +31,7 @@ from __future__ import annotations
 
 import json
 from collections import defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
@@ -240,6 +240,8 @@ TAKE_AND_START: Final = f"""
 started_at = coalesce(started_at, CASE WHEN {{starts}} THEN {{now}} END),
 last_attempted_at = CASE WHEN {{starts}} THEN {{now}} ELSE last_attempted_at END
 """
+#: The same for a delivery that starts alone, whose attempt is counted.
+TAKE_AND_COUNT: Final = f"{TAKE_AND_START}, attempts = attempts + ({{starts}})::integer"
 _LEASE: Final = f"UPDATE {{table}} {{primary}} SET {TAKE} WHERE {{ids}}"
 #: The UPDATE that marks deliveries as started, without its WHERE clause.
 START: Final = """
@@ -300,8 +302,9 @@ _LOCK_BLOCKED: Final = """
 SELECT id FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
 """
 _PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
-_FLAGGED: Final = f"""
-SELECT id, ordering_key FROM {{table}} {{unblock_index}} WHERE {{may_unblock}} AND {{of_destination}} AND id >= %s
+FLAGGED: Final = f"""
+SELECT id, destination_id, ordering_key FROM {{table}} {{unblock_index}}
+WHERE {{may_unblock}} AND {{flagged_from}}
 ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
 """
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
@@ -376,47 +379,42 @@ class Lifecycle(DeliveryTable):
             params += (row.destination_id, row.message_id.hex, *row[2:], status)
         cursor.execute(self._sql(_INSERT, values=", ".join([places] * len(rows))), params)
 
-    def unblock(
-        self,
-        destination_id: int,
-        first_id: int = 0,
-        *,
-        then: Callable[[list[int]], None] | None = None,
-    ) -> bool:
+    def unblock(self, first_ids: Mapping[int, int]) -> list[int]:
         """Make blocked deliveries pending if the previous delivery of their aggregate has finished.
 
-        One call handles a limited number for this destination, and ignores finished deliveries
-        whose id is below ``first_id``. If any became pending, it calls ``then`` with their ids.
-        Return whether another call is needed.
+        ``first_ids`` maps each destination's id to the lowest id of the finished deliveries to inspect.
+        Return the ids of the deliveries that became pending.
         """
-        promoted: list[int] = []
+        unblocked: list[int] = []
+        has_more = bool(first_ids)
+        while has_more:
+            promoted, has_more = self.database.retrying(partial(self._unblock, first_ids))
+            if promoted:
+                self.wake(promoted)
+            unblocked += promoted
+        return unblocked
 
-        def unblock() -> bool:
-            with self._transaction() as cursor:
-                self._lock_destinations(cursor, [destination_id])
-                cursor.execute(self._sql(_FLAGGED), [destination_id, first_id])
-                flagged = cursor.fetchall()
-                if not flagged:
-                    return False
-                keys = {(destination_id, key) for _, key in flagged if key is not None}
-                promoted[:], skipped = self._promote(cursor, keys)
-                if cleared := [row_id for row_id, key in flagged if key not in skipped]:
-                    self._on(cursor, _CLEAR, cleared)
-                return len(flagged) == UNBLOCK_ROWS and bool(cleared)
-
-        has_more = self.database.retrying(unblock)
-        if promoted:
-            self.wake(promoted)
-            if then is not None:
-                then(promoted)
-        return has_more
+    def _unblock(self, first_ids: Mapping[int, int]) -> tuple[list[int], bool]:
+        """Return the ids that one transaction has made pending, and whether another is needed."""
+        with self._transaction() as cursor:
+            self._lock_destinations(cursor, first_ids)
+            flagged: list[tuple[int, int, int | None]] = []
+            for destination_id, first_id in first_ids.items():
+                cursor.execute(self._sql(FLAGGED), [destination_id, first_id])
+                flagged += cursor.fetchall()
+            if not flagged:
+                return [], False
+            keys = {(destination, key) for _, destination, key in flagged if key is not None}
+            promoted, skipped = self._promote(cursor, keys)
+            if cleared := [row_id for row_id, _, key in flagged if key not in skipped]:
+                self._on(cursor, _CLEAR, cleared)
+            return promoted, len(flagged) >= UNBLOCK_ROWS and bool(cleared)
 
     def unblock_after(self, deliveries: QuerySet[Delivery]) -> None:
-        """Call ``unblock()`` for the destinations of these deliveries, after a change has committed."""
+        """Unblock the destinations of these deliveries, after a change has committed."""
         flagged = deliveries.using(self.database.alias).filter(may_unblock=True)
         for destination_id in sorted(set(flagged.values_list("destination_id", flat=True))):
-            while self.unblock(destination_id):
-                pass
+            self.unblock({destination_id: 0})
 
     def _promote(
         self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]
@@ -447,6 +445,11 @@ class Lifecycle(DeliveryTable):
     def _take(self, cursor: CursorWrapper, ids: Collection[int], lease: Lease) -> None:
         """Lease the deliveries, which the open transaction has locked."""
         self._on(cursor, _LEASE, ids, lease.token.hex, lease.seconds, lease.leased_by)
+
+    def _start_taken(self, delivery: ClaimedDelivery) -> None:
+        """Start a delivery that the open transaction has just leased, and count its attempt."""
+        self._change(_START_HELD, [delivery], delivery.failures + 1)
+        delivery.is_started = True
 
     def start(
         self, deliveries: Sequence[ClaimedDelivery], *, is_counted: bool = True

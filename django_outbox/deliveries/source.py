@@ -156,7 +156,7 @@ class DatabaseSource(Source):
         self._database = claimer.store.database
         self._skipping, self._turns = skipping, turns
         if turns:
-            claimer.starts_batches = False
+            claimer.starts_at_once = False
         self.name = f"the database {self._database.alias!r}"
         settings = outbox_settings()
         self._lease = settings.lease.total_seconds()
@@ -234,9 +234,8 @@ class DatabaseSource(Source):
             self._claim, self._leased, self._extended_at = claim, dict.fromkeys(leased), claim.began
         self._has_worked = True
         self._start_keeper()
-        if claim.is_full:
-            with suppress(DatabaseError):  # The handler's own statements report the outage.
-                self._claimer.on_surplus()
+        with suppress(DatabaseError):  # The handler's own statements report the outage.
+            self._claimer.observer.claimed(claim)
         for each in leased:
             if each.delivery.is_stopped:
                 self._end_stopped(each)
@@ -589,6 +588,8 @@ class DatabaseSource(Source):
                 self._lose([each for each in self._leased if each.state is _State.CLAIMED])
             deliveries = [each.delivery for each in self._leased]
             is_due = now > self._extended_at + self._lease / 3
+        if claim and (busy := self.busy_with):
+            self._claimer.observer.held_up(claim, busy[1])
         call = running_in(self._thread)
         is_in_time = claim and now < max(claim.began, self._called_at) + self._longest_call
         is_overdue = call is not None and call.is_overdue(self._longest_call)
@@ -599,8 +600,8 @@ class DatabaseSource(Source):
                 self._extended_at = max(self._extended_at, now)
         if is_due and call and is_overdue:
             self._watch_overdue(call)
-        if self._release_lost():
-            self._claimer.on_surplus()
+        if self._release_lost() and claim:
+            self._claimer.observer.released(claim)
         if call and now > max(call.began, self._stop_checked_at) + _STOP_INTERVAL:
             self._stop_checked_at = now
             self._watch_for_stop(call)

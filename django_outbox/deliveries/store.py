@@ -9,7 +9,7 @@ lane.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
@@ -63,7 +63,7 @@ class Survey(NamedTuple):
 
 
 CLAIMED: Final = """
-anchor.id, anchor.destination_id, anchor.attempts, anchor.ordering_key, anchor.blocks_when_dead,
+anchor.id, anchor.destination_id, {failures}, anchor.ordering_key, anchor.blocks_when_dead,
 anchor.was_interrupted, {was_attempted}, {since_unroutable},
 anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_running,
 anchor.stop_requested_at IS NOT NULL
@@ -84,7 +84,9 @@ SELECT * FROM (
 ) AS lane
 """
 DUE: Final = f"""
-SELECT id, size, is_running OR was_interrupted AS is_suspect FROM {{table}} {{due_index}}
+SELECT id, size, is_running OR was_interrupted AS is_suspect,
+    started_at IS NULL AND stop_requested_at IS NULL AS is_new
+FROM {{table}} {{due_index}}
 WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s
     AND {{since}} available_at <= {{now}} AND {FREE}
 ORDER BY available_at, id LIMIT {{rows}} {{skip_locked}}
@@ -162,13 +164,16 @@ class DeliveryStore(Lifecycle):
             sorted(lanes), [each for each, row in destinations.items() if row[3] is not None]
         )
 
-    def lanes_of(self, ids: Collection[int], name: str) -> list[Lane]:
-        """Return a lane for each of these deliveries, which begins at its due time."""
+    def lanes_of(self, ids: Collection[int], names: Mapping[int, str]) -> list[Lane]:
+        """Return a lane for each of these deliveries, which begins at its due time.
+
+        ``names`` has the names of their destinations by id.
+        """
         rows = Delivery.objects.using(self.database.alias).filter(id__in=ids)
         columns = ("destination_id", "queue", "niceness", "available_at")
         tick = timedelta(microseconds=1)
         return [
-            Lane(pk, name, queue, niceness, 0.0, (as_utc(due_at) - _EPOCH) // tick)
+            Lane(pk, names[pk], queue, niceness, 0.0, (as_utc(due_at) - _EPOCH) // tick)
             for pk, queue, niceness, due_at in rows.values_list(*columns)
         ]
 
@@ -193,11 +198,34 @@ class DeliveryStore(Lifecycle):
 
         def claim() -> list[ClaimedDelivery]:
             with self._transaction() as cursor:
-                where: list[Any] = [lane.destination_id, lane.queue, lane.niceness]
-                cursor.execute(self._sql(DUE, rows=rows, since=""), where)
-                return self._lease(cursor, first_within(cursor.fetchall(), size), lease)
+                return self._lease_due(cursor, lane, rows, size, lease)
 
         return self.database.retrying(claim)
+
+    def claim_and_start(
+        self, lane: Lane, rows: int, size: int, lease: Lease
+    ) -> list[ClaimedDelivery]:
+        """Claim deliveries like ``claim()``, for a handler that will receive the first one at once.
+
+        If that delivery has never been attempted, it is also marked as started, which saves a commit.
+        Its ``is_started`` shows that.
+        """
+
+        def claim() -> list[ClaimedDelivery]:
+            with self._transaction() as cursor:
+                claimed = self._lease_due(cursor, lane, rows, size, lease)
+                if claimed and not (claimed[0].was_attempted or claimed[0].is_stopped):
+                    self._start_taken(claimed[0])
+                return claimed
+
+        return self.database.retrying(claim)
+
+    def _lease_due(
+        self, cursor: CursorWrapper, lane: Lane, rows: int, size: int, lease: Lease
+    ) -> list[ClaimedDelivery]:
+        where: list[Any] = [lane.destination_id, lane.queue, lane.niceness]
+        cursor.execute(self._sql(DUE, rows=rows, since=""), where)
+        return self._lease(cursor, first_within(cursor.fetchall(), size), lease)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
         """Claim deliveries like ``claim()``, for a handler that will receive them all at once.

@@ -6,9 +6,9 @@ PostgreSQL runs the statements of ``lifecycle`` and ``store`` in fewer round tri
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from functools import lru_cache
+from functools import cached_property, lru_cache
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
@@ -25,11 +25,14 @@ from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.deliveries.lifecycle import (
     FINISH,
+    FLAGGED,
     LOCK_DESTINATIONS,
     NEXT,
     START,
     TAKE,
+    TAKE_AND_COUNT,
     TAKE_AND_START,
+    UNBLOCK_ROWS,
     ClaimedDelivery,
     attempt_of,
     ordering_keys,
@@ -145,7 +148,7 @@ SELECT set_config('lock_timeout', '{CLAIM_LOCK_TIMEOUT}s', TRUE),
     set_config('plan_cache_mode', 'force_generic_plan', TRUE)
 """
 # With these settings, the commit waits neither for the disk nor for a standby. If a crash loses a
-# lease, the claim is repeated. Nothing else may be committed like this: marks that a delivery has
+# lease or an unblocking, it is repeated. Nothing else may be committed like this: marks that a delivery has
 # started or ended prevent a repeated effect, and a message is marked as published on the strength of
 # its new deliveries.
 _REPEATABLE: Final = f"{_SETTINGS}, set_config('synchronous_commit', 'off', TRUE)"
@@ -200,7 +203,7 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEF
 """
 _TO_CLAIM: Final = f"""
 WITH due AS MATERIALIZED ({DUE}), taken AS MATERIALIZED (
-    SELECT id, is_suspect FROM (
+    SELECT id, is_suspect, is_new FROM (
         SELECT *, sum(size) OVER (ROWS UNBOUNDED PRECEDING) AS running FROM due
     ) AS summed
     WHERE running <= %s OR running = size
@@ -210,12 +213,15 @@ SELECT {CLAIMED}, message.* FROM anchor LEFT JOIN LATERAL (
     SELECT {{message_columns}} FROM {{outbox}} AS message WHERE message_id = anchor.message_id LIMIT 1
 ) AS message ON TRUE
 """
-_CLAIM, _CLAIM_BATCH = (
+_CLAIM, _CLAIM_BATCH, _CLAIM_AND_START = (
     f"""{_TO_CLAIM}, anchor AS (
     UPDATE {{table}} SET {take} WHERE id = ANY(ARRAY(SELECT id FROM taken)) RETURNING *
 ){_READ_CLAIMED}"""
-    for take in (TAKE, TAKE_AND_START)
+    for take in (TAKE, TAKE_AND_START, TAKE_AND_COUNT)
 )
+_IS_FIRST_AND_NEW: Final = """id IS NOT DISTINCT FROM (
+    SELECT min(id) FROM taken HAVING min(id) = min(id) FILTER (WHERE is_new)
+)"""
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
@@ -232,6 +238,36 @@ UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
     WHERE id = ANY(ARRAY(SELECT next_id FROM ({NEXT}) AS next)) AND {{still_blocked}} {{skip_locked}}
 ))
 """
+# Unblocking takes two statements, so that the second one's snapshot is newer than the locks on the
+# flagged rows. Otherwise it could clear the flag of a delivery that it still sees as pending.
+_LOCK_FLAGGED: Final = f"""
+SELECT set_config('django_outbox.flagged', ARRAY(
+    SELECT flagged.id FROM jsonb_array_elements(%s::jsonb), LATERAL ({FLAGGED}) AS flagged
+)::text, TRUE)
+"""
+_OF_EACH_DESTINATION: Final = (
+    "destination_id = ANY(ARRAY[(value->>0)::bigint]) AND id >= (value->>1)::bigint"
+)
+# A requeued delivery can be both promoted and cleared, so one UPDATE makes both changes.
+_UNBLOCK: Final = f"""
+WITH flagged AS MATERIALIZED (
+    SELECT id, destination_id, ordering_key FROM {{table}}
+    WHERE id = ANY((SELECT current_setting('django_outbox.flagged'))::bigint[])
+), next AS MATERIALIZED ({NEXT}), promoted AS MATERIALIZED (
+    SELECT id FROM {{table}}
+    WHERE id = ANY(ARRAY(SELECT next_id FROM next)) AND {{still_blocked}} {{skip_locked}}
+), cleared AS MATERIALIZED (
+    SELECT id FROM flagged WHERE ordering_key IS NULL OR ordering_key NOT IN (
+        SELECT ordering_key FROM next WHERE next_id NOT IN (TABLE promoted)
+    )
+), changed AS (
+    UPDATE {{table}} SET status = CASE WHEN id IN (TABLE promoted) THEN 'pending' ELSE status END,
+        may_unblock = may_unblock AND id NOT IN (TABLE cleared)
+    WHERE id = ANY(ARRAY(TABLE promoted UNION ALL TABLE cleared))
+)
+SELECT ARRAY(TABLE promoted), (SELECT count(*) FROM flagged) >= {UNBLOCK_ROWS} AND EXISTS (TABLE cleared)
+"""
+_FLAGGED_KEYS: Final = "(SELECT DISTINCT destination_id, ordering_key FROM flagged) AS anchor"
 _CHANNEL: Final = channel_of("'{table}'::regclass::oid")
 _WAKE: Final = f"SELECT pg_notify({_CHANNEL}, %s)"
 # Tells workers the lanes of the pending rows in "changed", and their earliest due times, in the
@@ -274,8 +310,8 @@ _MESSAGE_AS: Final = {
 class PostgreSQLStore(DeliveryStore):
     """The ``DeliveryStore`` for PostgreSQL.
 
-    To keep latency low, creating, claiming, starting and finishing deliveries each take one round
-    trip of prepared statements.
+    To keep latency low, creating, claiming, finishing and unblocking deliveries each take one
+    round trip of prepared statements.
     """
 
     surveys_from_a_time = True
@@ -296,6 +332,21 @@ class PostgreSQLStore(DeliveryStore):
         changes = [f"WITH changed AS ({each} RETURNING {_ANNOUNCED}) {then}" for each in changes]
         statements = [self._sql(each) for each in (LOCK_DESTINATIONS, *changes)]
         self.database.retrying(lambda: self._run(statements, params))
+
+    def _unblock(self, first_ids: Mapping[int, int]) -> tuple[list[int], bool]:
+        if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
+            return super()._unblock(first_ids)
+        params = [_array(first_ids), json.dumps(list(first_ids.items()))]
+        [(promoted, has_more)] = self._run(self._unblocking, params, _REPEATABLE)
+        return promoted, has_more
+
+    @cached_property
+    def _unblocking(self) -> list[str]:
+        return [
+            self._sql(LOCK_DESTINATIONS),
+            self._sql(_LOCK_FLAGGED, flagged_from=_OF_EACH_DESTINATION),
+            self._sql(_UNBLOCK, keys=_FLAGGED_KEYS),
+        ]
 
     def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
@@ -321,17 +372,27 @@ class PostgreSQLStore(DeliveryStore):
         return found, rows[0][2]
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        return self._claim(_CLAIM, lane, rows, size, lease, _REPEATABLE)
+        return self._claim(self._sql(_CLAIM), lane, rows, size, lease, _REPEATABLE)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
-        return self._claim(_CLAIM_BATCH, lane, rows, size, lease, _SETTINGS)
+        return self._claim(self._sql(_CLAIM_BATCH), lane, rows, size, lease, _SETTINGS)
+
+    def claim_and_start(
+        self, lane: Lane, rows: int, size: int, lease: Lease
+    ) -> list[ClaimedDelivery]:
+        return self._claim(self._claiming_and_starting, lane, rows, size, lease, _SETTINGS)
+
+    @cached_property
+    def _claiming_and_starting(self) -> str:
+        failures = "anchor.attempts - anchor.is_running::integer"
+        return self._sql(_CLAIM_AND_START, starts=_IS_FIRST_AND_NEW, failures=failures)
 
     def _claim(
         self, sql: str, lane: Lane, rows: int, size: int, lease: Lease, settings: str
     ) -> list[ClaimedDelivery]:
         params = [lane.destination_id, lane.queue, lane.niceness, lane.due_since, rows, size]
         params += [lease.token.hex, lease.seconds, lease.leased_by]
-        found = self.database.retrying(lambda: self._run([self._sql(sql)], params, settings))
+        found = self.database.retrying(lambda: self._run([sql], params, settings))
         return claimed_deliveries(found, lease.token)
 
     def _mark_started(self, deliveries: Sequence[ClaimedDelivery], attempt: int | None) -> set[int]:
@@ -471,7 +532,7 @@ class PostgreSQLStore(DeliveryStore):
             "no_merge": "OFFSET 0",
             "first_by": "status, id",
             "still_blocked": "status || '' = 'blocked'",
-            "of_destination": "destination_id = ANY(ARRAY[%s::bigint])",
+            "flagged_from": "destination_id = ANY(ARRAY[%s::bigint]) AND id >= %s",
             "flagged_order": "destination_id, id",
             "for_update": "FOR NO KEY UPDATE",
             "skip_locked": "FOR UPDATE SKIP LOCKED",

@@ -13,6 +13,7 @@ from math import inf
 from time import monotonic
 
 from django_outbox import signals
+from django_outbox.context import start_detached
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import EVERY_TOPIC, Routes, TopicSelection, server_of
 from django_outbox.publishers.base import Outcome, Publisher, Receipt
@@ -45,7 +46,7 @@ class Probe:
         """
         self._publisher = publisher
         self._thread = threading.Thread(target=self._run, name=f"outbox probe {alias}", daemon=True)
-        self._thread.start()
+        start_detached(self._thread)
 
     def wait(self, seconds: float | None = None) -> None:
         """Wait until the probe has finished, or for at most ``seconds``."""

@@ -43,6 +43,7 @@ from django_outbox.relay.breakers import Breakers
 from django_outbox.relay.forwarding import Forwarder
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.health import BrokerProbes, Condition, Heartbeat, TaskHeartbeat, Watcher
+from django_outbox.relay.overtaking import overtaking
 from django_outbox.relay.policy import (
     BatchSize,
     ClaimCursor,
@@ -228,6 +229,19 @@ class Relay:
             self._loop(lambda: self._iterate() and not postponed.are_repeating, stop, ends)
         finally:
             self._postponed = None
+        return self.totals.since(before)
+
+    def publish_first(self, ids: Collection[int]) -> Totals:
+        """Publish the messages with these row ids before a backlog, as far as their order allows."""
+        if not ids:
+            return Totals()
+        before = replace(self.totals)
+        with self._batches_in_flight(None):
+            with claiming():
+                limits = overtaking(self.database, self._limits_now(), ids)
+                batch = self._gate.claim(limits, self._name) if limits else None
+            if batch is not None:
+                self._publish_with_suspects(batch)
         return self.totals.since(before)
 
     @counting_repeats()

@@ -27,6 +27,7 @@ from django.db import InterfaceError
 
 from django_outbox.causes import Cause
 from django_outbox.conf import OutboxSettings
+from django_outbox.context import start_detached
 from django_outbox.exceptions import is_interrupt
 from django_outbox.messages.batches import Batch, Claimed
 from django_outbox.messages.routing import Ordering
@@ -185,7 +186,9 @@ class InFlightBatches:
             self._handed_over.put(part)
             if self._threads < len(self._in_flight):
                 self._threads += 1
-                threading.Thread(target=self._work, name="outbox publishing", daemon=True).start()
+                start_detached(
+                    threading.Thread(target=self._work, name="outbox publishing", daemon=True)
+                )
 
     @contextmanager
     def keeping_unsent(self, batch: Batch) -> Iterator[InFlightBatch]:

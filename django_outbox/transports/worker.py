@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Hashable, Iterable, Sequence
-from contextlib import ExitStack, closing, nullcontext, suppress
+from collections.abc import Callable, Hashable, Iterable, Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
 from functools import partial
 from math import inf
@@ -126,6 +126,10 @@ class Worker:
         """Return whether a consumer is handling a message. Any thread may read this property."""
         return self._handlers.activity.is_running
 
+    def report_errors_to(self, callback: Callable[[BaseException], object]) -> None:
+        """Call ``callback`` with each exception that ends an attempt."""
+        self._handlers.on_error = callback
+
     def run(
         self,
         stop: Stop | None = None,
@@ -144,41 +148,48 @@ class Worker:
         :raises SourceUnavailable: The transport or a consumer's database is down. It is raised only
             with ``until_empty``. Otherwise the worker waits for the end of the outage.
         """
-        self._stop, self._until_empty = stop or _NeverStop(), until_empty
-        self._count = 0
+        if until_empty:
+            return self.handle_due(stop, max_messages)
+        self._until_empty, self._pass = False, None
+        with counting_repeats(), self._background:
+            self._background.enter_context(heartbeat(self._handlers.activity))
+            self._background.enter_context(recording())
+            with self._receiving(stop, max_messages):
+                # The outbox's database holds the pauses and the deliveries.
+                for alias in {outbox_alias(), *map(inbox_alias, self.consumers)}:
+                    database_for(alias).notice_lost_server()
+                self._loop()
+        return self._count
+
+    def handle_due(self, stop: Stop | None = None, max_messages: int | None = None) -> int:
+        """Handle the messages that are due, as ``run()`` does with ``until_empty``.
+
+        The process belongs to the caller, such as a Celery worker or a test. So this method writes no
+        heartbeat, and leaves the logging and the connections as they are.
+        """
+        self._until_empty = True
+        self.source.begin_pass()
+        self._pass = None if self.source.limits_postponements else self._shared_pass or Pass()
+        with self._background, self._receiving(stop, max_messages):
+            self._loop()
+        if self._waiting.failed_calls:
+            raise SourceUnavailable(self._waiting.last_error)
+        return self._count
+
+    @contextmanager
+    def _receiving(self, stop: Stop | None, max_messages: int | None) -> Iterator[None]:
+        """Prepare for a run of the loop. Afterwards, give back what is left, and close the source."""
+        self._stop, self._count = stop or _NeverStop(), 0
         self._max_messages = inf if max_messages is None else max_messages
         self._waiting = Waiting(self.source)
         self._pauses.forget()
-        self._pass = None
-        if until_empty:
-            self.source.begin_pass()
-            self._pass = None if self.source.limits_postponements else self._shared_pass or Pass()
-        # With until_empty, this may be a web process or a test, so leave its logging and its
-        # connections as they are.
-        with (
-            nullcontext() if until_empty else counting_repeats(),
-            self._background,
-        ):
-            if not until_empty:
-                self._background.enter_context(heartbeat(self._handlers.activity))
-                self._background.enter_context(recording())
-            self._background.enter_context(self._extender.running())
+        self._background.enter_context(self._extender.running())
+        with closing(self.source):
             try:
-                if not until_empty:
-                    for consumer in self.consumers:
-                        database_for(inbox_alias(consumer)).notice_lost_server()
-                    # The outbox's database holds the pauses and the deliveries.
-                    database_for(outbox_alias()).notice_lost_server()
-                self._loop()
+                yield
                 self._waiting.repeat_failed_calls(now=True)
-                if until_empty and self._waiting.failed_calls:
-                    raise SourceUnavailable(self._waiting.last_error)
             finally:
-                try:
-                    self._release(list(self._unsettled))
-                finally:
-                    self.source.close()
-        return self._count
+                self._release(list(self._unsettled))
 
     def finish_for(self, call: Call) -> None:
         """Finish ``run()`` from another thread, because the worker's thread is stuck in ``call``.

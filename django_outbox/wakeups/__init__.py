@@ -2,12 +2,13 @@
 
 ::
 
-    commit --wake-up--> relay: claim, create deliveries --wake-up--> consumer: claim, handle, finish
-    beat ---every five seconds--^   (also finds due retries, expired leases and lost wake-ups)
+    commit --wake-up--> one pass: relay, then handle the deliveries of every consumer with this route
+                           '--wake-up--> other routes, and another process if slow work is left
+    beat ----tick-----> relay, and a wake-up for all due work, such as retries and expired leases
 
-A *job* is one of these loops on one outbox, such as the relay or one consumer. A *wake-up* is a Celery
-message that tells a worker to run a job for a *slice* of time, usually half a second. Both are defined
-in brokers/celery/wakeups/jobs.py. A *tick* is one run of the relay task that beat starts.
+A *job* is one kind of work on one outbox, such as the relay or a consumer. A *wake-up* is a Celery
+message that names a job, and a *route* is its queue, priority and time limits. The worker answers with a
+*pass*, which ends when nothing is due or its *slice* of time is over, usually after half a second.
 
 Everything that must not be lost stays in the database.
 """

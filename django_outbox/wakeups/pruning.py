@@ -14,9 +14,6 @@ from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
-from django_outbox.brokers.celery.state import is_worker_or_beat
-from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.encryption.tenancy import UnknownTenant
@@ -24,6 +21,7 @@ from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.operations.prune import Pruned, prune
 from django_outbox.operations.pruner import CHUNKS_PER_STEP
+from django_outbox.wakeups.running import connection_to
 
 logger = get_logger("django_outbox.operations.prune")
 
@@ -88,9 +86,7 @@ def _step(outbox: Outbox, max_seconds: float) -> tuple[Pruned, bool]:
     """Delete a few chunks from each table. Return the report, and whether another step is needed."""
     deleted: list[int] = []
     try:
-        if outbox_settings().databases and is_worker_or_beat():
-            database_for(outbox.database).notice_lost_server()
-        with outbox.served():
+        with connection_to(outbox.database), outbox.served():
             report = prune(
                 max_seconds=max_seconds, max_chunks=CHUNKS_PER_STEP, progress=deleted.append
             )

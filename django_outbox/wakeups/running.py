@@ -1,13 +1,12 @@
-"""Run a job for a short slice of time, in one call of a Celery task.
+"""What Celery's tasks call: a pass for a wake-up, a tick, and pruning.
 
-If more work is due after its slice, the task sends another wake-up and returns. Other tasks can then
-run, and Celery's cost for one task message is shared by many events.
+These functions choose the outbox, prepare its connection, and keep its outage from delaying the others.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager, nullcontext
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import asdict
 from functools import cache, partial
 from math import inf
@@ -17,23 +16,24 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.state import (
     count_repeats,
     is_from_broker,
     is_worker_or_beat,
     until_shutdown,
 )
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.conf import celery_app_path, outbox_settings
-from django_outbox.databases import database_for
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
 from django_outbox.databases.outboxes import Outbox, all_outboxes, listed_aliases
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.history.recorder import recording, recording_in
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
 from django_outbox.relay.settle import Totals
@@ -42,12 +42,16 @@ from django_outbox.runtime.visiting import take_turns
 from django_outbox.tenants import claiming, current_tenant
 from django_outbox.transports import SourceUnavailable
 from django_outbox.wakeups import counting
-from django_outbox.wakeups.loops import LONG_SLICE, OutboxLoops
+from django_outbox.wakeups.passes import Passes
 
 logger = get_logger("django_outbox.contrib.celery")
 
 #: The seconds after which a task starts no further handler.
 SLICE: Final = 0.5
+#: The seconds after its last wake-up for which a process keeps its connection.
+_KEEP_CONNECTION: Final = 10.0
+#: The seconds for which wake-ups skip one of several databases after it was unavailable.
+_SKIP_DOWN: Final = 5.0
 #: The seconds between two writes of the history, which happen only if there is a new minute to add.
 _HISTORY_INTERVAL: Final = 10.0
 
@@ -58,10 +62,10 @@ _LONGEST_START: Final = 60.0
 
 #: The monotonic time until which this process ignores the wake-ups for a database that was unavailable.
 _down_until: dict[str, float] = {}
-#: The number of each job's last wake-up that has arrived here, until the database has recorded that.
-_arrived: dict[Job, int] = {}
 #: The monotonic time at which this process last finished a tick.
 _ticked_at = -inf
+#: When this process last began to search all outboxes for a ``Work.START``, on the wall clock.
+_searched_at = -inf
 
 
 def slice_for(waited: float, time_limit: float | None) -> float:
@@ -74,44 +78,36 @@ def slice_for(waited: float, time_limit: float | None) -> float:
     return min(max(SLICE, waited / 10), LONG_SLICE, (time_limit or inf) / 10)
 
 
-def receive(task: Any, wake_up: Mapping[str, Any]) -> None:
-    """Run the job of a wake-up that ``task`` has received. Ignore a kind of job that is unknown."""
-    if not celery_app_path() or wake_up["work"] not in list(Work):
+def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
+    """Make a pass for the wake-up that ``task`` has received. Ignore a kind of job that is unknown."""
+    wake_up = WakeUp.read(kwargs, task.request.id)
+    if not celery_app_path() or wake_up is None:
         return
     if is_from_broker(task.request):
         _prepare_process()
-    address = {name: wake_up[name] for name in ("database", "tenant", "name", "queue")}
-    limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
-    seconds = slice_for(time() - wake_up["sent_at"], min(filter(None, limits), default=None))
-    run_job(Job(Work(wake_up["work"]), **address), wake_up["number"], seconds)
-
-
-def run_job(job: Job, number: int, seconds: float) -> None:
-    """Work on the job for about ``seconds``. ``number`` is that of its wake-up, or 0."""
-    if job.work is Work.START:
-        _visit_each("start", _resume, _LONGEST_START)
+    if wake_up.job.work is Work.START:
+        _search(wake_up)
         return
-    if number:
-        _arrived[job] = max(number, _arrived.get(job, 0))
-    with _serving(job) as outbox:
+    limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
+    limits += (task.app.conf.task_soft_time_limit, task.app.conf.task_time_limit)
+    seconds = slice_for(time() - wake_up.sent_at, min(filter(None, limits), default=None))
+    keep_for = _KEEP_CONNECTION if outbox_settings().celery.keep_connections else 0.0
+    with untraced(), _serving(wake_up.job, keep_for=keep_for) as outbox:
         if outbox:
+            if wake_up.number:
+                with claiming():
+                    counting.note_arrival(wake_up.job, wake_up.number)
             with recording_in(outbox.recorder):
-                outbox.run(job, seconds)
+                outbox.answer(wake_up, seconds)
 
 
-def _note_arrivals(relay: Job) -> None:
-    """Record the wake-ups that have arrived for this outbox, including those during an outage."""
-    for job, number in list(_arrived.items()):
-        if job.on_same_outbox(Work.RELAY) == relay:
-            with claiming():
-                counting.note_arrival(job, number)
-            if _arrived.get(job) == number:
-                _arrived.pop(job, None)
-
-
-def _resume(outbox: OutboxLoops) -> None:
-    outbox.run_relay(SLICE)
-    outbox.waker.wake_all(is_forced=True)
+def _search(wake_up: WakeUp) -> None:
+    """Wake the workers for all due work, unless this process has done so since the wake-up was sent."""
+    global _searched_at
+    if wake_up.sent_at < _searched_at <= time() < _searched_at + LONG_SLICE:
+        return
+    _searched_at = time()
+    _visit_each("start", lambda outbox: outbox.sweep(SLICE, is_tick=False), _LONGEST_START)
 
 
 def tick(max_seconds: float, *, measures: bool = False) -> Totals:
@@ -123,17 +119,16 @@ def tick(max_seconds: float, *, measures: bool = False) -> Totals:
     totals = Totals()
     if is_worker_or_beat():
         _prepare_process()
-        if monotonic() < _ticked_at + 1:
+        if monotonic() < _ticked_at + SLICE:
             return totals  # The ticks have piled up while the workers were down.
 
-    def relay(outbox: OutboxLoops) -> None:
+    def relay(outbox: Passes) -> None:
         is_measured = measures and current_tenant() is None
         with (
             recording(measure=measure, at_once=True) if is_measured else nullcontext(),
             recording_in(outbox.recorder),
         ):
-            totals.add(outbox.run_relay(min(SLICE, max_seconds), is_tick=True))
-        outbox.waker.wake_all()
+            totals.add(outbox.sweep(min(SLICE, max_seconds), is_tick=True))
 
     _visit_each("tick", relay, max_seconds)
     _ticked_at = monotonic()
@@ -145,7 +140,7 @@ def prune_outboxes(max_seconds: float) -> dict[str, Any]:
     reports: list[dict[str, Any]] = []
     share, ends = max_seconds / max(len(listed_aliases()), 1), monotonic() + max_seconds
 
-    def work(outbox: OutboxLoops) -> None:
+    def work(outbox: Passes) -> None:
         reports.append(asdict(prune(max_seconds=max(min(ends - monotonic(), share), SLICE))))
 
     _visit_each("prune", work, max_seconds, patience=share + _PATIENCE)
@@ -153,7 +148,7 @@ def prune_outboxes(max_seconds: float) -> dict[str, Any]:
 
 
 def _visit_each(
-    purpose: str, work: Callable[[OutboxLoops], object], seconds: float, patience: float = _PATIENCE
+    purpose: str, work: Callable[[Passes], object], seconds: float, patience: float = _PATIENCE
 ) -> None:
     """Call ``work`` for each outbox that is available.
 
@@ -170,26 +165,36 @@ def _visit_each(
 
     if not is_worker_or_beat():
         patience = seconds
-    take_turns(purpose, all_outboxes(), visit, patience)
+    with untraced(), connection_to(outbox_alias()):  # Listing the tenants may need it.
+        take_turns(purpose, all_outboxes(), visit, patience)
+
+
+def connection_to(alias: str, keep_for: float = 0.0) -> AbstractContextManager[None]:
+    """Return the block in which a worker uses this database. Other processes are left as they are."""
+    if not is_worker_or_beat() or alias not in connections:
+        return nullcontext()
+    if (
+        outbox_settings().databases
+    ):  # A pool would wait long for one that is down, and delay the others.
+        database_for(alias).notice_lost_server()
+    return borrowed_connection(alias, keep_for)
 
 
 @contextmanager
-def _serving(job: Job, *, is_probe: bool = False) -> Iterator[OutboxLoops | None]:
-    """Yield the loops of the job's outbox, or None if it cannot be served now.
+def _serving(job: Job, *, is_probe: bool = False, keep_for: float = 0.0) -> Iterator[Passes | None]:
+    """Yield the passes of the job's outbox, or None if it cannot be served now.
 
     An outage is logged and not raised, so that it does not delay the other outboxes. If there are
-    several, the database is then skipped until the next tick, unless ``is_probe`` is true.
+    several, the database is then skipped for a few seconds, unless ``is_probe`` is true.
+    ``keep_for`` is passed to ``borrowed_connection()``.
     """
     is_entered = False
     try:
         is_down = not is_probe and monotonic() < _down_until.get(job.database, -inf)
         if job.database in connections and not is_down:
-            if outbox_settings().databases and is_worker_or_beat():
-                database_for(job.database).notice_lost_server()
-            with Outbox(job.database, job.tenant).served():
+            with connection_to(job.database, keep_for), Outbox(job.database, job.tenant).served():
                 outbox = _outbox_of(job)
                 outbox.waker.store_consumers()
-                _note_arrivals(job.on_same_outbox(Work.RELAY))
                 is_entered = True
                 yield outbox
             _down_until.pop(job.database, None)
@@ -201,7 +206,7 @@ def _serving(job: Job, *, is_probe: bool = False) -> Iterator[OutboxLoops | None
             raise
         connections[job.database].close()
         if outbox_settings().databases:
-            _down_until[job.database] = monotonic() + TICK
+            _down_until[job.database] = monotonic() + _SKIP_DOWN
         advice = "Run migrate." if is_unmigrated(error) else "The work continues when it is back."
         logger.warning(
             "The outbox in the database %r is unavailable (%s). %s",
@@ -214,15 +219,15 @@ def _serving(job: Job, *, is_probe: bool = False) -> Iterator[OutboxLoops | None
         yield None
 
 
-_outboxes: dict[Job, OutboxLoops] = {}
+_outboxes: dict[Job, Passes] = {}
 
 
-def _outbox_of(job: Job) -> OutboxLoops:
+def _outbox_of(job: Job) -> Passes:
     relay = job.on_same_outbox(Work.RELAY)
-    loops = _outboxes.get(relay)
-    if loops is None or loops.settings is not outbox_settings():
-        loops = _outboxes[relay] = OutboxLoops(relay)
-    return loops
+    passes = _outboxes.get(relay)
+    if passes is None or passes.settings is not outbox_settings():
+        passes = _outboxes[relay] = Passes(relay)
+    return passes
 
 
 @cache
@@ -239,3 +244,4 @@ def _prepare_process() -> None:
     )
     until_shutdown().enter_context(ticker)
     until_shutdown().callback(flush_wake_ups)
+    until_shutdown().callback(close_kept_connections)

@@ -2,25 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from contextlib import closing, nullcontext
+from datetime import timedelta
 from typing import Final
 
 from django.db import Error as DatabaseError
 from django.db import connections
 
-from django_outbox.brokers.celery.names import TICK
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work, send_wake_up, task_of
-from django_outbox.brokers.celery.wakeups.sender import log_failure, wake_in_background
+from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp, Work, task_of
+from django_outbox.brokers.celery.wakeups.routes import Route, route_of
+from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
-from django_outbox.consumers.registry import all_consumers, with_reactions
+from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases import serving
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.runners import needed_runners
+from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DestinationKind, OutboxMessage
@@ -29,8 +32,8 @@ from django_outbox.runtime.stop import Stop
 from django_outbox.tenants import claiming, current_tenant, sharing_tenant
 from django_outbox.wakeups import counting
 
-#: A runner is woken at least this often, in seconds, because it also has housekeeping to do.
-_RUNNER_INTERVAL: Final = 30.0
+#: A runner is woken at least this often, because it also has housekeeping to do.
+_RUNNER_INTERVAL: Final = timedelta(seconds=30)
 
 
 class Waker:
@@ -44,7 +47,8 @@ class Waker:
         self._relay = relay
         self._pauses = PauseWatch(relay.database)
         self._has_deliveries = uses_sql(connections[relay.database])
-        self._are_stored = self._is_failing = False
+        self._are_stored = False
+        self._routes: dict[tuple[Work, str, str], Route] = {}
         if self._has_deliveries:
             self._store = store_for(relay.database)
             self._gate = DeliveryGate(self._store, self._pauses)
@@ -55,87 +59,94 @@ class Waker:
             store_consumers(using=self._relay.database)
             self._are_stored = True
 
-    def wake(self, job: Job, *, is_forced: bool = False, unless_within: float = 0.0) -> None:
-        """Send a wake-up for the job, unless enough of them are waiting.
+    def agrees_with(self, wake_up: WakeUp) -> bool:
+        """Return whether this process would have sent the wake-up on the route that it has taken."""
+        job = wake_up.job
+        if job.queue or not wake_up.route:  # It stands for no other job.
+            return True
+        return self._route(job.work, job.name) == wake_up.route
 
-        The arguments are those of ``counting.reserve()``.
+    def split_consumers(self, wake_up: WakeUp) -> tuple[tuple[Consumer, ...], tuple[Consumer, ...]]:
+        """Return the consumers that may run in the wake-up's call, and the others.
+
+        These are the consumer that it names, and those whose route it has taken. So a worker never runs
+        a consumer of a queue that it does not read, or under another one's time limits.
         """
-        with claiming():
-            number = counting.reserve(job, is_forced=is_forced, unless_within=unless_within)
-        if number is None:
-            return
-        try:
-            send_wake_up(project_app(), job, number)
-        except Exception as error:  # Each kombu transport raises its own errors.
-            if type(error).__name__ == "SoftTimeLimitExceeded":
-                raise
-            if not self._is_failing:
-                log_failure(error)
-            self._is_failing = True
-        else:
-            self._is_failing = False
+        own, others = list[Consumer](), list[Consumer]()
+        for each in with_reactions(all_consumers()) if self._has_deliveries else ():
+            is_own = each.name == wake_up.job.name or (
+                each.name != TASK_CONSUMER
+                and self._route(Work.CONSUMER, each.name) == wake_up.route
+            )
+            (own if is_own else others).append(each)
+        return tuple(own), tuple(others)
 
-    def wake_consumers(self, *, is_forced: bool = False) -> dict[Job, float]:
-        """Wake the consumers that have due deliveries and are not paused.
-
-        For each consumer whose deliveries are not due yet, return the seconds until the first one is.
-        """
-        waits = self.waits()
+    def wake_consumers(self, consumers: Iterable[Consumer] | None = None) -> None:
+        """Send a wake-up for each route on which these consumers, by default all, have due deliveries."""
+        if consumers is None:
+            consumers = with_reactions(all_consumers())
+        waits = self.waits([each.name for each in consumers])
         for job, seconds in waits.items():
             if seconds <= 0:
-                self.wake(job, is_forced=is_forced)
-        return {job: seconds for job, seconds in waits.items() if seconds > 0}
+                wake_in_background(job)
+        self.wake_when_due(waits)
 
-    def waits(self, names: Collection[str] | None = None) -> dict[Job, float]:
-        """Return the seconds until the first delivery is due, for each consumer job that has one."""
-        if names is None:
-            names = [each.name for each in with_reactions(all_consumers())]
-        wanted = set(names)
-        if not wanted or not self._has_deliveries:
+    def wake_when_due(self, waits: dict[Job, float]) -> None:
+        """Set a timer for each job whose next delivery becomes due before the next tick."""
+        tick = outbox_settings().celery.tick.total_seconds()
+        for job, seconds in waits.items():
+            # Several processes may set a timer, which would use up a rate limit.
+            if 0 < seconds < tick and not getattr(task_of(job), "rate_limit", None):
+                wake_in_background(job, seconds)
+
+    def waits(self, names: Collection[str]) -> dict[Job, float]:
+        """Return ``waits_of()`` for the deliveries of these consumers, unless they are paused."""
+        if not names or not self._has_deliveries:
             return {}
         with claiming():
-            wanted.difference_update(self._pauses.current().consumers)
+            wanted = set(names) - self._pauses.current().consumers
             survey = self._store.survey(DestinationKind.CONSUMER.value, wanted)
-            for destination_id in survey.to_unblock:
-                while self._store.unblock(destination_id):
-                    pass
-            if survey.to_unblock:
+            if self._store.unblock(dict.fromkeys(survey.to_unblock, 0)):
                 survey = self._store.survey(DestinationKind.CONSUMER.value, wanted)
-        waits: dict[Job, float] = {}
-        for lane in survey.lanes:
-            job = self._relay.on_same_outbox(Work.CONSUMER, lane.name, lane.queue)
-            waits[job] = min(waits.get(job, lane.due_in), lane.due_in)
-        return waits
+        return self.waits_of(survey.lanes)
 
-    def wake_runners(self, *, is_forced: bool = False, is_tick: bool = False) -> None:
+    def waits_of(self, lanes: Iterable[Lane]) -> dict[Job, float]:
+        """Return the job of each route whose delivery is due first, and the seconds until then."""
+        first: dict[Route, Lane] = {}
+        for lane in sorted(lanes, key=lambda each: each.due_in):
+            first.setdefault(self._route(Work.CONSUMER, lane.name, lane.queue), lane)
+        return {self.job_of(lane): lane.due_in for lane in first.values()}
+
+    def job_of(self, lane: Lane) -> Job:
+        """Return the job that handles the lane's deliveries."""
+        return self._relay.on_same_outbox(Work.CONSUMER, lane.name, lane.queue)
+
+    def wake_runners(self, *, is_tick: bool = False) -> None:
         """Wake the runners that have due work. In a tick, also wake those that have long been idle."""
         for name, is_due in needed_runners().items():
             job = self._relay.on_same_outbox(Work.RUNNER, name)
-            if is_due(job.database):
-                self.wake(job, is_forced=is_forced)
-            elif is_tick:
-                self.wake(job, unless_within=_RUNNER_INTERVAL)
+            with claiming():
+                has_turn = is_tick and counting.take_turn(job, _RUNNER_INTERVAL)
+            if has_turn or is_due(job.database):
+                wake_in_background(job)
 
-    def wake_all(self, *, is_forced: bool = False) -> None:
+    def wake_all(self) -> None:
         """Wake every job that has due work, except for the relay of events."""
         if self._has_deliveries:
             with claiming():
                 self._pauses.current()
                 self._gate.catch_up()
-        wake_when_due(self.wake_consumers(is_forced=is_forced))
-        self.wake_runners(is_forced=is_forced, is_tick=True)
+        self.wake_consumers()
+        self.wake_runners(is_tick=True)
         if outbox_settings().routes.of_kind(Kind.MAIL).routes:
             mail = OutboxMessage.objects.using(self._relay.database).due().filter(kind=Kind.MAIL)
             if mail.exists():
-                self.wake(self._relay.on_same_outbox(Work.MAIL), is_forced=is_forced)
+                wake_in_background(self._relay.on_same_outbox(Work.MAIL))
 
-
-def wake_when_due(waits: dict[Job, float]) -> None:
-    """Set a timer for each job whose next delivery becomes due before the next tick."""
-    for job, seconds in waits.items():
-        # These wake-ups are not counted, so they would use up a rate limit.
-        if 0 < seconds < TICK and not getattr(task_of(job), "rate_limit", None):
-            wake_in_background(job, seconds)
+    def _route(self, work: Work, name: str, queue: str = "") -> Route:
+        if (key := (work, name, queue)) not in self._routes:
+            self._routes[key] = route_of(project_app(), self._relay.on_same_outbox(*key))
+        return self._routes[key]
 
 
 class ConsumerWaker:

@@ -53,7 +53,7 @@ def send(*numbers, topic="order.placed", aggregate=None):
 
 def lanes(store, name="ledger"):
     for destination_id in store.survey("consumer", [name]).to_unblock:
-        store.unblock(destination_id)
+        store.unblock({destination_id: 0})
     return store.survey("consumer", [name]).lanes
 
 

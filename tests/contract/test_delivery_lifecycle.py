@@ -178,6 +178,7 @@ def test_a_worker_skips_a_locked_delivery_and_keeps_its_aggregate_in_order():
     send(3)
     Relay().drain()
     with closing(Claimer(store_for(), all_consumers())) as dispatcher:
+        dispatcher.starts_at_once = False
         gate, claimed = dispatcher.gate, list(dispatcher.claim(10, 0).deliveries)
         first = next(each for each in claimed if each.message.payload["n"] == 1)
         with held_by_another_transaction(drop_a_duplicate):
@@ -213,7 +214,7 @@ def test_unblocking_waits_for_a_fan_out_to_the_same_destination():
     # The fan-out still sees the first delivery as pending, and so inserts the second as blocked.
     with held_by_another_transaction(lambda: Relay().drain()):
         store.finish([first])
-        unblocking = Worker(store.unblock, first.destination_id)
+        unblocking = Worker(store.unblock, {first.destination_id: 0})
         wait_until(lambda: not unblocking.is_at_work or is_waiting(), "unblock() ended or waited")
     unblocking.result()
     assert states() == [("done", 1), ("pending", 0)]

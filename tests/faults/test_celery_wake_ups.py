@@ -1,17 +1,19 @@
 """Real Celery workers that run the deliveries, with each pool, broker and database."""
 
 import json
+import math
 import re
 import time
 from contextlib import closing
 
 import pytest
+from django.db import transaction
 from django.urls import reverse
 
 from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
-from django_outbox.models import AuditEntry, Delivery, Destination, WakeUpCount
+from django_outbox.models import AuditEntry, Delivery, Destination
 from django_outbox.operations.diagnoses.celery import advice_without_worker
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.webhooks import create_endpoint
@@ -106,13 +108,13 @@ def test_wake_ups_do_not_pile_up_and_carry_nothing_of_an_event(woken, redis_serv
         woken.outbox, CHILD_BROKER=redis_server.url, CHILD_QUEUE=woken.queue
     )
     wait_until(lambda: Destination.objects.exists(), "it runs")
-    ids = []
+    ids, began = [], time.monotonic()
     for number in range(1, 61):
         ids += woken.send("order.changed", {"name": "Jeannette Doe"})
         wait_until(lambda n=number: Delivery.objects.count() == n, "it is published")
     assert relay.stop() == 0
-    # Fifteen of the commits, and those of the relay command, whose intervals double.
-    assert 2 < woken.waiting() <= 15 + WakeUpCount.objects.get().sent <= 25
+    # The commits and the relay command each send ten, and then pause for half as long again each time.
+    assert 2 < woken.waiting() <= 2 * (10 + math.log((time.monotonic() - began) / 0.02, 1.5))
     queued = b"".join(redis_server.client.lrange(woken.queue, 0, -1)).decode()
     assert not [each for each in ("Jeannette", "order.changed", *ids) if each in queued]
 
@@ -122,7 +124,7 @@ def test_wake_ups_do_not_pile_up_and_carry_nothing_of_an_event(woken, redis_serv
 
 
 def test_a_rate_limit_counts_events_and_does_not_block_the_worker(woken, tmp_path):
-    woken.worker("--concurrency", "1", "--prefetch-multiplier", "1")
+    worker = woken.worker("--concurrency", "1", "--prefetch-multiplier", "1")
     woken.send("limited.changed", *[{}] * 30)
     woken.handled(1)
     woken.app.send_task("plain", [str(seen := tmp_path / "seen")])
@@ -130,7 +132,10 @@ def test_a_rate_limit_counts_events_and_does_not_block_the_worker(woken, tmp_pat
     woken.handled(3)
     starts = sorted(Delivery.objects.done().values_list("started_at", flat=True))
     # Each event has had a call of its own, and most are still waiting for theirs.
-    assert len(starts) <= WakeUpCount.objects.get(job__endswith="limited").arrived < 25
+    assert len(starts) < 25
+    calls = re.compile(r"Task django_outbox.tasks.wake_up\S+ succeeded")
+    wait_until(lambda: len(calls.findall(worker.text)) > len(starts), "the calls are logged")
+    assert "Task limited" not in worker.text  # A call succeeds even if the event fails.
     assert seen.read_text().count('"handling"') < 25
 
 
@@ -253,3 +258,48 @@ def test_a_database_outage_repeats_no_webhook(woken, database, settings, outbox_
         proxy.accept()
         wait_until(lambda: outcomes() == [("done", 1, "")], "the answer is recorded")
     assert len(receiver.requests) == 1
+
+
+def test_a_consumer_that_hangs_does_not_hold_up_the_others_of_its_pass(woken, tmp_path):
+    woken.worker("--concurrency", "2")
+    for times in range(1, 5):  # The processes learn that both consumers are quick.
+        with transaction.atomic():
+            woken.send("order.changed", {})
+            woken.send("invoice.issued", {})
+        woken.handled(2 * times)
+    waits = {"do": "wait", "file": str(tmp_path / "released")}
+    with transaction.atomic():
+        ids = [*woken.send("order.changed", waits), *woken.send("invoice.issued", waits)]
+    for each in ids:
+        woken.diary.wait_for("handling", each)
+    (tmp_path / "released").touch()
+    woken.handled(10)
+
+
+def test_a_wake_up_that_a_busy_worker_has_prefetched_reaches_an_idle_one(woken, tmp_path):
+    woken.worker("--concurrency", "1")
+    woken.send("order.changed", {"do": "wait", "file": str(tmp_path / "released")})
+    woken.diary.wait_for("handling")
+    woken.worker("--concurrency", "1")
+    for times in range(
+        1, 5
+    ):  # The broker gives the workers a message in turn, and there is no beat.
+        woken.send("invoice.issued", {})
+        woken.handled(times)
+    (tmp_path / "released").touch()
+
+
+@on_postgresql
+@pytest.mark.parametrize("options", [{}, {"pool": {"min_size": 1}}], ids=["direct", "pool"])
+def test_a_worker_gives_up_a_silent_connection_to_the_database(woken, database, tmp_path, options):
+    server = database.connection.settings_dict
+    with TcpProxy(server["HOST"], int(server["PORT"] or 5432)) as proxy:
+        address = {"HOST": "127.0.0.1", "PORT": proxy.port, "OPTIONS": options}
+        worker = woken.worker("--concurrency", "1", database=address)
+        woken.send("order.changed", {"do": "wait", "file": str(tmp_path / "released")})
+        woken.diary.wait_for("handling")
+        proxy.silence()
+        (tmp_path / "released").touch()
+        worker.wait_for_line("has stopped answering")
+        wait_until(lambda: woken.tick() or outcomes()[0][0] == "done", "it is handled", every=1)
+    assert LedgerEntry.objects.count() == 1

@@ -44,9 +44,12 @@ class Shop:
         while messages := self.take(queue):
             for each in messages:
                 routes.append(each.headers["shadow"])
-                args, kwargs, _ = each.decode()
-                self.app.tasks[each.headers["task"]].apply(args, kwargs, throw=True)
+                self.answer(each)
         return routes
+
+    def answer(self, message):
+        args, kwargs, _ = message.decode()
+        self.app.tasks[message.headers["task"]].apply(args, kwargs, throw=True)
 
     def tick(self):
         self.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
@@ -59,7 +62,7 @@ def shop(database, settings, monkeypatch):
     monkeypatch.setattr(sender, "_sender", sender._Sender())
     made = Shop()
     monkeypatch.setattr(sys.modules[__name__], "app", made.app, raising=False)
-    monkeypatch.setattr(waking, "wake_in_background", lambda job, after: None)  # No timers.
+    monkeypatch.setattr(waking.Waker, "wake_when_due", lambda self, waits: None)  # No timers.
     settings.OUTBOX = made.outbox
     with isolated_registry():
         yield made

@@ -9,7 +9,8 @@ from django.db import transaction
 
 from django_outbox import enqueue
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work, send_wake_up
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups.sender import send_wake_up
 from tests.transports import woken_app
 
 

@@ -133,6 +133,20 @@ def queue_length(connection: Any, queue: str) -> int:
         return int(channel.queue_declare(queue, passive=True).message_count)
 
 
+def messages_ahead(connection: Any, queue: str, priority: int | None) -> int:
+    """Return how many waiting messages a worker is known to take before a new one of this priority."""
+    driver = connection.transport.driver_type
+    if driver == "redis":
+        channel = connection.default_channel
+        steps = [each for each in channel.priority_steps if each <= (priority or 0)]
+        return sum(channel.client.llen(channel._q_for_pri(queue, each)) for each in steps)
+    if driver == "amqp" and priority:  # RabbitMQ does not count by priority.
+        with connection.channel() as channel:
+            _, length, readers = channel.queue_declare(queue, passive=True)
+        return 0 if readers else int(length)
+    return queue_length(connection, queue)
+
+
 def replace_retry_cause(retry: Any, text: str) -> None:
     """Make a ``Retry`` show and store ``text`` instead of the exception that caused it."""
     retry.exc, retry.excs, retry.args = None, text, ()
@@ -213,6 +227,15 @@ def running_and_waiting() -> tuple[list[Any], int]:
         with suppress(RuntimeError):
             running = list(state.active_requests)
             return running, max(len(state.reserved_requests) - len(running), 0)
+
+
+def prefetched() -> list[Any]:
+    """Return the worker's requests that wait for a free process."""
+    from celery.worker import state
+
+    while True:
+        with suppress(RuntimeError):  # The worker's own thread changes these sets.
+            return [each for each in state.reserved_requests if each not in state.active_requests]
 
 
 # Brokers that kombu emulates, such as Redis and SQS.

@@ -19,12 +19,11 @@ from kombu import Connection
 from kombu.common import maybe_declare
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.connecting import CONNECT_TIMEOUT, connection_with_timeout
 from django_outbox.brokers.celery.outgoing import TaskCall
 from django_outbox.causes import Cause
 from django_outbox.publishers.base import Outcome, Receipt
 
-#: The timeout for opening a connection, in seconds.
-_CONNECT_TIMEOUT: Final = 4
 #: The message properties that a kombu channel takes as separate arguments.
 _KOMBU_PARAMETERS: Final = ("priority", "content_type", "content_encoding")
 _FAILOVER: Final = "Redis Sentinel is replacing the master"
@@ -51,7 +50,7 @@ class KombuTaskSender:
     @property
     def longest_publish(self) -> float:
         """Return the maximum duration of ``publish`` in seconds, including a reconnect."""
-        return 2 * self._timeout + 2 * _CONNECT_TIMEOUT
+        return 2 * self._timeout + 2 * CONNECT_TIMEOUT
 
     def publish(self, calls: Sequence[TaskCall]) -> list[Receipt]:
         """Send the task messages in order, and return a receipt for each.
@@ -165,21 +164,8 @@ class KombuTaskSender:
         if self._pid != os.getpid():
             self._connection = None  # After a fork, the connection belongs to the parent process.
         if self._connection is None:
-            timeouts = {
-                "socket_timeout": self._timeout,
-                "socket_connect_timeout": _CONNECT_TIMEOUT,
-                "max_retries": 1,
-                "client-config": {  # SQS. By default, boto3 tries five times for a minute each.
-                    "connect_timeout": _CONNECT_TIMEOUT,
-                    "read_timeout": self._timeout,
-                    "retries": {"total_max_attempts": 1},
-                    **self._app.conf.broker_transport_options.get("client-config", {}),
-                },
-            }
-            connection = self._app.connection_for_write(
-                connect_timeout=_CONNECT_TIMEOUT, transport_options=timeouts
-            )
-            connection.ensure_connection(max_retries=1, timeout=_CONNECT_TIMEOUT)
+            connection = connection_with_timeout(self._app, self._timeout)
+            connection.ensure_connection(max_retries=1, timeout=CONNECT_TIMEOUT)
             self._connection, self._pid = connection, os.getpid()
         return self._connection
 

@@ -6,7 +6,5 @@ RELAY_TASK: Final = "django_outbox.tasks.relay"
 PRUNE_TASK: Final = "django_outbox.tasks.prune"
 WAKE_UP_TASK: Final = "django_outbox.tasks.wake_up"
 
-#: The seconds between two runs of the relay task, which finds the work for which nobody was woken.
-TICK: Final = 5.0
 #: The seconds between two runs of the prune task.
 PRUNE_INTERVAL: Final = 600.0

@@ -52,7 +52,7 @@ def advice_without_worker(stats: Stats, consumer: str = "") -> str:
         )
     if any(each.state == "disconnected" for each in stats.consumers):
         return _("A Celery worker cannot reach its broker. Check the broker. No messages are lost.")
-    queues = on_use("brokers.celery.wakeups.jobs.queue_names")(consumer)
+    queues = on_use("brokers.celery.wakeups.routes.queue_names")(consumer)
     if not queues:
         return _("Start a Celery worker. No messages are lost.")
     running = (each for each in stats.consumers if each.state == "running")

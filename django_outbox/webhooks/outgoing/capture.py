@@ -108,7 +108,7 @@ def _deliver(
 def _claim(
     store: DeliveryStore, gate: DeliveryGate, target: Target, lease: Lease
 ) -> list[ClaimedDelivery]:
-    store.unblock(target.id)
+    store.unblock({target.id: 0})
     lane = Lane(target.id, "", "", 0, 0.0)
     claimed = gate.claim_unpaused(lane, _ROWS, outbox_settings().batch_bytes, lease)
     return gate.start(claimed, is_counted=False)

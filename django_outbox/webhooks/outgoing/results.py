@@ -98,8 +98,7 @@ def record_missed(store: DeliveryStore, endpoint_id: int) -> bool:
             return not ids or store.mark_dead(store.unlocked(ids), MISSED) > 0
 
     is_progress = database.retrying(write)
-    while store.unblock(endpoint_id):
-        pass
+    store.unblock({endpoint_id: 0})
     return is_progress
 
 

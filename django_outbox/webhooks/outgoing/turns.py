@@ -147,8 +147,8 @@ class Turn:
 
     def _unblock(self) -> None:
         first = self._first_settled if self._cursors.lane(self.target.id).due_since else 0
-        while first is not None and self._store.unblock(self.target.id, first):
-            pass
+        if first is not None:
+            self._store.unblock({self.target.id: first})
         self._may_unblock, self._first_settled = False, None
 
     def _job(self, delivery: ClaimedDelivery) -> Job | None:

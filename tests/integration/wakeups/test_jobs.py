@@ -18,18 +18,18 @@ from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import send_through_outbox
 from django_outbox.django_tasks import task_options
 from django_outbox.django_tasks.running import register_consumer
-from django_outbox.models import Delivery, Destination, OutboxMessage, RelayProcess, WakeUpCount
+from django_outbox.models import Destination, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import registry, schedule
 from django_outbox.tenants import current_tenant
 from django_outbox.testing import Outbox
-from django_outbox.wakeups import counting, loops, running
+from django_outbox.wakeups import counting
 from django_outbox.wakeups.running import SLICE, slice_for
 from tests.support import tenants
 from tests.support.celery_apps import no_app_stays
-from tests.support.deliveries import book, booked, consume, make_due, send, states
+from tests.support.deliveries import book, booked, consume, send, states
 from tests.support.ports import free_port
 from tests.support.tasks import task
 from tests.support.threads import wait_until
@@ -37,6 +37,7 @@ from tests.support.threads import wait_until
 __all__ = ["no_app_stays"]
 
 RELAY = "django_outbox.tasks.relay"
+WAKE_UP = "django_outbox.tasks.wake_up"
 
 
 def test_every_consumer_task_and_consumer_function_gets_every_event(shop):
@@ -44,8 +45,7 @@ def test_every_consumer_task_and_consumer_function_gets_every_event(shop):
     shop.task("sync")(lambda message: book(message, "sync"))
     consumer("order.#", name="audit")(lambda message: book(message, "audit"))
     send(1, 2, 3, aggregate=7)
-    routes = shop.work()
-    assert set(routes) == {RELAY, "ledger", "sync", "django_outbox.consumers.audit"}
+    shop.work()
     assert booked() == booked("sync") == booked("audit") == [1, 2, 3]
 
 
@@ -59,7 +59,7 @@ def test_a_rollback_sends_no_wake_up(shop):
 def test_a_commit_succeeds_and_leaves_the_message_pending_if_the_broker_is_down(
     shop, caplog, monkeypatch
 ):
-    monkeypatch.setattr(sender, "TICK", 0)
+    monkeypatch.setattr(sender, "_tick", lambda: 0)
     shop.app.conf.broker_url = f"redis://127.0.0.1:{free_port()}"
     shop.app.conf.broker_transport_options = {"max_retries": 0}
     send(1)
@@ -275,31 +275,22 @@ all_consumers()
     assert (ran.stdout.split(), ran.stderr) == (["enqueued", "imported"], "")
 
 
-def test_at_most_two_wake_ups_wait_in_the_queue_until_they_are_presumed_lost(shop):
-    job = Job(Work.CONSUMER, "default", name="ledger")
-    assert [counting.reserve(job) for _ in range(3)] == [1, 2, None]
-    counting.note_arrival(job, 2)  # The first was lost.
-    assert [counting.reserve(job) for _ in range(3)] == [3, 4, None]
-    for seconds, number in ((5, 5), (5, None), (5, 6), (10, None), (10, 7)):
-        WakeUpCount.objects.update(sent_at=F("sent_at") - timedelta(seconds=seconds))
-        assert counting.reserve(job) == number
-    assert counting.reserve(job, is_forced=True) == 8
-    counting.note_arrival(job, 1000)  # It comes from before a restore.
-    assert counting.reserve(job) is None
-    assert counting.may_send(1000, timedelta(minutes=6))
-
-
-def test_a_late_wake_up_still_handles_the_due_deliveries(shop):
+def test_a_wake_up_of_the_previous_release_is_answered_and_counted(shop):
     shop.task()(book)
+    shop.tick()
     send(1)
-    [relay] = shop.take()
-    run = shop.app.tasks["django_outbox.tasks.wake_up"].apply
-    run([], relay.decode()[1], throw=True)
-    [late] = shop.take()
-    WakeUpCount.objects.update(sent=50)
-    make_due()
-    run([], {**late.decode()[1], "sent_at": 0}, throw=True)
-    assert Delivery.objects.done().count() == 1
+    Relay().drain()
+    WakeUpCount.objects.create(job="django_outbox.consumers.ledger", sent=2)
+    job = {"work": "consumer", "database": "default", "tenant": None, "name": "ledger", "queue": ""}
+    shop.app.tasks[WAKE_UP].apply([], {**job, "number": 2, "sent_at": 0}, throw=True)
+    assert (booked(), WakeUpCount.objects.get().arrived) == ([1], 2)
+
+
+def test_only_one_process_gets_each_turn_for_housekeeping(database):
+    job, interval = Job(Work.RUNNER, "default", name="webhooks"), timedelta(hours=1)
+    for _ in range(2):
+        assert [counting.take_turn(job, interval) for _ in range(2)] == [True, False]
+        WakeUpCount.objects.update(sent_at=F("sent_at") - 2 * interval)
 
 
 @pytest.mark.parametrize(
@@ -311,23 +302,19 @@ def test_a_wake_ups_time_slice_grows_with_its_wait_and_stays_well_below_the_time
     assert slice_for(waited, limit) == seconds
 
 
-@pytest.mark.parametrize(
-    ("options", "is_in_relay"),
-    [({}, True), ({"time_limit": 60}, False), ({"rate_limit": 9}, False)],
-)
-def test_the_relay_task_runs_a_quick_consumer_itself_if_their_task_options_match(
-    shop, monkeypatch, options, is_in_relay
-):
-    monkeypatch.setattr(loops, "_QUICK", 30)
-    shop.task(**options)(lambda message: None)
-    for has_been_timed in (False, True):
-        send(1)
-        assert ("ledger" not in shop.work()) is (has_been_timed and is_in_relay)
-    assert Delivery.objects.done().count() == 2
+def test_a_router_that_reads_an_argument_is_skipped_and_reported(shop, caplog):
+    own = f"{shop.queue}-ledger"
+    shop.app.conf.task_routes = [lambda name, args, *_, **__: args[0], {"ledger": {"queue": own}}]
+    shop.task()(book)
+    send(1)
+    shop.work()
+    shop.work(own)
+    assert booked() == [1]
+    assert "router_failed" in [getattr(each, "event", "") for each in caplog.records]
+    assert own not in shop.app.amqp.queues  # A worker without -Q would read it.
 
 
-def test_the_relay_leaves_a_quick_consumer_to_the_workers_of_its_own_queue(shop, monkeypatch):
-    monkeypatch.setattr(loops, "_QUICK", 30)
+def test_the_relay_leaves_a_consumer_to_the_workers_of_its_own_queue(shop):
     shop.app.conf.task_routes = {"ledger": {"queue": (own := f"{shop.queue}-ledger")}}
     shop.task()(book)
     for number in (1, 2):
@@ -342,16 +329,3 @@ def test_in_eager_mode_the_status_does_not_ask_for_a_worker(shop):
     shop.app.conf.task_always_eager = True
     [found] = [each for each in diagnose(collect_status()) if each.code == "no_relay"]
     assert (found.level, found.advice.split()[0]) == ("info", "task_always_eager")
-
-
-def test_wake_ups_that_arrive_during_an_outage_do_not_count_as_waiting(shop, monkeypatch):
-    shop.task()(book)
-    shop.tick()
-    job = Job(Work.CONSUMER, "default", name="ledger")
-    numbers = [counting.reserve(job, is_forced=True) for _ in range(9)]
-    with monkeypatch.context() as during_outage:
-        during_outage.setitem(running._down_until, "default", float("inf"))
-        running.run_job(job, numbers[-1], SLICE)
-    send(1)
-    shop.work()
-    assert booked() == [1]

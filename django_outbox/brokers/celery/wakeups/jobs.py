@@ -9,29 +9,19 @@ job. See docs/decisions/celery.md.
 
 from __future__ import annotations
 
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
-from time import time
 from typing import Any, Final
 
 from django.conf import settings
 
-from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.project import project_app
-from django_outbox.conf import outbox_settings, task_backends
+from django_outbox.brokers.celery.names import RELAY_TASK
+from django_outbox.conf import task_backends
 
-#: The options of a consumer task that its wake-ups carry.
-_TASK_OPTIONS: Final = (
-    "queue",
-    "exchange",
-    "routing_key",
-    "priority",
-    "delivery_mode",
-    "time_limit",
-    "soft_time_limit",
-)
-#: The seconds for which a handler may take to return after its own time limit has interrupted it.
-_GRACE: Final = 3.0
+#: The longest slice, in seconds. It applies to a wake-up that has long waited in its queue, and to
+#: the webhook sender, which keeps connections open.
+LONG_SLICE: Final = 5.0
 
 
 class Work(StrEnum):
@@ -43,7 +33,7 @@ class Work(StrEnum):
     """A loop that was passed to ``register_runner``, such as the webhook sender."""
     CONSUMER = auto()
     START = auto()
-    """A worker has connected, so all earlier wake-ups may have been lost."""
+    """A search for all due work, because a worker has connected or a tick is held up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +54,12 @@ class Job:
         return replace(self, work=work, name=name, queue=queue)
 
     @property
+    def address(self) -> dict[str, Any]:
+        """The keyword arguments by which a wake-up names this job."""
+        names = {"database": self.database, "tenant": self.tenant, "name": self.name}
+        return {"work": self.work.value, **names, "queue": self.queue}
+
+    @property
     def own_route(self) -> str:
         """The name under which Celery routes the job's wake-ups, unless it is a consumer task."""
         if self.work is Work.CONSUMER and self.queue:
@@ -75,59 +71,37 @@ class Job:
         return RELAY_TASK
 
 
-def send_wake_up(app: Any, job: Job, number: int = 0, connection: Any = None) -> None:
-    """Send one wake-up, without a retry. ``number`` is its number in ``WakeUpCount``, if it is counted.
+@dataclass(frozen=True, slots=True)
+class WakeUp:
+    """The message that tells a worker to run a job. Workers of other releases read it too."""
 
-    The message goes straight to the broker. It bypasses the outbox, and any ``apply_async`` method
-    that the consumer's task overrides.
-    """
-    route, task, options = _routing(job)
-    if task is None and job.work is Work.CONSUMER:
-        options = _time_limits(app, job)
-    address = {"database": job.database, "tenant": job.tenant, "name": job.name, "queue": job.queue}
-    app.send_task(
-        WAKE_UP_TASK,
-        kwargs={"work": job.work.value, **address, "number": number, "sent_at": round(time(), 3)},
-        route_name=route,
-        task_type=task,
-        shadow=route,
-        connection=connection,
-        ignore_result=True,
-        add_to_parent=False,
-        retry=False,
-        **options,
-    )
+    job: Job
+    sent_at: float
+    route: Sequence[Any] = ()
+    """The route that it has taken. During a deployment, the worker may have another one for the job."""
+    ids: Sequence[int] = ()
+    """The row ids of some outbox messages that have just been committed."""
+    number: int = 0
+    """Release 0.4 numbers its wake-ups, and needs this argument."""
+    call_id: str = ""
+    """Celery's id for the call, once a worker has received it."""
 
+    @classmethod
+    def read(cls, kwargs: Mapping[str, Any], call_id: str = "") -> WakeUp | None:
+        """Return the wake-up with these arguments, or None if its kind of job is unknown."""
+        if kwargs.get("work") not in list(Work):
+            return None
+        job = Job(
+            Work(kwargs["work"]), *(kwargs[it] for it in ("database", "tenant", "name", "queue"))
+        )
+        route, ids = tuple(kwargs.get("route", ())), [int(each) for each in kwargs.get("ids", ())]
+        return cls(job, kwargs["sent_at"], route, ids, kwargs["number"], call_id)
 
-def queue_of(app: Any, job: Job) -> str:
-    """Return the name of the Celery queue to which the job's wake-ups are routed, or "" if unknown."""
-    route, task, options = _routing(job)
-    routed = app.amqp.router.route(options, route, (), {}, task)
-    if routed.get("routing_key") and routed.get("exchange"):  # These win over the queue.
-        exchange = getattr(routed["exchange"], "name", routed["exchange"])
-        for each in app.amqp.queues.values():
-            if (each.exchange.name, each.routing_key) == (exchange, routed["routing_key"]):
-                return str(each.name)
-    return str(getattr(routed.get("queue"), "name", ""))
-
-
-def is_routed_like_relay(app: Any, job: Job) -> bool:
-    """Return whether the job's wake-ups have the relay's queue, priority and limits."""
-    route, task, options = _routing(job)
-    if getattr(task, "rate_limit", None) or (task is None and _time_limits(app, job)):
-        return False
-    job_route = app.amqp.router.route(options, route, (), {}, task)
-    relay_route = app.amqp.router.route({}, RELAY_TASK, (), {}, None)
-    return bool(job_route == relay_route)
-
-
-def queue_names(consumer: str = "") -> list[str]:
-    """Return the Celery queues that get the wake-ups of a consumer, or of the relay, if they are known."""
-    try:
-        jobs = jobs_of(consumer) if consumer else [Job(Work.RELAY)]
-        return sorted({queue_of(project_app(), job) for job in jobs} - {""})
-    except Exception:  # The app cannot be imported, or the project's router has failed.
-        return []
+    @property
+    def kwargs(self) -> dict[str, Any]:
+        """The keyword arguments of the task message."""
+        lists = {"route": list(self.route), "ids": list(self.ids)}
+        return {**self.job.address, "number": self.number, "sent_at": self.sent_at, **lists}
 
 
 def jobs_of(consumer: str) -> list[Job]:
@@ -148,30 +122,3 @@ def task_of(job: Job) -> Any:
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 
     return project_tasks().by_consumer.get(job.name)
-
-
-def _routing(job: Job) -> tuple[str, Any, dict[str, Any]]:
-    """Return the name, the task and the options by which Celery routes the job's wake-ups."""
-    if (task := task_of(job)) is None:
-        return job.own_route, None, {}
-    options = {name: getattr(task, name, None) for name in _TASK_OPTIONS}
-    return task.name, task, {name: value for name, value in options.items() if value is not None}
-
-
-def _time_limits(app: Any, job: Job) -> dict[str, float]:
-    """Return Celery's time limits for a function or a Django task, which take effect after its own."""
-    from django_outbox.consumers.registry import consumer_named
-
-    timeout = consumer_named(job.name).timeout or outbox_settings().consumers.timeout
-    seconds = timeout.total_seconds() if timeout else 0.0
-    if job.queue:
-        from django_outbox.django_tasks.options import longest_timeout
-
-        # A task without a limit of its own gets the project's limit, unless another task needs more.
-        usual = app.conf.task_soft_time_limit or app.conf.task_time_limit
-        if not seconds and (not usual or usual > longest_timeout()):
-            return {}
-        seconds = max(seconds, longest_timeout())
-    # A slice takes at most a tenth of the limit.
-    soft = 1.2 * seconds + _GRACE
-    return {"soft_time_limit": soft, "time_limit": soft + _GRACE} if seconds else {}

@@ -8,9 +8,8 @@ from __future__ import annotations
 from contextlib import suppress
 from functools import partial
 from importlib import import_module
-from math import inf
 from time import monotonic
-from typing import Any, Final
+from typing import Any
 from weakref import WeakSet
 
 from celery import Celery, signals
@@ -22,19 +21,14 @@ from django_outbox.brokers.celery.names import (
     PRUNE_INTERVAL,
     PRUNE_TASK,
     RELAY_TASK,
-    TICK,
     WAKE_UP_TASK,
 )
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.other_apps import name_project, warn_of_second_app
+from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.conf import OutboxSettings, celery_app_path, outbox_settings, settings_problems
 from django_outbox.startup.installation import check_app_is_installed
 from django_outbox.startup.lazy import on_use
-
-#: If the relay task's queue is long, beat waits between two calls of that task: one second for every
-#: ``_MESSAGES_PER_SECOND`` messages in the queue, but at most ``_LONGEST_PAUSE`` seconds.
-_MESSAGES_PER_SECOND: Final = 20
-_LONGEST_PAUSE: Final = 60.0
 
 _prepared: WeakSet[Celery] = WeakSet()
 
@@ -96,18 +90,18 @@ def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
     The calls have no expiry time, because in a queue that is always long, all of them would expire.
     """
     task = sender.app.tasks[RELAY_TASK]
-    send, sent_at = task.apply_async, -inf
+    send, pacing = task.apply_async, Pacing()
 
     def apply_async(*args: Any, producer: Any = None, **options: Any) -> Any:
-        nonlocal sent_at
-        length = 0
-        with suppress(Exception):  # Beat reports an outage when it sends the call.
-            queue = task.app.amqp.router.route(dict(options), RELAY_TASK)["queue"]
-            length = compat.queue_length(producer.connection, queue.name)
-        pause = min(length / _MESSAGES_PER_SECOND, _LONGEST_PAUSE)
-        if pause > TICK and monotonic() < sent_at + pause:
+        def measure() -> int:
+            with suppress(Exception):  # Beat reports an outage when it sends the call.
+                routed = task.app.amqp.router.route(dict(options), RELAY_TASK)
+                priority = routed.get("priority", task.priority)
+                return compat.messages_ahead(producer.connection, routed["queue"].name, priority)
+            return 0
+
+        if not pacing.allows(monotonic(), measure):
             return None
-        sent_at = monotonic()
         return send(*args, producer=producer, **options)
 
     task.apply_async = apply_async

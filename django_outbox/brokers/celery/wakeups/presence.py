@@ -9,7 +9,7 @@ from __future__ import annotations
 import json
 import socket
 import threading
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from time import monotonic, time
@@ -21,8 +21,9 @@ from django.db import connections
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
-from django_outbox.brokers.celery.names import TICK, WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, queue_of, task_of
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
+from django_outbox.brokers.celery.wakeups.prefetching import passing_on_prefetched
+from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
@@ -39,21 +40,30 @@ from django_outbox.runtime.ticker import Ticker
 logger = get_logger("django_outbox.contrib.celery")
 
 _ERROR_LENGTH: Final = 200
-#: The seconds between two searches for the outboxes of new tenants.
+#: The seconds between two searches for the outboxes of new tenants, and after a failed one.
 _SEARCH_INTERVAL: Final = 60.0
+_SEARCH_AGAIN: Final = 5.0
+#: By Celery's id for a call, the consumer whose slow handler it is running, and since when.
+_running: dict[str, tuple[str, float]] = {}
 #: The socket to the worker's main process. It is None in a process that was not forked from one.
 _to_worker: socket.socket | None = None
 
 
-def report_attempts(outbox: Outbox, before: Report, after: Report) -> None:
-    """Send the attempts of one consumer between these two reports to the worker's heartbeat."""
-    handled, failed = after.handled - before.handled, after.failed - before.failed
-    if handled or failed:
-        streak, error = min(after.streak, failed), after.error[:_ERROR_LENGTH]
-        _send([outbox, after.consumer, failed - streak, handled, streak, after.cause, error])
+def report_attempts(outbox: Outbox, before: Sequence[Report], after: Sequence[Report]) -> None:
+    """Send the consumers' attempts between these reports to the worker's heartbeat."""
+    for old, new in zip(before, after, strict=False):
+        handled, failed = new.handled - old.handled, new.failed - old.failed
+        if handled or failed:
+            streak, error = min(new.streak, failed), new.error[:_ERROR_LENGTH]
+            _send([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
 
 
-def _send(counts: list[Any] | None) -> None:
+def report_running(call_id: str, consumer: str, seconds: float) -> None:
+    """Tell the worker's heartbeat that a call has been in this consumer's handler for ``seconds``."""
+    _send({call_id: [consumer, time() - seconds]})
+
+
+def _send(counts: list[Any] | dict[str, Any] | None) -> None:
     if _to_worker is not None:
         with suppress(OSError):  # If the buffer is full, these attempts are not counted.
             _to_worker.send(json.dumps(counts).encode())
@@ -90,10 +100,10 @@ class _JobActivity(Activity):
         consumers = {job.name: it for job, it in served.items() if job.work is Work.CONSUMER}
         for name in consumers:
             self.subscribe("", name)
-        reports = []
+        reports, handlers = [], [_running.get(each.id, ("", 0.0)) for each in running]
         for each in super().reports():
             if each.consumer in consumers:
-                starts = [it.time_start or time() for it in running if _runs(it, each.consumer)]
+                starts = [since for name, since in handlers if name == each.consumer]
                 seconds = round(max(time() - min(starts, default=time()), 0.0), 3)
                 own = replace(each, running=len(starts), running_for=seconds, wait=None)
                 queue = consumers[each.consumer]
@@ -105,8 +115,11 @@ class _JobActivity(Activity):
         return reports
 
 
-def _runs(request: Any, consumer: str) -> bool:
-    return bool(request.type == WAKE_UP_TASK and request.kwargs.get("name") == consumer)
+def _note_running(reported: dict[str, tuple[str, float]]) -> None:
+    running, _ = compat.running_and_waiting()
+    for ended in _running.keys() - {each.id for each in running}:
+        del _running[ended]
+    _running.update(reported)
 
 
 class _Heartbeats:
@@ -128,7 +141,7 @@ class _Heartbeats:
                     if each not in self._running:
                         self._start(each)
         except (DatabaseError, UnknownTenant):
-            return TICK  # The tasks report an outage.
+            return _SEARCH_AGAIN  # The tasks report an outage.
         finally:
             connections.close_all()  # The pool forks from this process.
         return _SEARCH_INTERVAL
@@ -166,11 +179,12 @@ class ReportsJobs(bootsteps.StartStopStep):
         self._running.enter_context(_to_worker).setblocking(False)
 
     def start(self, worker: Any) -> None:
-        _warn_of_weak_limits(worker.pool_cls, _JobActivity(worker).served())
+        _warn_of_weak_limits(worker, _JobActivity(worker).served())
         self._running.callback(self._heartbeats.close)
         self._running.enter_context(
             Ticker("outbox heartbeats", self._heartbeats.follow_outboxes, 0, timeout=1)
         )
+        self._running.enter_context(passing_on_prefetched())
         counting = threading.Thread(target=self._count, name="outbox attempts", daemon=True)
         counting.start()
         self._running.callback(counting.join, 1)
@@ -185,6 +199,9 @@ class ReportsJobs(bootsteps.StartStopStep):
     def _count(self) -> None:
         with self._reading:
             while counts := json.loads(self._reading.recv(DATAGRAM_BYTES)):
+                if isinstance(counts, dict):
+                    _note_running(counts)
+                    continue
                 outbox, consumer, earlier, handled, streak, cause, error = counts
                 if activity := self._heartbeats.activities.get(Outbox(*outbox)):
                     for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
@@ -204,16 +221,17 @@ class ResumesJobs(bootsteps.StartStopStep):
         consumer.controller.outbox_jobs.set_connected(False)
 
 
-def _warn_of_weak_limits(pool_class: Any, jobs: dict[Job, str]) -> None:
+def _warn_of_weak_limits(worker: Any, jobs: dict[Job, str]) -> None:
     """Log the consumers with a time limit that this kind of pool cannot enforce."""
-    pool = pool_class.__module__.rpartition(".")[2]
+    pool = worker.pool_cls.__module__.rpartition(".")[2]
     consumers = {each.name: each for each in with_reactions(all_consumers())}
     weak = set()
     for job in jobs if pool != "prefork" else ():
         if job.work is Work.CONSUMER:
             has_hard = bool(consumers[job.name].timeout or outbox_settings().consumers.timeout)
-            has_soft = bool(getattr(task_of(job), "soft_time_limit", None))
-            if (has_soft and not has_hard) or (has_hard and pool == "thread"):
+            route = route_of(worker.app, job)
+            is_ignored = route.soft_time_limit or (route.time_limit and pool in ("solo", "thread"))
+            if (is_ignored and not has_hard) or (has_hard and pool == "thread"):
                 weak.add(job.name)
     if weak:
         logger.warning(

@@ -28,7 +28,8 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
         return strategy(stand_in, app, consumer, **options)
 
     def receive(message: Any, body: Any, ack: Any, reject: Any, *args: Any) -> Any:
-        name = str(message.headers.get("shadow"))
+        # Under this name, Celery would log that the consumer's task has succeeded, even if it has failed.
+        name = str(message.headers.pop("shadow", None))
         if not compat.has_rate_limit(consumer, name):
             return receiver(task.name)(message, body, ack, reject, *args)
         ack(logger, consumer.connection_errors)

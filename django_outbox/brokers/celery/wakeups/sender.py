@@ -1,8 +1,7 @@
-"""Send wake-ups from a background thread, so that a commit never waits for the broker.
+"""Send wake-ups from a background thread, so that neither a commit nor a pass waits for the broker.
 
-The thread has no database connection. It merges the pending wake-ups of each job. While Celery's queue
-is long, it sends none, so that they do not pile up while the workers are down. If it drops a wake-up,
-the relay task that beat starts finds the work.
+The thread has no database connection. It merges the pending wake-ups of each job, and slows down as
+pacing.py describes. If it drops a wake-up, the next tick finds the work.
 """
 
 from __future__ import annotations
@@ -10,31 +9,80 @@ from __future__ import annotations
 import atexit
 import os
 import threading
+from collections import defaultdict
+from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
 from math import inf
-from time import monotonic, sleep
+from time import monotonic, time
 from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.names import TICK
+from django_outbox.brokers.celery.connecting import connection_with_timeout
+from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Job, queue_of, send_wake_up
+from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp
+from django_outbox.brokers.celery.wakeups.pacing import Pacing
+from django_outbox.brokers.celery.wakeups.routes import Route, Routing, routing_of
+from django_outbox.conf import outbox_settings
+from django_outbox.context import start_detached
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.observers import untraced
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The minimum number of seconds between two wake-ups. The commits in between share one.
+#: The most row ids that one wake-up names.
+MOST_IDS: Final = 50
+#: The minimum number of seconds between two wake-ups for commits. The commits in between share one.
 _SPACING: Final = 0.02
-#: The queue's length is read after this many wake-ups. Above ``_LONG_QUEUE`` messages, it is read
-#: again every ``_LONG_QUEUE_WAIT`` seconds, and nothing is sent until it is shorter.
-_MEASURE_EVERY: Final = 5
-_LONG_QUEUE: Final = 10
-_LONG_QUEUE_WAIT: Final = 0.25
+#: The seconds after which a wake-up that was not sent is tried again.
+_AGAIN_AFTER: Final = 0.25
+#: The seconds for which the thread waits for an answer of the broker.
+_TIMEOUT: Final = 4.0
 #: The seconds without a wake-up after which the thread closes its connection and ends.
 _IDLE: Final = 60.0
 #: The seconds for which a process that exits waits for its last wake-up.
 _EXIT_TIMEOUT: Final = 2.0
+
+
+def send_wake_up(
+    app: Any,
+    job: Job,
+    ids: Sequence[int] = (),
+    connection: Any = None,
+    routing: Routing | None = None,
+) -> None:
+    """Send one wake-up, without a retry.
+
+    The message goes straight to the broker. It bypasses the outbox, and any ``apply_async`` method
+    that the consumer's task overrides.
+    """
+    route, options = routing or routing_of(app, job)
+    fixed = {
+        "connection": connection,
+        "ignore_result": True,
+        "add_to_parent": False,
+        "retry": False,
+    }
+    kwargs = WakeUp(job, time(), route, ids).kwargs
+    app.send_task(WAKE_UP_TASK, kwargs=kwargs, **options | fixed)
+
+
+@dataclass(slots=True)
+class _Pending:
+    """The wake-up that waits to be sent for one job. The times are monotonic."""
+
+    due_at: float
+    not_before: float = 0.0
+    ids: Sequence[int] = ()
+    is_paced: bool = True
+    was_refused: bool = False
+
+    @property
+    def send_at(self) -> float:
+        return max(self.due_at, self.not_before)
 
 
 class _Sender:
@@ -44,91 +92,114 @@ class _Sender:
     def forget(self) -> None:
         """Start from scratch, as a forked process must. The parent's connection is left alone."""
         self._changed = threading.Condition()
-        self._due: dict[Job, float] = {}
-        """The monotonic time at which each waiting wake-up became or becomes due."""
-        self._is_running = self._is_sending = self._is_failing = self._is_queue_long = False
+        self._pending: dict[Job, _Pending] = {}
+        self._pacings = defaultdict[tuple[str, int | None], Pacing](Pacing)
+        self._is_running = self._is_sending = False
+        self._failing: set[Job] = set()
         self._app: Any = None
         self._connection: Any = None
-        self._sent = 0
+        self.sent_at = -inf
 
-    def wake(self, job: Job, after: float) -> None:
+    def add(self, job: Job, new: _Pending) -> None:
+        """Merge a wake-up with the job's pending one. This neither blocks nor raises."""
         with self._changed:
-            self._due[job] = min(self._due.get(job, inf), monotonic() + after)
+            known = self._pending.setdefault(job, new)
+            if known is not new:
+                # The latest request that is due decides for how long the wake-up is tried.
+                first, last = sorted((known.due_at, new.due_at))
+                known.due_at = last if last <= monotonic() else first
+                known.ids = [*known.ids, *new.ids][-MOST_IDS:]
+                known.is_paced &= new.is_paced
+                if new.was_refused or not new.is_paced:
+                    known.not_before, known.was_refused = new.not_before, new.was_refused
             if not self._is_running:
-                threading.Thread(target=self._run, name="outbox wake-ups", daemon=True).start()
-                self._is_running = True
+                with suppress(RuntimeError):  # No thread can be started during the shutdown.
+                    work = self._send_until_idle
+                    start_detached(
+                        threading.Thread(target=work, name="outbox wake-ups", daemon=True)
+                    )
+                    self._is_running = True
             self._changed.notify_all()
 
     def flush(self) -> None:
         def is_done() -> bool:
-            is_idle = not self._is_sending and min(self._due.values(), default=inf) > monotonic()
-            return is_idle or self._is_failing or self._is_queue_long
+            now, pending = monotonic(), self._pending.values()
+            return not self._is_sending and all(it.was_refused or it.due_at > now for it in pending)
 
         with self._changed:
             self._changed.wait_for(is_done, _EXIT_TIMEOUT)
 
-    def _run(self) -> None:
-        while jobs := self._take():
-            for job, due_at in jobs.items():
-                if not self._try_to_send(job) and monotonic() < due_at + TICK:
-                    with self._changed:
-                        self._due[job] = due_at
-            with self._changed:
-                self._is_sending = False
-                self._changed.notify_all()
-            if self._is_queue_long or self._is_failing:
-                sleep(_LONG_QUEUE_WAIT)
-            else:
-                sleep(_SPACING)
+    def _send_until_idle(self) -> None:
+        while due := self._take():
+            for job, pending in due.items():
+                with untraced():
+                    is_sent = self._try_to_send(job, pending)
+                if not is_sent and monotonic() < pending.due_at + _tick():
+                    pending.not_before, pending.was_refused = monotonic() + _AGAIN_AFTER, True
+                    self.add(job, pending)
 
-    def _take(self) -> dict[Job, float]:
+    def _take(self) -> dict[Job, _Pending]:
         """Wait for due wake-ups and return them. Return none if the thread must end."""
-        ends = monotonic() + _IDLE
+        ends, pending = monotonic() + _IDLE, self._pending
         with self._changed:
-            while (first := min(self._due.values(), default=ends)) > monotonic():
+            self._is_sending = False
+            self._changed.notify_all()
+            while (
+                first := min((it.send_at for it in pending.values()), default=ends)
+            ) > monotonic():
                 self._changed.wait(first - monotonic())
-            now = monotonic()
-            jobs = {job: self._due.pop(job) for job, at in list(self._due.items()) if at <= now}
-            self._is_sending = self._is_running = bool(jobs)
-            if jobs:
-                return jobs
+            self.sent_at = now = monotonic()
+            due = {job: pending.pop(job) for job, it in list(pending.items()) if it.send_at <= now}
+            self._is_sending = self._is_running = bool(due)
+            if due:
+                return due
             connection, self._connection = self._connection, None
         _close(connection)
         return {}
 
-    def _try_to_send(self, job: Job) -> bool:
-        """Send the job's wake-up unless its queue is long, and return whether it was sent."""
-        was_connected = self._connection is not None
+    def _try_to_send(self, job: Job, pending: _Pending) -> bool:
+        """Send the job's wake-up unless it must wait, and return whether it was sent."""
+        was_connected, began = self._connection is not None, monotonic()
         try:
             app = project_app()
+            routing = routing_of(app, job)
             if self._connection is None or app is not self._app:  # A test may replace the app.
                 _close(self._connection)
-                self._app, self._connection = app, app.connection_for_write()
-            if self._is_queue_long and self._measure(app, job):
+                self._app, self._connection = app, _connection_to(app)
+            pacing = self._pacings[routing.route.queue, routing.route.priority]
+            measure = partial(_messages_ahead, self._connection, routing.route)
+            if pending.is_paced and not pacing.allows(began, measure):
                 return False
-            send_wake_up(app, job, connection=self._connection)
-            self._is_failing, self._sent = False, self._sent + 1
+            send_wake_up(app, job, pending.ids, self._connection, routing)
         except Exception as error:  # Each kombu transport raises its own errors.
             _close(self._connection)
             self._connection = None
-            if was_connected:  # The broker may only have closed an idle connection.
-                return self._try_to_send(job)
-            if not self._is_failing:
-                log_failure(error)
-            self._is_failing = True
-            return False
-        if self._sent % _MEASURE_EVERY == 0:
-            self._measure(app, job)
+            # If an open connection fails at once, the broker has probably closed it for being idle.
+            if not was_connected or monotonic() > began + _TIMEOUT / 2:
+                if job not in self._failing:
+                    _log_failure(error)
+                self._failing.add(job)
+            return was_connected and self._try_to_send(job, pending)
+        self._failing.discard(job)
         return True
 
-    def _measure(self, app: Any, job: Job) -> bool:
-        """Note and return whether the job's queue is long."""
-        self._is_queue_long = False
-        # The broker's user may lack the permission. If the broker is down, the next send reports it.
-        with suppress(Exception):
-            length = compat.queue_length(self._connection, queue_of(app, job))
-            self._is_queue_long = length > _LONG_QUEUE
-        return self._is_queue_long
+
+def _messages_ahead(connection: Any, route: Route) -> int:
+    """Return the number of messages behind which a wake-up would wait, or 0 if that is unknown."""
+    try:
+        return compat.messages_ahead(connection, route.queue, route.priority)
+    except Exception:  # The user may lack the permission. Sending reports an outage.
+        return 0
+
+
+def _tick() -> float:
+    return outbox_settings().celery.tick.total_seconds()
+
+
+def _connection_to(app: Any) -> Any:
+    # Without confirms, a connection to RabbitMQ that has gone silent would swallow the wake-ups.
+    amqp = {"confirm_publish": True, "read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
+    return connection_with_timeout(app, _TIMEOUT, **amqp)
 
 
 def _close(connection: Any) -> None:
@@ -137,8 +208,7 @@ def _close(connection: Any) -> None:
             connection.collect()
 
 
-def log_failure(error: Exception) -> None:
-    """Log that a wake-up could not be sent."""
+def _log_failure(error: Exception) -> None:
     logger.warning(
         "Celery's workers could not be woken (%s). No message is lost: they find the work at the next"
         " run of the relay task.",
@@ -149,8 +219,17 @@ def log_failure(error: Exception) -> None:
 
 def wake_in_background(job: Job, after: float = 0.0) -> None:
     """Make the background thread wake the job in ``after`` seconds. This neither blocks nor raises."""
-    with suppress(RuntimeError):  # No thread can be started, for example during the shutdown.
-        _sender.wake(job, after)
+    _sender.add(job, _Pending(monotonic() + after))
+
+
+def wake_for_commit(job: Job, ids: Sequence[int]) -> None:
+    """Wake the job for the messages with these row ids. Commits in quick succession share a wake-up."""
+    _sender.add(job, _Pending(monotonic(), _sender.sent_at + _SPACING, ids))
+
+
+def continue_in_background(job: Job) -> None:
+    """Wake the job however long its queue is, in place of the wake-up that has left work unfinished."""
+    _sender.add(job, _Pending(monotonic(), is_paced=False))
 
 
 def flush_wake_ups() -> None:

@@ -1,0 +1,175 @@
+"""Find the queue, the priority and the time limits of a job's wake-ups, without changing the app."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import cache
+from typing import Any, Final, NamedTuple
+
+from celery.app.routes import Router
+
+from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_of
+from django_outbox.conf import outbox_settings
+from django_outbox.logs import class_name, raised_at
+from django_outbox.logs.safety import get_logger
+
+logger = get_logger("django_outbox.contrib.celery")
+
+#: The options of a consumer task that its wake-ups carry.
+_TASK_OPTIONS: Final = (
+    "queue",
+    "exchange",
+    "routing_key",
+    "priority",
+    "delivery_mode",
+    "time_limit",
+    "soft_time_limit",
+)
+#: The seconds for which a handler may take to return after its own time limit has interrupted it.
+_GRACE: Final = 3.0
+
+
+class Route(NamedTuple):
+    """Where a wake-up goes, and how long its call may take. Jobs with equal routes share their wake-ups."""
+
+    queue: str
+    """It is empty if the queue is unknown."""
+    priority: int | None
+    soft_time_limit: float | None
+    time_limit: float | None
+    only_for: str = ""
+    """The name of a job that shares its wake-ups with no other."""
+
+
+class Routing(NamedTuple):
+    """A job's route, and the arguments with which ``send_task()`` takes it."""
+
+    route: Route
+    options: dict[str, Any]
+
+
+def routing_of(app: Any, job: Job) -> Routing:
+    """Ask the app's routers about the job.
+
+    :raises QueueNotFound: The queue is not in ``task_queues``, and the app does not create missing ones.
+    """
+    conf, task = app.conf, task_of(job)
+    options = _own_options(app, job) if task is None else _options_of(task)
+    name = job.own_route if task is None else task.name
+    # A router adds the queues that it meets, and before Celery 5.7 a worker without -Q reads them all.
+    queues = app.amqp.Queues(dict(app.amqp.queues))
+    router: Any = _TolerantRouter(app.amqp.router.routes, queues, app=app)
+    options = dict(router.route(options, name, (), job.address, task))
+    options.setdefault("priority", conf.task_default_priority)
+    queue = _queue_name(queues, options)
+    # Only the broker knows for certain where a routing key leads, and the limits of Django tasks are
+    # known only once they are imported.
+    is_certain = queue in queues and options.get("routing_key") in (None, queues[queue].routing_key)
+    is_alone = not is_certain or job.queue or getattr(task, "rate_limit", None)
+    route = Route(
+        queue,
+        options["priority"],
+        options.get("soft_time_limit") or conf.task_soft_time_limit,
+        options.get("time_limit") or conf.task_time_limit,
+        name if is_alone else "",
+    )
+    return Routing(route, {**options, "router": _Routed, "task_type": task, "shadow": name})
+
+
+def route_of(app: Any, job: Job) -> Route:
+    """Return the job's route. If it has none, sending its wake-ups reports why."""
+    try:
+        return routing_of(app, job).route
+    except Exception:  # A router may return anything.
+        return Route("", None, None, None, job.own_route)
+
+
+def queue_of(app: Any, job: Job) -> str:
+    """Return the name of the Celery queue to which the job's wake-ups are routed, or "" if unknown."""
+    return route_of(app, job).queue
+
+
+def queue_names(consumer: str = "") -> list[str]:
+    """Return the Celery queues that get the wake-ups of a consumer, or of the relay, if they are known."""
+    try:
+        jobs = jobs_of(consumer) if consumer else [Job(Work.RELAY)]
+        return sorted({queue_of(project_app(), job) for job in jobs} - {""})
+    except Exception:  # The app cannot be imported.
+        return []
+
+
+class _TolerantRouter(Router):
+    """Skips a router function that fails, as one does that reads the arguments of a call."""
+
+    def query_router(self, router: Any, task: str, *args: Any, **kwargs: Any) -> Any:
+        try:
+            route = super().query_router(router, task, *args, **kwargs)
+        except Exception as error:
+            _log_once(task, class_name(error), raised_at(error))
+            return None
+        return dict(route) if isinstance(route, Mapping) else route  # Celery removes its "queue".
+
+
+class _Routed:
+    """The router for options that have already been routed."""
+
+    @staticmethod
+    def route(options: dict[str, Any], *args: Any) -> dict[str, Any]:
+        return options
+
+
+@cache
+def _log_once(name: str, error: str, place: str) -> None:
+    logger.warning(
+        "A router in task_routes raised %s at %s for %r, so it is skipped. A wake-up has no event and no"
+        " positional arguments. Make the router return a queue or None for this name.",
+        error,
+        place,
+        name,
+        extra={"event": "router_failed", "error": error},
+    )
+
+
+def _options_of(task: Any) -> dict[str, Any]:
+    options = {name: getattr(task, name, None) for name in _TASK_OPTIONS}
+    return {name: value for name, value in options.items() if value is not None}
+
+
+def _own_options(app: Any, job: Job) -> dict[str, Any]:
+    """Return the options for a job that is no consumer task, including those of ``task_annotations``."""
+    options = _options_of(
+        app.tasks.get(RELAY_TASK if job.own_route == RELAY_TASK else WAKE_UP_TASK)
+    )
+    if options.get("priority") == app.conf.task_default_priority:
+        options.pop("priority", None)  # It would overrule task_routes.
+    return options | (_time_limits(app, job) if job.work is Work.CONSUMER else {})
+
+
+def _queue_name(queues: Mapping[str, Any], options: Mapping[str, Any]) -> str:
+    if options.get("routing_key") and options.get("exchange"):  # These win over the queue.
+        address = getattr(options["exchange"], "name", options["exchange"]), options["routing_key"]
+        for each in queues.values():
+            if (each.exchange.name, each.routing_key) == address:
+                return str(each.name)
+    return str(getattr(options.get("queue"), "name", ""))
+
+
+def _time_limits(app: Any, job: Job) -> dict[str, float]:
+    """Return Celery's time limits for a function or a Django task, which take effect after its own."""
+    from django_outbox.consumers.registry import consumer_named
+
+    timeout = consumer_named(job.name).timeout or outbox_settings().consumers.timeout
+    seconds = timeout.total_seconds() if timeout else 0.0
+    if job.queue:
+        from django_outbox.django_tasks.options import longest_timeout
+
+        # A task without a limit of its own gets the project's limit, unless another task needs more.
+        usual = app.conf.task_soft_time_limit or app.conf.task_time_limit
+        if not seconds and (not usual or usual > longest_timeout()):
+            return {}
+        seconds = max(seconds, longest_timeout())
+    # A slice takes at most a tenth of the limit.
+    soft = 1.2 * seconds + _GRACE
+    return {"soft_time_limit": soft, "time_limit": soft + _GRACE} if seconds else {}

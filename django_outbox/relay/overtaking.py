@@ -1,0 +1,47 @@
+"""Choose the messages of a recent commit that the relay may publish before an older backlog."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import replace
+
+from django.db.models import OuterRef, Q, Subquery
+from django.db.models.functions import Coalesce
+
+from django_outbox.databases import Database
+from django_outbox.databases.clock import as_moment
+from django_outbox.databases.features import uses_sql
+from django_outbox.messages.batches import Limits
+from django_outbox.models import OutboxMessage, Status
+
+
+def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limits | None:
+    """Return the limits of a claim for those of these rows that may go first, or None if none may.
+
+    A message may not overtake a pending message of its own aggregate.
+    """
+    if not uses_sql(database.connection):
+        return None
+    rows = OutboxMessage.objects.using(database.alias).order_by()
+    earlier = rows.filter(
+        Q(id__lt=OuterRef("id")) | Q(available_at__lt=OuterRef("available_at")),
+        ~Q(aggregate_id=""),
+        ~Q(id__in=ids),
+        status=Status.PENDING,
+        aggregate_type=OuterRef("aggregate_type"),
+        aggregate_id=OuterRef("aggregate_id"),
+    ).values("id")
+    # Each half has its own index.
+    halves = (Subquery(earlier.filter(each)[:1]) for each in (Q(attempts=0), Q(attempts__gt=0)))
+    found = rows.filter(id__in=ids).annotate(earlier=Coalesce(*halves))
+    columns = ("id", "status", "available_at", "aggregate_id", "earlier")
+    with database.transaction() as cursor:
+        database.walk_indexes(cursor)
+        pending = [
+            it for it in found.values_list(*columns, named=True) if it.status == Status.PENDING
+        ]
+    waiting = {each.aggregate_id for each in pending if each.earlier}
+    if not (free := [each for each in pending if each.aggregate_id not in waiting]):
+        return None
+    since = as_moment(min(each.available_at for each in free), database.connection)
+    return replace(limits, only=tuple(each.id for each in free), due_since=since)

@@ -1,0 +1,87 @@
+"""A worker's process keeps its connection between wake-ups, and never lends it to other code."""
+
+import pytest
+from django.db import connection, connections
+
+from django_outbox.databases import keeping
+from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
+from django_outbox.databases.watchdog import is_watched
+from tests.support.databases import on_postgresql_and_mysql
+from tests.support.threads import wait_until
+
+pytestmark = on_postgresql_and_mysql
+
+SQL = {
+    "postgresql": (
+        "SELECT pg_backend_pid()",
+        "SELECT pid FROM pg_stat_activity",
+        "SELECT pg_terminate_backend({})",
+    ),
+    "mysql": ("SELECT CONNECTION_ID()", "SELECT id FROM information_schema.processlist", "KILL {}"),
+}
+
+
+@pytest.fixture(autouse=True)
+def server(database, monkeypatch):
+    """Give the test a connection that nothing has used, and yield a cursor of another one."""
+    monkeypatch.setattr(keeping, "_kept", keeping._Kept())
+    before, other = connections["default"], own_connection("default")
+    connections["default"] = connections.create_connection("default")
+    with other.cursor() as cursor:
+        yield cursor
+    close_kept_connections()
+    connection.close()
+    other.close()
+    connections["default"] = before
+
+
+def session():
+    with connection.cursor() as cursor:
+        cursor.execute(SQL[connection.vendor][0])
+        return cursor.fetchone()[0]
+
+
+def call(keep_for=60):
+    with borrowed_connection("default", keep_for):
+        assert is_watched(connections["default"])
+        used = session()
+    connection.close()  # Celery does this after every task.
+    return used
+
+
+def wait_for_end(server, ended):
+    def has_ended():
+        server.execute(SQL[connection.vendor][1])
+        return (ended,) not in server.fetchall()
+
+    wait_until(has_ended, "the session has ended")
+
+
+def test_calls_share_a_connection_only_if_one_has_asked_for_that():
+    assert call(0) != call(0) != call() == call(0) == call()
+
+
+def test_other_code_gets_a_new_unwatched_connection_in_place_of_the_kept_one(server):
+    kept = call()
+    assert session() != kept
+    assert not is_watched(connections["default"])
+    wait_for_end(server, kept)
+
+
+def test_an_idle_connection_is_closed(server):
+    wait_for_end(server, call(0.05))
+
+
+def test_a_connection_that_the_server_has_closed_is_replaced(server):
+    kept = call()
+    server.execute(SQL[connection.vendor][2].format(kept))
+    wait_for_end(server, kept)
+    assert call() != kept
+
+
+def test_a_connection_that_the_project_reuses_stays_open():
+    before = session()
+    with borrowed_connection("default", 60):
+        assert session() == before
+    assert session() == before

@@ -1,0 +1,125 @@
+"""What one wake-up does, and what it costs."""
+
+from itertools import count
+
+import pytest
+from django.db import connection, transaction
+
+from django_outbox import Event, enqueue_many
+from django_outbox.consumers import consumer
+from django_outbox.databases.base import Database
+from django_outbox.deliveries import dispatch
+from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.pauses import state
+from django_outbox.relay import health, unroutable
+from django_outbox.relay.loop import Relay
+from django_outbox.wakeups import consuming, passes, running
+from tests.support.databases import on_every_database, on_postgresql_and_mysql
+from tests.support.deliveries import book, booked, send
+
+
+@pytest.fixture(autouse=True)
+def no_hurry(monkeypatch):
+    """Keep a slow machine from ending a slice, asking for help, or repeating a periodic query."""
+    monkeypatch.setattr(running, "slice_for", lambda *args: 3600)
+    monkeypatch.setattr(consuming, "_WORTH_HELP", 3600)
+    monkeypatch.setattr(dispatch, "SLICE", 3600)
+    monkeypatch.setattr(state, "INTERVAL", 3600)
+    monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 3600)
+    monkeypatch.setattr(unroutable, "_SEARCH_INTERVAL", 3600)
+    monkeypatch.setattr(Database, "require_primary", lambda self: None)
+
+
+def answer_first(shop):
+    shop.answer(shop.take()[0])
+
+
+@on_postgresql_and_mysql
+def test_one_event_for_three_consumers_takes_one_wake_up_and_these_queries(shop):
+    for name in ("ledger", "sync", "audit"):
+        shop.task(name)(lambda message: None)
+    send(1, aggregate=7)
+    shop.work()
+    send(2, aggregate=7)
+    queries = []
+    with connection.execute_wrapper(lambda run, sql, *args: queries.append(sql) or run(sql, *args)):
+        assert len(shop.work()) == 1
+    assert Delivery.objects.done().count() == 6
+    assert len(queries) == {"postgresql": 17, "mysql": 56}[connection.vendor]
+
+
+@pytest.mark.parametrize(
+    ("options", "shares"),
+    [({}, True), ({"time_limit": 9}, False), ({"priority": 1}, False), ({"rate_limit": 9}, False)],
+)
+@pytest.mark.filterwarnings("ignore::celery.exceptions.CDeprecationWarning")
+def test_a_pass_runs_the_consumers_that_have_its_route(shop, options, shares):
+    shop.app.conf.update(task_time_limit=300, task_soft_time_limit=60, task_default_priority=5)
+    shop.task(**options)(book)
+    consumer("order.#", name="audit")(lambda message: book(message, "audit"))
+    send(1)
+    answer_first(shop)
+    assert (booked(), booked("audit")) == ([1] * shares, [1])
+    shop.work()
+    assert booked() == [1]
+
+
+def test_the_consumers_of_another_route_share_one_wake_up(shop):
+    queue = f"{shop.queue}-apart"
+    shop.app.conf.task_routes = {name: {"queue": queue} for name in ("ledger", "sync")}
+    shop.task()(book)
+    shop.task("sync")(lambda message: book(message, "sync"))
+    send(1)
+    shop.work()
+    [wake_up] = shop.take(queue)
+    shop.answer(wake_up)
+    assert booked() == booked("sync") == [1]
+
+
+def test_a_wake_up_that_came_on_an_old_route_only_wakes_the_consumers_of_the_new_one(shop):
+    shop.task()(book)
+    send(1)
+    [wake_up] = shop.take()
+    wake_up.decode()[1]["route"][0] = "the former default queue"
+    shop.answer(wake_up)
+    assert booked() == []
+    assert (shop.work()[0], booked()) == ("ledger", [1])
+
+
+def test_during_a_backlog_the_wake_ups_that_have_piled_up_take_only_one_slice(shop, monkeypatch):
+    shop.task()(book)
+    shop.tick()
+    send(*range(9))
+    shop.take()
+    piled_up = []
+    for _ in range(4):
+        shop.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
+        piled_up += shop.take()
+    monkeypatch.setattr(running, "slice_for", lambda *args: 0)
+    for each in piled_up:
+        shop.answer(each)
+    assert (len(piled_up) >= 4, booked()) == (True, [0])
+    shop.work()
+    assert sorted(booked()) == list(range(9))
+
+
+@on_every_database
+def test_a_commit_overtakes_an_import_unless_the_import_has_its_aggregate(
+    shop, monkeypatch, settings
+):
+    settings.OUTBOX = {**shop.outbox, "BATCH_SIZE": 5}
+    shop.task()(book)
+    with transaction.atomic():
+        enqueue_many(Event("order.imported", {"n": 0}) for _ in range(100))
+    send(1, aggregate="imported")
+    shop.take()
+    with transaction.atomic():
+        send(2, aggregate="imported")
+        send(3, 4, aggregate="new")
+        send(5)
+    # Each slice of the relay is over after one batch.
+    monkeypatch.setattr(Relay, "publish_due", lambda self, seconds: self.run_once())
+    monkeypatch.setattr(passes, "monotonic", count(step=10_000).__next__)
+    for each in shop.take():
+        shop.answer(each)
+    assert {each.payload["n"] for each in OutboxMessage.objects.published()} == {0, 3, 4, 5}

@@ -1,0 +1,61 @@
+"""How many wake-ups are sent, and what happens if the broker does not answer."""
+
+from urllib.parse import urlsplit
+
+import pytest
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.wakeups import sender
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.brokers.celery.wakeups.pacing import LONGEST_PAUSE, Pacing
+from tests.support import services
+from tests.support.proxy import TcpProxy
+from tests.support.threads import wait_until
+
+DAY = 86_400
+
+
+@pytest.mark.parametrize("interval", [0.5, 5])
+def test_a_day_without_workers_leaves_at_most_750_messages_and_the_next_one_is_prompt(interval):
+    pacing, queue = Pacing(), []
+    for number in range(int(DAY / interval)):
+        if pacing.allows(number * interval, queue.__len__):
+            queue.append(number * interval)
+    assert DAY / LONGEST_PAUSE <= len(queue) <= 750
+    assert pacing.allows(DAY, lambda: 0)
+
+
+def test_a_long_queue_that_is_being_read_slows_nothing_down():
+    pacing = Pacing()
+    assert all(pacing.allows(second, lambda: 1500) for second in range(100))
+
+
+def test_tasks_of_a_lower_priority_on_redis_are_not_ahead_of_a_wake_up(shop, redis_server):
+    shop.app.conf.broker_url = redis_server.url
+    with shop.app.connection_for_write() as connection:
+        for priority in (None, 4, 9):
+            shop.app.send_task("reindex", priority=priority, connection=connection)
+        ahead = [compat.messages_ahead(connection, shop.queue, each) for each in (None, 5, 9)]
+    assert ahead == [1, 2, 3]
+
+
+@pytest.mark.slow
+@pytest.mark.compatibility
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, caplog, broker):
+    monkeypatch.setattr(sender, "_TIMEOUT", 1.0)
+    monkeypatch.setattr(sender, "_IDLE", 3.0)
+    url = request.getfixturevalue("redis_server").url if broker == "redis" else services.AMQP_URL
+    services.require(url, broker)
+    server, job = urlsplit(url), Job(Work.RELAY, "default")
+    with TcpProxy(server.hostname, server.port) as proxy, shop.app.connection(url) as direct:
+        shop.app.conf.broker_url = url.replace(f":{server.port}", f":{proxy.port}")
+        shop.app.amqp.queues[shop.queue](direct.default_channel).declare()
+        for sent in (1, 2):
+            proxy.silence()
+            sender.wake_in_background(job)
+            wait_until(lambda n=sent: compat.queue_length(direct, shop.queue) >= n, "it is sent")
+            sender.flush_wake_ups()
+        direct.default_channel.queue_delete(shop.queue)
+        direct.default_channel.exchange_delete(shop.queue)
+    assert "wake_up_failed" in [getattr(each, "event", "") for each in caplog.records]
