@@ -152,8 +152,7 @@ class LaneFinder:
         began = self._clock()
         survey = self._store.survey(self._kind, names)
         self._costs.append(self._clock() - began)
-        if survey.to_unblock:
-            self._store.unblock(dict.fromkeys(survey.to_unblock, 0))
+        if self._store.unblock(dict.fromkeys(survey.to_unblock, 0)):
             survey = self._store.survey(self._kind, names)
         self._names, self._surveyed_at, self.is_unsure = frozenset(names), began, False
         self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
