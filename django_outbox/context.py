@@ -40,6 +40,8 @@ class HandlingContext:
 
 _NOTHING = HandlingContext()
 _current: ContextVar[HandlingContext] = ContextVar("django_outbox_context", default=_NOTHING)
+#: The consumer whose handler is running in a transaction that has not committed yet, or "".
+uncommitted_consumer = ContextVar("django_outbox_uncommitted", default="")
 
 
 def current_context() -> HandlingContext:

@@ -149,6 +149,11 @@ def is_observed() -> bool:
     return bool(_observers)
 
 
+def registered_observers() -> tuple[Observer, ...]:
+    """Return the observers that are called."""
+    return _observers
+
+
 def carried_headers(
     topic: str, message_id: UUID, given: Mapping[str, HeaderValue] | None
 ) -> Mapping[str, HeaderValue]:
@@ -219,6 +224,16 @@ def _untraced() -> Iterator[None]:
             yield
     finally:
         _is_untraced.reset(token)
+
+
+def stays_in_trace(work: Consuming, active: object, producer: object) -> bool:
+    """Return whether an attempt's span is a child of the active span, and not of the producer's.
+
+    ``active`` and ``producer`` are the ids of their traces, or None if there is none.
+    """
+    if active is None or is_untraced():
+        return False
+    return work.is_direct or producer in (None, active)
 
 
 def is_untraced() -> bool:

@@ -73,6 +73,7 @@ _FOR_DEPLOYMENT: Final = (
     "brokers.celery.events.checks.check_own_tasks",
     "brokers.celery.events.checks.check_brokers",
     "checks.mail.check_encryption",
+    "checks.sentry.check_app",
     "brokers.rabbitmq.checks.check_dead_letters",
 )
 _WITH_DATABASE: Final = (

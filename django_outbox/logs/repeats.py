@@ -18,6 +18,7 @@ from datetime import timedelta
 from time import monotonic
 from typing import Final, TypeAlias
 
+from django_outbox.context import start_detached
 from django_outbox.logs import package_loggers
 from django_outbox.logs.times import in_words
 
@@ -238,7 +239,7 @@ def counting_repeats() -> Iterator[None]:
 
     add_filter()
     writer = threading.Thread(target=write_due, name="outbox logs", daemon=True)
-    writer.start()
+    start_detached(writer)
     try:
         yield
     finally:

@@ -11,11 +11,15 @@ import logging
 from typing import Final
 
 from django_outbox.logs import Traceback, package_loggers
-from django_outbox.logs.error_details import error_traceback
+from django_outbox.logs.error_details import error_traceback, shows_details
 from django_outbox.logs.text import printable
 
 #: The attributes of every record. The others come from ``extra``.
 _STANDARD: Final = frozenset(vars(logging.makeLogRecord({})))
+_WITHHELD: Final = (
+    " (Its text is hidden, because it may contain personal data. To log it, set"
+    ' OUTBOX["SHOW_ERROR_DETAILS"] = True.)'
+)
 
 
 def get_logger(name: str) -> logging.Logger:
@@ -58,7 +62,7 @@ def _escaped(value: object) -> object:
     A ``Traceback`` argument is replaced with the text of its traceback.
     """
     if isinstance(value, Traceback):
-        return error_traceback(value.error)
+        return error_traceback(value.error) + ("" if shows_details() else _WITHHELD)
     # The text of a container is made with repr(), which escapes.
     if value is None or isinstance(value, int | float | bytes | dict | list | tuple):
         return value

@@ -14,7 +14,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import MAIL_BACKEND, report_of, store_failure
 from django_outbox.consumers.policy import Failed, Failure
-from django_outbox.context import context
+from django_outbox.context import context, start_detached
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.encryption.exceptions import (
     DecryptionFailed,
@@ -129,7 +129,7 @@ class MailPublisher(InProcessPublisher):
         if self._connection is not None:
             self._closing = threading.Timer(_IDLE_SECONDS, self.close)
             self._closing.daemon = True
-            self._closing.start()
+            start_detached(self._closing)
 
     def _publish(self, message: Message) -> Receipt:
         __traceback_hide__ = True

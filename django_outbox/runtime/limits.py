@@ -29,6 +29,7 @@ from typing import Any, Final, NoReturn, TypeVar
 from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
+from django_outbox.context import start_detached
 from django_outbox.databases.features import uses_sql
 from django_outbox.databases.interrupting import cancel_statement, sever
 from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_interrupt
@@ -215,6 +216,8 @@ class _Process:
 
     def __init__(self) -> None:
         self._has_handler: bool | None = None
+        self.is_shutdown: Callable[[BaseException], bool] = lambda error: False
+        """Returns whether the worker's shutdown has raised an exception. A Celery worker replaces it."""
         self.forget()
 
     def forget(self) -> None:
@@ -321,7 +324,7 @@ class _Process:
 
 def _in_background(work: Callable[[], object]) -> threading.Thread:
     thread = threading.Thread(target=work, name="outbox time limit", daemon=True)
-    thread.start()
+    start_detached(thread)
     return thread
 
 

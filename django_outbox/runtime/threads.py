@@ -19,6 +19,7 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient
 from django_outbox.encryption.tenancy import UnknownTenant, configured
+from django_outbox.observers import untraced
 from django_outbox.runtime.stop import Stop
 
 _WORKER: Final = "outbox worker"
@@ -74,8 +75,8 @@ def start_thread(
 ) -> threading.Thread:
     """Run ``work`` in a new daemon thread that inherits the caller's tenant and context variables.
 
-    The thread bypasses Django's connection pool, and closes its connections when it ends. It does
-    nothing if the tenant has been deleted. Return the thread.
+    The thread is not traced, bypasses Django's connection pool, and closes its connections when it
+    ends. It does nothing if the tenant has been deleted. Return the thread.
 
     Activating a tenant may need the database. While that is down, the thread calls ``wait(seconds)``
     and tries again, until ``wait`` returns True. Without ``wait``, the error ends the thread.
@@ -103,7 +104,7 @@ def start_thread(
         if after and wait and wait(after):
             return
         try:
-            with without_pools(), ExitStack() as stack:
+            with untraced(), without_pools(), ExitStack() as stack:
                 if activate(stack):
                     database_for(outbox_alias()).notice_lost_server()
                     work()

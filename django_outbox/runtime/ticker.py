@@ -9,8 +9,10 @@ import threading
 from collections.abc import Callable
 from typing import Final, Self
 
+from django_outbox.context import start_detached
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
+from django_outbox.observers import untraced
 
 logger = get_logger("django_outbox.consumers")
 
@@ -57,7 +59,7 @@ class Ticker:
             self._thread = start_thread(self._run, self._name, self._ending.wait)
         else:
             self._thread = threading.Thread(target=self._run, name=self._name, daemon=True)
-            self._thread.start()
+            start_detached(self._thread)
 
     def stop(self) -> None:
         """End the thread, and wait for it."""
@@ -66,6 +68,10 @@ class Ticker:
             self._thread.join(self._timeout)
 
     def _run(self) -> None:
+        with untraced():
+            self._repeat()
+
+    def _repeat(self) -> None:
         is_due, seconds = self._interval == 0, self._interval or _AFTER_ERROR
         while is_due or not self._ending.wait(min(seconds, threading.TIMEOUT_MAX)):
             is_due = False

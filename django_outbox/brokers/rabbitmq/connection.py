@@ -26,6 +26,7 @@ from pika.adapters.select_connection import IOLoop
 from django_outbox.brokers.rabbitmq import compat
 from django_outbox.brokers.rabbitmq.frames import RawDelivery
 from django_outbox.brokers.rabbitmq.options import Address, ConnectionOptions, host_and_port
+from django_outbox.context import start_detached
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.publishers.base import Outcome
@@ -116,7 +117,7 @@ class Connection:
         self._thread = threading.Thread(
             target=self._run, args=(options, name), name=f"outbox {name}", daemon=True
         )
-        self._thread.start()
+        start_detached(self._thread)
 
     @property
     def is_closed(self) -> bool:

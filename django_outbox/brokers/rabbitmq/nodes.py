@@ -25,6 +25,7 @@ from django_outbox.brokers.rabbitmq.connection import (
     log_next_host,
 )
 from django_outbox.brokers.rabbitmq.options import ConnectionOptions
+from django_outbox.context import start_detached
 from django_outbox.logs.safety import get_logger
 
 logger = get_logger("django_outbox.brokers.rabbitmq")
@@ -167,12 +168,14 @@ class ClusterConnection(Connection):
                 _log_forbidden()
         order = sorted(range(len(options.addresses)), key=rank)
         has_ended = threading.Event()
-        threading.Thread(
-            target=self._watch,
-            args=(options, name, search.found, has_ended),
-            name=f"outbox {name} watch",
-            daemon=True,
-        ).start()
+        start_detached(
+            threading.Thread(
+                target=self._watch,
+                args=(options, name, search.found, has_ended),
+                name=f"outbox {name} watch",
+                daemon=True,
+            )
+        )
         try:
             yield replace(options, addresses=tuple(options.addresses[each] for each in order))
         finally:

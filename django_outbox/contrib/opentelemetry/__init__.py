@@ -20,13 +20,14 @@ identify a person. For the same reason, only the class of an exception is record
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from dataclasses import replace
+from secrets import randbits
 from typing import Any, Final
 from uuid import UUID
 
 from opentelemetry import trace
-from opentelemetry.context import Context
+from opentelemetry.context import Context, attach
 from opentelemetry.trace import (
     Link,
     NonRecordingSpan,
@@ -42,7 +43,15 @@ from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapProp
 from django_outbox import __version__
 from django_outbox.logs import class_name
 from django_outbox.messages import HeaderValue, Message
-from django_outbox.observers import Consuming, Observer, Publishing, add_observer, remove_observer
+from django_outbox.observers import (
+    Consuming,
+    Observer,
+    Publishing,
+    add_observer,
+    is_untraced,
+    remove_observer,
+    stays_in_trace,
+)
 from django_outbox.publishers.base import Outcome
 
 __all__ = ["TracingObserver", "install", "uninstall"]
@@ -75,7 +84,7 @@ class TracingObserver(Observer):
 
         If the caller supplied a ``traceparent`` header, record nothing and return no headers.
         """
-        if TRACEPARENT in given:
+        if TRACEPARENT in given or is_untraced():
             return {}
         span = self._tracer.start_span(
             f"create {topic}",
@@ -104,9 +113,9 @@ class TracingObserver(Observer):
     def consuming(self, consuming: Consuming) -> Iterator[None]:
         """Wrap the consumer's transaction in a process span."""
         messages = consuming.messages
+        _enter_trace(consuming)
         with self._tracer.start_as_current_span(
             _named("process", messages),
-            context=_parent_of(messages),
             kind=SpanKind.CONSUMER,
             attributes={
                 **_operation("process", "process"),
@@ -124,6 +133,11 @@ class TracingObserver(Observer):
             if len(consuming.processed) == 1:
                 span.set_attribute("django_outbox.outcome", consuming.processed[0].name.lower())
 
+    def untraced(self) -> AbstractContextManager[object]:
+        """Return a span that is not sampled. The SDK's default sampler drops its children too."""
+        unsampled = SpanContext(randbits(128), randbits(64), is_remote=False)
+        return trace.use_span(NonRecordingSpan(unsampled), **_QUIETLY)
+
     @contextmanager
     def _send_span(self, publishing: Publishing, part: Sequence[Message]) -> Iterator[Span]:
         """Record a ``send`` span around the block for ``part``, some of the messages being published.
@@ -133,6 +147,7 @@ class TracingObserver(Observer):
         """
         span = self._tracer.start_span(
             _named("send", part),
+            context=Context() if is_untraced() else None,
             kind=SpanKind.CLIENT,
             attributes={
                 **_operation("publish", "send"),
@@ -221,16 +236,18 @@ def _links(message: Message, *names: str) -> Iterator[Link]:
             yield Link(context, _about(message.topic, message.id))
 
 
-def _parent_of(messages: Sequence[Message]) -> Context | None:
-    """Return the trace context of the ``create`` span, as the parent for a ``process`` span.
+def _enter_trace(consuming: Consuming) -> None:
+    """Make the ``create`` span the current span, unless the attempt stays in the active trace.
 
-    Return None if there are several messages, the message has no valid ``traceparent`` header, or
-    another span is already active.
+    A batch, and a message without a valid ``traceparent`` header, start a new trace instead.
     """
-    if len(messages) != 1 or trace.get_current_span().get_span_context().is_valid:
-        return None
-    created = _span_context(messages[0], TRACEPARENT)
-    return None if created is None else trace.set_span_in_context(NonRecordingSpan(created))
+    first, *others = consuming.messages
+    created = None if others else _span_context(first, TRACEPARENT)
+    active = trace.get_current_span().get_span_context().trace_id or None
+    if not stays_in_trace(consuming, active, created and created.trace_id):
+        parent = NonRecordingSpan(created) if created else trace.INVALID_SPAN
+        # It is not detached, because it applies to the hooks too, and ends with the attempt's context.
+        attach(trace.set_span_in_context(parent))
 
 
 def _fail(span: Span, cause: str) -> None:

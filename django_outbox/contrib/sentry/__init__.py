@@ -14,7 +14,7 @@ payload, headers or aggregate. The exception of a last attempt is sent as an eve
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 from uuid import UUID
@@ -22,9 +22,22 @@ from uuid import UUID
 import sentry_sdk
 
 from django_outbox.contrib.sentry import errors
-from django_outbox.contrib.sentry.spans import Attributes, child_span, continuing_span
+from django_outbox.contrib.sentry.spans import (
+    Attributes,
+    active_trace,
+    child_span,
+    continuing_span,
+    unsampled_span,
+)
 from django_outbox.messages import HeaderValue, Message
-from django_outbox.observers import Consuming, Observer, add_observer, remove_observer
+from django_outbox.observers import (
+    Consuming,
+    Observer,
+    add_observer,
+    is_untraced,
+    remove_observer,
+    stays_in_trace,
+)
 from django_outbox.signals import consumer_failed
 
 if TYPE_CHECKING:
@@ -48,7 +61,7 @@ class SentryObserver(Observer):
         ``given``, the caller's headers, already has ``sentry-trace``, or if Sentry is not
         initialised.
         """
-        if SENTRY_TRACE in given or not sentry_sdk.is_initialized():
+        if SENTRY_TRACE in given or is_untraced() or not sentry_sdk.is_initialized():
             return {}
         with child_span("queue.publish", topic, _identity(topic, message_id)):
             carried = {
@@ -61,8 +74,8 @@ class SentryObserver(Observer):
     def consuming(self, consuming: Consuming) -> Iterator[None]:
         """Record a ``queue.process`` span around the consumer's transaction.
 
-        The span is a child of the active span, if there is one. Otherwise it continues the
-        producer's trace, or starts a new trace for a batch of several messages.
+        The span belongs to the producer's trace, or starts a new trace for a batch of several
+        messages. With ``process_once()``, it is a child of the active span, if there is one.
         """
         if not sentry_sdk.is_initialized():
             yield
@@ -70,12 +83,23 @@ class SentryObserver(Observer):
         # A batch has no single producer, so it starts a trace of its own.
         first, *others = consuming.messages
         attributes, headers = ({}, {}) if others else (_attributes(first), _carried(first))
-        with continuing_span("queue.process", consuming.consumer, attributes, headers):
+        producer = headers.get(SENTRY_TRACE, "").partition("-")[0] or None
+        if stays_in_trace(consuming, active_trace(), producer):
+            span = child_span("queue.process", consuming.consumer, attributes)
+        else:
+            span = continuing_span("queue.process", consuming.consumer, attributes, headers)
+        if is_untraced():  # These breadcrumbs are our queries, which concern other messages too.
+            sentry_sdk.get_isolation_scope().clear_breadcrumbs()
+        with span:
             try:
                 yield
             except BaseException as error:
                 errors.note_scope(error)
                 raise
+
+    def untraced(self) -> AbstractContextManager[object]:
+        """Return a span that is not sampled."""
+        return unsampled_span("django_outbox") if sentry_sdk.is_initialized() else nullcontext()
 
     def attempt_failed(
         self, consumer: str, message: Message, failed: Failed, *, is_last: bool

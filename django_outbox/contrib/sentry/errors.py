@@ -10,6 +10,7 @@ import linecache
 import threading
 import traceback
 from contextlib import suppress
+from contextvars import Context, copy_context
 from functools import cache
 from pathlib import PurePath
 from types import FrameType
@@ -36,13 +37,13 @@ _MAX_UNDECIDED: Final = 1000
 
 class _Undecided(threading.local):
     def __init__(self) -> None:
-        self.errors: dict[int, tuple[Failed, BaseException, Any]] = {}
+        self.errors: dict[int, tuple[Failed, BaseException, Context | None]] = {}
         """The exceptions by the id of their report, which all copies of a ``Failed`` share.
 
         The ``Failed`` is kept too, so that this id is not used again.
         """
-        self.scopes: dict[int, Any] = {}
-        """The scope in which the latest exception was raised, by the id of that exception."""
+        self.scopes: dict[int, Context] = {}
+        """The scopes in which the latest exception was raised, by the id of that exception."""
 
 
 _undecided = _Undecided()
@@ -62,7 +63,8 @@ def _note_captured(event: Any, hint: Any) -> Any:
 
 def note_scope(error: BaseException) -> None:
     """Remember the handler's scope, which has its trace, its tags and its breadcrumbs."""
-    _undecided.scopes = {id(error): sentry_sdk.get_isolation_scope()}
+    with sentry_sdk.new_scope():  # The fork keeps the span after it has ended.
+        _undecided.scopes = {id(error): copy_context()}
 
 
 def keep(error: BaseException, failed: Failed, **kwargs: Any) -> None:
@@ -80,7 +82,7 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
     An attempt that ended with its process has no exception, and gets an event without a stack.
     """
     __traceback_hide__ = True
-    _, error, scope = _undecided.errors.pop(id(failed.report), (None, None, None))
+    _, error, scopes = _undecided.errors.pop(id(failed.report), (None, None, None))
     is_crash = error is None and failed.cause in (Cause.CRASHED, Cause.TIMED_OUT)
     if not is_last or (vars(error).get(_CAPTURED) if error is not None else not is_crash):
         return
@@ -100,7 +102,8 @@ def send(consumer: str, message: Message, failed: Failed, *, is_last: bool) -> N
         return
     event["exception"] = {"values": [_described(each) for each in reversed(_chain(error))]}
     # ignore_errors and before_send need the exception. Its traceback would lead to the variables.
-    sentry_sdk.capture_event(event, hint={"exc_info": (type(error), error, None)}, scope=scope)
+    hint = {"exc_info": (type(error), error, None)}
+    (scopes or copy_context()).run(sentry_sdk.capture_event, event, hint=hint)
 
 
 def _chain(error: BaseException | None) -> list[BaseException]:

@@ -13,6 +13,7 @@ import math
 import os
 import threading
 from collections.abc import Callable
+from contextvars import Context
 from copy import copy
 from time import monotonic
 from typing import Any, Generic, TypeVar
@@ -155,7 +156,7 @@ class LoadedKeys(Generic[Keys]):
             target=self._run_in_thread, args=[done], name="outbox-keys", daemon=True
         )
         try:
-            thread.start()
+            Context().run(thread.start)  # It must not keep the user or the trace of a request.
         except RuntimeError:  # The interpreter is shutting down, or has too many threads.
             self._run(done)
         return done

@@ -52,6 +52,7 @@ from django_outbox.management.process import (
     relays_for,
     task_consumer,
 )
+from django_outbox.observers import untraced
 from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay.health import LivenessFile
 from django_outbox.relay.loop import Relay
@@ -222,7 +223,7 @@ class Command(ProcessCommand):
         workers.owns_process, outboxes = True, Outboxes(aliases)
         for alias in aliases:
             database_for(alias).notice_lost_server()
-        with reporting_waits(stop), recording_history(aliases), ExitStack() as stack:
+        with untraced(), reporting_waits(stop), recording_history(aliases), ExitStack() as stack:
             relays: Mapping[str, Relay] = {}
             others: list[Runner] = []
             if options["relay"]:

@@ -47,6 +47,7 @@ from django_outbox.messages.routing import (
     TopicSelection,
     fitting_topic,
 )
+from django_outbox.observers import untraced
 from django_outbox.publishers.local import LocalPublisher
 from django_outbox.publishers.registry import close_publishers, publisher_for
 from django_outbox.relay.health import (
@@ -134,6 +135,7 @@ class Command(ProcessCommand):
                 console_log(self.stderr, options["verbosity"]),
                 quiet_pika(),
                 metrics_port(options),
+                untraced(),
                 stop_on_signals() as stop,
                 closing(_probes(options, without_mail(settings))) as probes,
                 _watchers(options, settings, probes) as watchers,

@@ -16,6 +16,7 @@ from typing import Any, Final
 from django.core.signals import setting_changed
 
 from django_outbox.conf import outbox_settings
+from django_outbox.context import start_detached
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.exceptions import ImproperlyConfiguredOutbox, OutboxError
 from django_outbox.logs import class_name
@@ -155,9 +156,11 @@ class _Watched:
         with self._lock:
             if self._answer is None or self._answer.done():
                 self._answer = Future()
-                threading.Thread(
-                    target=self._read, args=[self._answer], name="outbox monitor", daemon=True
-                ).start()
+                start_detached(
+                    threading.Thread(
+                        target=self._read, args=[self._answer], name="outbox monitor", daemon=True
+                    )
+                )
             return self._answer
 
     def close(self) -> None:

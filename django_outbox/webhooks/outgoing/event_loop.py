@@ -14,6 +14,8 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from importlib import import_module
 from typing import Any
 
+from django_outbox.context import start_detached
+
 
 def start_loop(
     run: Callable[[asyncio.AbstractEventLoop], object], lookups: int
@@ -32,7 +34,7 @@ def start_loop(
     loop = asyncio.new_event_loop()
     loop.set_default_executor(ThreadPoolExecutor(lookups, "webhook dns"))
     thread = threading.Thread(target=run, args=[loop], name="webhooks", daemon=True)
-    thread.start()
+    start_detached(thread)
     return loop, thread.join
 
 

@@ -17,11 +17,12 @@ from opentelemetry.trace import SpanKind, StatusCode
 
 from django_outbox import Event, Message, enqueue, enqueue_many
 from django_outbox.consumers import Consumer, process_once
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import process_batch
 from django_outbox.contrib import opentelemetry as outbox_tracing
 from django_outbox.contrib.opentelemetry import LINKS_PER_SPAN, SENT_BY
 from django_outbox.contrib.opentelemetry.apps import OpenTelemetryConfig
-from django_outbox.observers import is_observed
+from django_outbox.observers import is_observed, untraced
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
 from tests.support.plants import plant
@@ -228,3 +229,19 @@ def test_a_trace_context_that_is_none_is_passed_over(database, traces):
     process_once(Consumer(name="ledger", handler=book), message)
     assert not traces.only("process").links
     assert json.loads(traces.only("process").to_json())["parent_id"] is None
+
+
+def test_a_workers_attempt_leaves_an_unrelated_trace_for_the_producers(database, traces):
+    message = received(headers=produce().headers)
+    with traces.tracer.start_as_current_span("unrelated"):
+        deliver(Consumer(name="ledger", handler=book), message)
+    assert traces.only("process").parent.span_id == traces.only("create").context.span_id
+
+
+def test_an_event_of_a_schedule_is_traced_although_its_tick_is_not(database, traces):
+    with untraced():
+        message = received(headers=produce().headers)
+        deliver(Consumer(name="ledger", handler=lambda message: produce()), message)
+        traces.tracer.start_span("claim").end()
+    assert (traces.only("process").parent, traces.named("claim")) == (None, [])
+    assert traces.only("create").parent.span_id == traces.only("process").context.span_id

@@ -13,10 +13,11 @@ import sentry_sdk
 
 from django_outbox import Message
 from django_outbox.consumers import Consumer, process_once
+from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import process_batch
 from django_outbox.contrib import sentry as outbox_sentry
 from django_outbox.contrib.sentry.apps import SentryConfig
-from django_outbox.observers import is_observed
+from django_outbox.observers import is_observed, untraced
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
 from tests.support.pages import section
@@ -137,3 +138,19 @@ def test_the_app_turns_it_on():
         assert is_observed()
     finally:
         outbox_sentry.uninstall()
+
+
+def test_a_workers_attempt_leaves_an_unrelated_trace_for_the_producers(database, sentry):
+    trace_id = uuid4().hex
+    message = received(headers={"sentry-trace": f"{trace_id}-1cc4b26ab9094ef0-1"})
+    with request_span():
+        deliver(Consumer(name="ledger", handler=book), message)
+    assert {each["trace_id"] for each in sentry.spans("queue.process")} == {trace_id}
+
+
+def test_an_event_of_a_schedule_is_traced_although_its_tick_is_not(database, sentry):
+    with untraced():
+        message = received(headers=produce().headers)
+        deliver(Consumer(name="ledger", handler=book), message)
+        assert sentry_sdk.get_traceparent().endswith("-0")
+    assert {each["op"] for each in sentry.spans()} == {"queue.process"}
