@@ -63,6 +63,8 @@ class OutboxConfig(AppConfig):
             publish_on_commit()
         _wake_on_commit()
         _autodiscover()
+        if "celery.app.base" in sys.modules:  # The project has created a Celery app.
+            on_use("brokers.celery.early_calls.watch_calls")()
         _register_task_consumer()
         setting_changed.connect(_follow_tasks_setting)
         setting_changed.connect(_wake_on_commit)

@@ -52,6 +52,7 @@ from django_outbox.logs import class_name
 from django_outbox.messages import Message
 from django_outbox.observers import Consuming, consuming
 from django_outbox.runtime.isolation import own_context
+from django_outbox.runtime.limits import process
 from django_outbox.tenants import (
     in_tenant_of,
     tenant_of,
@@ -247,7 +248,7 @@ class _Batch:
             self._catch(error)
             failed = failure_of(error, inbox_alias(self.consumer))
             stopped = error.message_ids if isinstance(error, HandlerStopped) else frozenset()
-            if failed.failure is Failure.UNAVAILABLE:
+            if failed.failure is Failure.UNAVAILABLE or process.is_shutdown(error):
                 self.outage = failed
                 self._process(group)
             elif len(group) == 1:

@@ -40,6 +40,7 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.models import ProcessedMessage, ProcessedMessageQuerySet
+from django_outbox.runtime.limits import process
 from django_outbox.tenants import (
     in_tenant_of,
     scoped_id,
@@ -118,8 +119,9 @@ class AttemptRecord:
             self._add(attempt)
             try:
                 yield
-            except Exception:
-                self._delete()
+            except BaseException as error:
+                if isinstance(error, Exception) or process.is_shutdown(error):
+                    self._delete()
                 raise
             self._delete()
 

@@ -28,8 +28,8 @@ from django_outbox.consumers.policy import (
     Processed,
 )
 from django_outbox.consumers.registry import Consumer, Mode
-from django_outbox.context import HandlingContext, InContext, context
-from django_outbox.databases import database_for
+from django_outbox.context import HandlingContext, InContext, context, uncommitted_consumer
+from django_outbox.databases import database_for, set_to
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
@@ -79,6 +79,7 @@ def apply_once(
                     ):
                         with (
                             keeping_tenant(),
+                            set_to(uncommitted_consumer, consumer.name),
                             in_database(database.alias, consumer.name, new[0]),
                             restoring_state(consumer, new, effect.on_abandon) as call,
                         ):

@@ -72,6 +72,7 @@ from django_outbox.logs.error_details import error_message
 from django_outbox.logs.text import printable, shortened
 from django_outbox.messages import Message
 from django_outbox.models import AggregateCursor, ProcessedMessage
+from django_outbox.runtime.limits import process
 from django_outbox.tenants import (
     TenantRefused,
     UnknownTenant,
@@ -468,6 +469,8 @@ def failure_of(error: BaseException, alias: str) -> Failed:
 
 def _classified(error: BaseException, alias: str) -> Failed:
     match error:
+        case _ if process.is_shutdown(error):
+            return Failed(Failure.POSTPONED, "its worker was shut down", timedelta(seconds=1))
         case UnknownSchemaVersion():
             return Failed(Failure.UNKNOWN_VERSION, str(error))
         case UnknownTask():

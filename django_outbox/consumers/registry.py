@@ -49,6 +49,10 @@ _ASYNC = (
 )
 
 
+class EarlyReturn(Exception):
+    """Ends a handler as if it had returned, so that its changes are committed."""
+
+
 class InvalidConsumer(ImproperlyConfiguredOutbox):
     """A consumer's declaration is invalid, so the consumer was not registered.
 
@@ -173,7 +177,10 @@ class Consumer:
             argument = [typed_message(each, *self.event_classes) for each in argument]
         elif self.event_classes:
             argument = typed_message(argument, *self.event_classes)
-        returned = self.handler(argument)
+        try:
+            returned = self.handler(argument)
+        except EarlyReturn:
+            return
         if inspect.iscoroutine(returned):
             returned.close()
             raise ImproperlyConfiguredOutbox(f"@consumer(name={self.name!r}): {_ASYNC}")

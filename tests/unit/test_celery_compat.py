@@ -8,6 +8,7 @@ import celery
 import kombu
 import pika
 import pytest
+from billiard import common
 from celery import Celery
 from celery.app.amqp import AMQP
 from celery.apps import worker as program
@@ -190,3 +191,27 @@ def test_waiting_calls_can_be_dropped_from_a_token_bucket():
     compat.drop_rate_limited(consumer, "task", "ours")
     assert bucket.pop() == (other, 1), changed("TokenBucket")
     assert "bucket.add((request, tokens))" in inspect.getsource(Consumer), changed("Consumer")
+
+
+def test_the_signal_that_ends_a_pool_process_is_recognised(monkeypatch):
+    monkeypatch.setattr(common, "_should_have_exited", [False])
+    monkeypatch.setattr(common, "maybe_setsignal", lambda *given: None)
+    assert not compat.has_exit_signal()
+    with pytest.raises(SystemExit):
+        common._shutdown_cleanup(15, None)
+    assert compat.has_exit_signal(), changed("billiard's _should_have_exited")
+
+
+def test_an_error_of_the_cold_shutdowns_signal_handler_is_recognised(monkeypatch):
+    monkeypatch.setattr(program, "safe_say", lambda *given: 1 / 0)
+    with pytest.raises(ZeroDivisionError) as raised:
+        program.on_cold_shutdown(None)
+    assert compat.is_from_cold_shutdown(raised.value), changed("on_cold_shutdown()")
+
+
+@pytest.mark.parametrize("is_on", [True, False])
+def test_the_pydantic_option_is_recognised(app, is_on):
+    @app.task(pydantic=is_on, autoretry_for=[KeyError], shared=False)
+    def book(order): ...
+
+    assert compat.uses_pydantic(book.run) is is_on, changed("pydantic_wrapper()")

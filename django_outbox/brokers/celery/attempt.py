@@ -64,6 +64,8 @@ class CeleryAttempt(Attempt):
         super().__init__(*args)
         self._task, self._call = task, call
         self.is_in_handler = False
+        self.is_ignored = False
+        """Whether the task has ended with ``Ignore`` or ``self.replace()``, and so has no result."""
         self.is_out_of_retries = False
         """Whether ``self.retry()`` has raised the handler's error, because no retries are left."""
         self.ending: Processed | Retry | None = None
@@ -209,7 +211,7 @@ class EventAttempt(CeleryAttempt):
     def __init__(self, task: Any, *args: Any) -> None:
         super().__init__(task, partial(_own_call(type(task)), task), *args)
         self._error: BaseException | None = None
-        self._is_retried = self._is_ignored = False
+        self._is_retried = False
 
     def apply(self, message: Message) -> Processed:
         """Call the task. As in Celery, ``Ignore`` ends the message without a failure."""
@@ -220,7 +222,7 @@ class EventAttempt(CeleryAttempt):
                 self._task.before_start(request.id, request.args, request.kwargs)
                 return super().apply(message)
         except Ignore:
-            self._is_ignored = True
+            self.is_ignored = True
             return Processed.HANDLED
 
     def fail(self, error: BaseException) -> Failed:
@@ -247,7 +249,7 @@ class EventAttempt(CeleryAttempt):
 
     def call_hooks(self, disposition: Disposition) -> None:
         """Call the task's hooks for the disposition, in the message's tenant."""
-        if not self._is_ignored and _has_hooks(self._task):
+        if _has_hooks(self._task) and not (self.is_ignored and isinstance(disposition, Ack)):
             with (
                 suppress(UnknownTenant),
                 in_tenant_of(self.message),

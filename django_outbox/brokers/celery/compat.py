@@ -6,8 +6,10 @@ This module can be imported before Django has its settings.
 
 from __future__ import annotations
 
+import inspect
 import json
 import threading
+import traceback
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -15,6 +17,7 @@ from typing import Any
 
 from amqp.basic_message import Message as AMQPMessage
 from amqp.serialization import dumps
+from billiard import common
 from celery import Task, _state, current_app, signals, states
 from celery.fixups.django import DjangoFixup
 from celery.utils import log
@@ -81,6 +84,16 @@ def as_current(task: Any, request: Any) -> Iterator[None]:
 def is_overridden(task_class: Any, name: str) -> bool:
     """Return whether a task class has its own version of one of Celery's methods."""
     return getattr(task_class, name) is not getattr(Task, name)
+
+
+def uses_pydantic(run: Any) -> bool:
+    """Return whether this is the ``run`` of a task with ``pydantic=True``, an option that is not stored."""
+
+    def is_wrapper(function: Any) -> bool:
+        code = getattr(function, "__code__", None)
+        return code is not None and code.co_qualname.startswith("pydantic_wrapper.")
+
+    return is_wrapper(inspect.unwrap(run, stop=is_wrapper))
 
 
 # Messages.
@@ -165,6 +178,18 @@ def is_terminating() -> bool:
     """Return whether the worker was told to shut down without waiting for its tasks."""
     untyped: Any = state
     return bool(untyped.should_terminate)
+
+
+def has_exit_signal() -> bool:
+    """Return whether a signal has told this process of the prefork pool to exit."""
+    untyped: Any = common
+    return bool(untyped._should_have_exited[0])
+
+
+def is_from_cold_shutdown(error: BaseException) -> bool:
+    """Return whether Celery's signal handler has raised this inside a task, as it does in the solo pool."""
+    frames = traceback.walk_tb(error.__traceback__)
+    return any(frame.f_code.co_name == "on_cold_shutdown" for frame, _ in frames)
 
 
 def guard_consumer(

@@ -22,6 +22,7 @@ from django.db.models.signals import post_migrate, pre_migrate
 from django_outbox.brokers.celery import compat
 from django_outbox.databases.features import uses_sql
 from django_outbox.logs.repeats import counting_repeats
+from django_outbox.startup.lazy import on_use
 
 # The running task.
 
@@ -88,6 +89,12 @@ def _on_program_start(**kwargs: Any) -> None:
 # worker_init is not used, because a worker that is embedded in a project's tests also sends it.
 signals.celeryd_init.connect(_on_program_start)
 signals.beat_init.connect(_on_program_start)
+
+
+@signals.worker_init.connect
+def _on_worker_start(sender: Any, **kwargs: Any) -> None:
+    on_use("brokers.celery.shutdown.recognise_shutdowns")(sender)
+    on_use("brokers.celery.early_calls.watch_calls")()
 
 
 @cache

@@ -13,11 +13,12 @@ imported where it is used.
 from __future__ import annotations
 
 import contextlib
+import inspect
 from collections.abc import Iterator
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
-from typing import TYPE_CHECKING, Any, ClassVar, cast
+from typing import TYPE_CHECKING, Any, ClassVar, cast, get_args, get_type_hints
 
 from celery import Celery, Task, current_app
 from celery.app.task import Context
@@ -27,6 +28,7 @@ from celery.utils.time import maybe_make_aware
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import send_heartbeats
+from django_outbox.brokers.celery.early_calls import watch_calls
 from django_outbox.brokers.celery.events.republishing import (
     copied_headers,
     reason_of,
@@ -39,7 +41,7 @@ from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_arguments
-from django_outbox.consumers.registry import Consumer, Mode
+from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mode
 from django_outbox.consumers.retry_schedules import Schedule, read_schedule
 from django_outbox.databases.errors import is_disk_full, is_retryable, lost_connection
 from django_outbox.encryption.exceptions import is_about_erased, provider_outage
@@ -73,6 +75,10 @@ class _NoRetriesLeft(RejectMessage, MaxRetriesExceededError):
     """Dead-letters the message, unless the handler catches it as Celery's exception."""
 
     outbox_cause = Cause.RAISED
+
+
+class _Replaced(EarlyReturn, Ignore):
+    """Ends a handler that has called ``self.replace()``."""
 
 
 class ConsumerMixin:
@@ -187,6 +193,7 @@ class ConsumerMixin:
         app.steps["consumer"].add(_LOSE_NO_MESSAGE)
         guard_hooks(cls, ConsumerMixin)
         send_heartbeats()
+        watch_calls()
         parent: Any = super()
         parent.on_bound(app)
 
@@ -198,7 +205,7 @@ class ConsumerMixin:
         return Consumer(
             name=self.consumer_name or self.name,
             patterns=tuple(self.topics),
-            handler=self.run,
+            handler=_handler_for(self.run),
             mode=Mode(self.mode),
             drop_stale=self.drop_stale,
             max_attempts=self.max_attempts,
@@ -220,7 +227,9 @@ class ConsumerMixin:
         """The ``Consumer`` that gets this task's deliveries, with the task's retries and time limit."""
         if isinstance(cast("object", self.topics), str):
             raise ImproperlyConfiguredOutbox(f"topics must be a list: topics=[{self.topics!r}].")
-        timeout = timedelta(seconds=self.time_limit) if self.time_limit else None
+        # Before Celery 5.7, a task's attribute does not default to the setting.
+        limit = self.time_limit or self.app.conf.task_time_limit
+        timeout = timedelta(seconds=limit) if limit else None
         options = replace(self._retries(), max_attempts=self._max_attempts, timeout=timeout)
         # A function that was passed to the decorator must not become a method.
         on_give_up = type(self).on_give_up
@@ -324,6 +333,18 @@ class ConsumerMixin:
                 attempt.is_out_of_retries = True
             raise
 
+    def replace(self, sig: Any) -> Any:
+        """Send the signature and end the handler as Celery does, and commit the handler's changes."""
+        parent: Any = super()
+        attempt = getattr(self.request, "outbox_attempt", None)
+        try:
+            return parent.replace(sig)
+        except Ignore as ending:
+            if attempt is None or not attempt.is_in_handler:
+                raise
+            attempt.is_ignored = True
+            raise _Replaced(*ending.args) from None
+
     def update_state(self, task_id: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Store a state as Celery does, except for an event that no Celery message has carried.
 
@@ -367,6 +388,32 @@ def consumer_task_named(name: str, app_path: str) -> ConsumerMixin | None:
         app.loader.import_default_modules()  # A worker does this when it starts.
     task = app.tasks.get(name)
     return task if isinstance(task, ConsumerMixin) else None
+
+
+def _handler_for(run: Any) -> Handler:
+    """Return ``run``, or a function that passes it the payload if ``pydantic=True`` expects that."""
+
+    def with_payload(message: Message, *args: Any, **kwargs: Any) -> object:
+        __traceback_hide__ = True
+        return run(message.payload, *args, **kwargs)
+
+    return with_payload if compat.uses_pydantic(run) and _takes_model(run) else run
+
+
+def _takes_model(run: Any) -> bool:
+    """Return whether the first argument is annotated with a Pydantic model of the payload."""
+    first = next(iter(inspect.signature(run).parameters.values()), None)
+    if first is None:
+        return False
+    annotation = first.annotation
+    with contextlib.suppress(NameError, AttributeError, TypeError):  # Celery does the same.
+        annotation = get_type_hints(run).get(first.name)
+    models = [each for each in (annotation, *get_args(annotation)) if hasattr(each, "model_fields")]
+    # A model can also read the attributes of the Message itself.
+    return any(
+        not (each.model_config.get("from_attributes") and "payload" in each.model_fields)
+        for each in models
+    )
 
 
 def _is_not_for_celery_to_retry(error: object) -> bool:

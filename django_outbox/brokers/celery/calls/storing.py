@@ -28,8 +28,8 @@ from django_outbox.brokers.celery.calls.bypass import Bypass, reason_to_bypass, 
 from django_outbox.brokers.celery.calls.keys import KEY_OPTION, KeyedCall
 from django_outbox.brokers.celery.calls.origin import note_origin
 from django_outbox.conf import outbox_settings
-from django_outbox.context import current_context
-from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.context import current_context, uncommitted_consumer
+from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import as_utc
 from django_outbox.databases.errors import lost_connection
@@ -73,7 +73,8 @@ def send_task_message(
     kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )
-    send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
+    with set_to(uncommitted_consumer, ""):  # A stored call needs no warning.
+        send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
     destination = _destination(app, kept.declared)
     database = database_for(outbox_alias())
     if database.is_in_transaction:

@@ -68,6 +68,10 @@ logger = get_logger("django_outbox.consumers.celery")
 _OUTAGE_TIMEOUT: Final = 60.0
 #: Stands for the event if the task was called without a positional argument.
 NO_ARGUMENT: Final = object()
+_NEEDS_MESSAGE: Final = (
+    "is missing or invalid. To call a consumer task directly, pass it a Message:"
+    " task(django_outbox.testing.make_message(topic, payload))."
+)
 
 
 class TaskMessage:
@@ -213,13 +217,16 @@ class TaskMessage:
 
         began = time.monotonic()
         try:
-            return attempt.process()
+            processed = attempt.process()
         except BaseException as error:
             if isinstance(error, Exception) or is_interrupt(error) or is_from_pool(error):
                 raise
             return failure_of(error, inbox_alias(self._consumer))
         finally:
             self._check_prefetch(time.monotonic() - began)
+        if attempt.is_ignored:  # The replacement has taken over the task's result and callbacks.
+            raise Ignore("Replaced by new task")
+        return processed
 
     def _check_prefetch(self, seconds: float) -> None:
         """Warn if tasks are so slow that RabbitMQ would time out the prefetched messages.
@@ -282,13 +289,18 @@ class TaskMessage:
 
         if argument is NO_ARGUMENT or args or kwargs:
             raise MalformedMessage("task", "is not called with one argument, the event")
-        message = from_celery(
-            argument,
-            headers=self._task.request.headers,
-            task_id=self._task.request.id or "",
-            task=self._consumer.name,
-            attempt=attempt_number(self._task.request),
-        )
+        try:
+            message = from_celery(
+                argument,
+                headers=self._task.request.headers,
+                task_id=self._task.request.id or "",
+                task=self._consumer.name,
+                attempt=attempt_number(self._task.request),
+            )
+        except MalformedMessage as error:
+            if error.part == "id" and self._task.request.called_directly:
+                raise MalformedMessage("id", _NEEDS_MESSAGE) from None
+            raise
         refuse_too_large(message.body.encode())
         return message
 

@@ -1,0 +1,154 @@
+"""Celery's options and methods in a consumer task, and its calls of other tasks."""
+
+from datetime import timedelta
+from typing import Optional
+
+import pytest
+from celery.contrib.django.task import DjangoTask
+from celery.exceptions import Ignore, Retry
+from pydantic import BaseModel
+
+from django_outbox import Message
+from django_outbox.brokers.celery import early_calls
+from django_outbox.brokers.celery.events import task_message
+from django_outbox.consumers import process_once
+from django_outbox.contrib.celery import OutboxCelery
+from django_outbox.exceptions import MalformedMessage
+from django_outbox.models import OutboxMessage
+from tests.support.celery_shop import shop
+from tests.support.deliveries import book, booked, send, states
+from tests.support.messages import received
+
+__all__ = ["shop"]
+
+
+@pytest.fixture
+def mail(shop, monkeypatch):
+    """An ordinary task, whose messages go to the queue that has its name."""
+    monkeypatch.setattr(early_calls, "_warned", set())
+    name = f"mail-{shop.queue}"
+    shop.app.conf.task_routes = {name: {"queue": name}}
+    return shop.task(name, DjangoTask, ())(lambda: None)
+
+
+def warned(caplog):
+    events = [each for each in caplog.records if getattr(each, "event", "") == "task_called_early"]
+    return [each.getMessage() for each in events]
+
+
+@pytest.mark.parametrize("is_eager", [False, True])
+def test_each_place_that_calls_a_task_before_the_commit_is_reported_once(
+    shop, mail, caplog, is_eager
+):
+    @shop.task()
+    def ledger(message):
+        mail.delay()
+        mail.s().apply_async()
+
+    shop.app.conf.task_always_eager = is_eager
+    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*delay_on_commit") as caught:
+        results = [ledger(received()), ledger(received())]
+    assert results == ["handled"] * 2
+    assert [each.filename for each in caught] == [__file__] * 2
+    assert len(warned(caplog)) == 2
+    assert len(shop.take(mail.name)) == (0 if is_eager else 4)
+
+
+@pytest.mark.parametrize(
+    ("method", "mode"),
+    [("delay_on_commit", "transactional"), ("apply", "transactional"), ("delay", "seen")],
+)
+def test_a_call_that_cannot_overtake_a_commit_is_not_reported(shop, mail, caplog, method, mode):
+    shop.task(mode=mode)(lambda message: getattr(mail, method)())
+    send(1)
+    shop.work()
+    assert (states(), warned(caplog)) == ([("done", 1)], [])
+
+
+def test_a_call_through_the_outbox_is_not_reported(shop, caplog):
+    early_calls.watch_calls()
+    with OutboxCelery(broker="memory://", set_as_current=False, fixups=[]) as app:
+        process_once("ledger", received(), lambda message: app.send_task("mail"))
+    assert (OutboxMessage.objects.count(), warned(caplog)) == (1, [])
+
+
+def test_replace_commits_the_handlers_changes(shop, mail):
+    @shop.task(bind=True, autoretry_for=[Exception])
+    def ledger(self, message):
+        book(message)
+        self.replace(mail.si())
+        book(message)
+
+    send(1)
+    with pytest.warns(RuntimeWarning, match=mail.name):
+        shop.work()
+    assert (states(), booked(), len(shop.take(mail.name))) == ([("done", 1)], [1], 1)
+
+
+def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch, caplog):
+    @shop.task(bind=True)
+    def ledger(self, message):
+        book(message)
+        raise self.replace(mail.si()) if self.request.retries else self.retry()
+
+    monkeypatch.setattr(task_message, "count_repeats", lambda: None)
+    request = {"id": "7", "args": [{"n": 1}], "called_directly": False, "delivery_info": {}}
+    ledger.push_request(**request)
+    with pytest.raises(Retry):
+        ledger({"n": 1})
+    assert (len(shop.take()), warned(caplog)) == (1, [])
+    ledger.pop_request()
+    ledger.push_request(**request, retries=1)
+    with pytest.warns(RuntimeWarning, match=mail.name), pytest.raises(Ignore):
+        ledger({"n": 1})
+    assert (booked(), len(shop.take(mail.name))) == ([1], 1)
+
+
+class Order(BaseModel):
+    n: int
+
+
+class Envelope(BaseModel, from_attributes=True):
+    payload: Order
+
+
+@pytest.mark.parametrize(
+    ("annotation", "expected"),
+    [(Order, Order), (Optional[Order], Order), (Message, Message), (Envelope, Envelope)],  # noqa: UP045 - Celery 5.5 knows only this form
+)
+def test_pydantic_validates_the_payload(shop, annotation, expected):
+    seen = []
+
+    def ledger(self, order):
+        seen.append(type(order))
+
+    ledger.__annotations__["order"] = annotation
+    shop.task(bind=True, pydantic=True, autoretry_for=[KeyError])(ledger)
+    send(1)
+    shop.work()
+    assert seen == [expected]
+
+
+def test_the_projects_time_limit_applies_to_each_event(shop):
+    shop.app.conf.task_time_limit = 7
+    assert shop.task()(book).for_deliveries.timeout == timedelta(seconds=7)
+
+
+def test_options_for_messages_and_results_do_not_disturb_an_event(shop):
+    options = {"serializer": "pickle", "compression": "zlib", "expires": 0, "track_started": True}
+
+    @shop.task(bind=True, throws=(KeyError,), typing=False, trail=False, **options)
+    def ledger(self, message):
+        self.send_event("task-progress")
+        with pytest.raises(ValueError, match="chord"):
+            self.add_to_chord(self.s())
+        book(message)
+
+    send(1)
+    shop.work()
+    assert booked() == [1]
+
+
+def test_a_direct_call_with_a_payload_names_the_helper(shop):
+    with pytest.raises(MalformedMessage, match="make_message"):
+        shop.task()(book)({"n": 1})
