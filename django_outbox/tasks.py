@@ -74,12 +74,14 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     return asdict(totals)
 
 
-@shared_task(
-    name="django_outbox.tasks.wake_up",
-    base=OwnTask,
-    bind=True,
-    Strategy="django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
-)
+_WAKE_UP_OPTIONS: dict[str, Any] = {
+    "bind": True,
+    "base": OwnTask,
+    "Strategy": "django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
+}
+
+
+@shared_task(name="django_outbox.tasks.wake_up", **_WAKE_UP_OPTIONS)
 def wake_up(self: Any, **wake_up: Any) -> None:
     """Work briefly on the job that the wake-up names, such as the deliveries of one consumer."""
     from django_outbox.wakeups.running import receive

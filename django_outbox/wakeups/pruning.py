@@ -14,6 +14,7 @@ from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
+from django_outbox.brokers.celery.connecting import connection_with_timeout
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.encryption.tenancy import UnknownTenant
@@ -30,6 +31,8 @@ SLICE: Final = 1.0
 #: For this many seconds after a process has continued a series, it starts no other. Beat's calls may
 #: have piled up while the workers were down.
 _SERIES_TIMEOUT: Final = 60.0
+#: The seconds for which a call waits for an answer of the broker.
+_SEND_TIMEOUT: Final = 4.0
 #: Where a series continues. It is a header because workers of older releases refuse unknown arguments.
 _HEADER: Final = "outbox_pruning"
 
@@ -67,12 +70,23 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
 
     _continued_at = -inf
     if position < len(outboxes):
-        headers = {_HEADER: [position, int(time())]}
-        task.apply_async(kwargs={"max_seconds": max_seconds}, headers=headers)
+        _send_next(task, max_seconds, position)
         _continued_at = monotonic()
     if errors:
         raise errors[0]
     return asdict(report)
+
+
+def _send_next(task: Any, max_seconds: float, position: int) -> None:
+    """Send the next call on a new connection, because one of Celery's pool may have gone silent."""
+    amqp = {"read_timeout": _SEND_TIMEOUT, "write_timeout": _SEND_TIMEOUT}
+    with connection_with_timeout(task.app, _SEND_TIMEOUT, **amqp) as connection:
+        task.apply_async(
+            kwargs={"max_seconds": max_seconds},
+            headers={_HEADER: [position, int(time())]},
+            connection=connection,
+            retry=False,
+        )
 
 
 def _time_limit(task: Any) -> float:

@@ -3,6 +3,7 @@
 import pytest
 from celery import Celery, Task, signals
 
+from django_outbox import observers
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups import periodic
 from django_outbox.consumers.celery import ConsumerTask
@@ -69,6 +70,21 @@ def test_an_annotation_that_names_our_task_applies(shop):
     shop.app.conf.task_annotations = {RELAY_TASK: named}
     assert shop.app.tasks[RELAY_TASK].expires == 30
     assert shop.app.tasks[RELAY_TASK]() == "wrapped"
+
+
+def test_a_tick_is_sent_untraced(shop):
+    def note(headers, **kwargs):
+        headers["is_untraced"] = observers.is_untraced()
+
+    observer = observers.Observer()
+    observers.add_observer(observer)
+    signals.before_task_publish.connect(note)
+    try:
+        shop.app.tasks[RELAY_TASK].delay()
+    finally:
+        observers.remove_observer(observer)
+        signals.before_task_publish.disconnect(note)
+    assert [each.headers["is_untraced"] for each in shop.take()] == [True]
 
 
 def logged(caplog, event):

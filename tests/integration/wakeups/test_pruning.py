@@ -114,6 +114,9 @@ def test_an_outbox_that_fails_does_not_end_the_series(
 
 @pytest.mark.slow
 @pytest.mark.compatibility
+@pytest.mark.parametrize(
+    "woken", ["redis", pytest.param("rabbitmq", marks=pytest.mark.thorough)], indirect=True
+)
 def test_a_worker_deletes_more_rows_than_fit_into_one_call(woken):
     expire(5_001)
     worker = woken.worker("--pool=solo", CHILD_PRUNE_SLICE="0")

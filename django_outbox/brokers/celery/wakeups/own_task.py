@@ -55,7 +55,8 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
         for annotation in app.annotations:
             if isinstance(annotation, dict):
                 options |= annotation.get(cls.name, {})
-        for annotation in resolve_all(app.annotations, cls):
+        matching: Any = resolve_all(app.annotations, cls)
+        for annotation in matching:
             options |= {name: annotation[name] for name in _INHERITED if name in annotation}
         for name, value in options.items():
             if name.startswith("@"):
