@@ -2,6 +2,7 @@
 
 from django_outbox.signals import consumer_failed
 from django_outbox.testing.conformance import TransportConformance
+from django_outbox.testing.messages import make_message
 from django_outbox.testing.outbox import Outbox, OutboxTestMixin, ScriptedPublisher
 
 __all__ = [
@@ -10,4 +11,5 @@ __all__ = [
     "ScriptedPublisher",
     "TransportConformance",
     "consumer_failed",
+    "make_message",
 ]

@@ -9,9 +9,11 @@ from __future__ import annotations
 
 import pprint
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, field, replace
+from contextlib import contextmanager
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
+from heapq import merge
+from operator import attrgetter
 from pathlib import PurePath
 from typing import TYPE_CHECKING, Any, ClassVar
 from unittest import TestCase
@@ -21,13 +23,14 @@ from django.apps import apps
 from django.db import connections
 from django.db.backends.base.creation import TEST_DATABASE_PREFIX
 from django.test import TransactionTestCase
+from django.test.testcases import DatabaseOperationForbidden
 from django.utils import timezone
 
 from django_outbox.conf import TASK_BACKEND, OutboxSettings, outbox_settings
-from django_outbox.consumers.inbox import inbox_alias
-from django_outbox.consumers.registry import all_consumers, consumers_for, is_registered
-from django_outbox.databases import database_for, lifecycle, outbox_alias
+from django_outbox.consumers.registry import all_consumers, is_registered
+from django_outbox.databases import current_outbox, database_for, lifecycle, outbox_alias
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.databases.parking import is_parked
 from django_outbox.deliveries.destinations import (
     database_publishers,
@@ -38,13 +41,12 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.event_types.adapters import EventInstance
 from django_outbox.event_types.registry import latest_version
-from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
-from django_outbox.messages.policies import RetryPolicy
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
 from django_outbox.models import Delivery, MessageKey, Outage, OutboxMessage, OutboxMessageQuerySet
 from django_outbox.producer.cancelling import was_cancelled
+from django_outbox.producer.placement import named
 from django_outbox.producer.validation import topic_of_class
 from django_outbox.publishers import locmem
 from django_outbox.publishers.base import (
@@ -52,8 +54,6 @@ from django_outbox.publishers.base import (
     Outcome,
     Publisher,
     Receipt,
-    creates_deliveries,
-    own_retry_policies,
 )
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.publishers.local import LocalPublisher
@@ -68,6 +68,7 @@ from django_outbox.testing.celery_tasks import (
 )
 from django_outbox.testing.deliveries import DrainedDeliveries, only_to
 from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
+from django_outbox.testing.simulation import Recorder
 
 if TYPE_CHECKING:
     from django.tasks.base import Task
@@ -93,12 +94,17 @@ def forget_captured() -> None:
 
 
 class Outbox:
-    """A test helper that inspects and publishes the messages in the outbox table."""
+    """A test helper that inspects and publishes the messages in the outbox table.
+
+    It covers each of ``OUTBOX["DATABASES"]`` that the test may use. Inside ``using_outbox()`` or a
+    tenant, it covers only that outbox.
+    """
 
     @property
     def messages(self) -> list[OutboxMessage]:
         """All messages in the outbox table, with any status, in the order they were enqueued."""
-        return list(self._rows().order_by("id"))
+        tables = (self._rows(alias).order_by("id") for alias in self._aliases())
+        return list(merge(*tables, key=attrgetter("created_at")))
 
     @property
     def cancelled(self) -> list[OutboxMessage]:
@@ -209,8 +215,9 @@ class Outbox:
         :param late: Move the ``created_at`` of each delivered message back by this duration.
         :param out_of_order: If true, deliver the messages in reverse order. Messages that fail in
             this mode are not retried.
-        :param failing_first: If true, run the consumers, roll back their database changes as if
-            they had crashed before the commit, and then deliver the message again.
+        :param failing_first: If true, let each consumer crash just before it records the message, and
+            then deliver the message again. As in production, only the consumer's own transaction is
+            rolled back. With ``mode="seen"`` or ``@non_atomic``, all of its changes remain.
         :param celery_tasks: If true, also run the consumer tasks to which a ``CeleryPublisher`` would
             send the events. A dict that maps topic patterns to task names replaces the settings. By
             default, the tasks are skipped and a warning is logged, which ``False`` turns off.
@@ -221,56 +228,28 @@ class Outbox:
         :raises ValueError: If you pass both ``publisher`` and ``celery_tasks``.
         """
         __tracebackhide__ = True
-        # Query the table first, so that a test without access to this database fails before a relay
-        # is created.
-        self._leave_to_relays()
-        if publisher is None:
-            self._refuse_tasks_without_backend()
-        recorder = _Recorder(
+        recorder = Recorder(
             _chosen_publisher(publisher, celery_tasks),
             twice=twice,
             late=late,
             out_of_order=out_of_order,
             failing_first=failing_first,
         )
-        own = _publishers_for_documents(recorder, is_local=publisher is None)
-        settings = _for_draining(outbox_settings())
-        is_simulating = twice or late or out_of_order or failing_first
-        aliases = [] if publisher is not None or is_simulating else database_publishers()
-        if celery_tasks and _shares_a_route(aliases, celery_tasks):
-            aliases = []  # Only the local publisher can call both the consumers and the tasks.
-        if aliases:
-            settings = only_to(settings, aliases)
-            own |= {each: recorder.beside(DatabasePublisher(each, _LOCAL)) for each in aliases}
-            for alias in settings.routes.of_kind(*EVENT_KINDS).publishers:
-                if alias in aliases:
-                    own[alias].published = recorder.published
-        deliveries = None
-        if aliases or isinstance(publisher, DatabasePublisher):
-            store_consumers(routed_consumers() if aliases else all_consumers())
-            deliveries = DrainedDeliveries(recorder.failures)
-        with _raised_by_consumers() as errors:
-            relay = Relay(
-                database_for(outbox_alias()),
-                settings=settings,
-                publisher_for=lambda alias: own.get(alias, recorder),
-                runs_schedules=False,
-            )
-            relay.drain()
-            while (
-                self._leave_to_relays()
-                or recorder.deliver_held()
-                or (deliveries and deliveries.run())
-            ):
-                relay.drain()
-        if apps.is_installed("django_outbox.webhooks"):
-            app: Any = apps.get_app_config("django_outbox_webhooks")
-            _webhooks.extend(app.capture(recorder.published))
+        drained: dict[str, UUID | None] = {}
+        waiting = self._aliases()
+        with _raised_by_consumers(recorder.errors):
+            while waiting:
+                for alias in waiting:
+                    with named(alias if listed_aliases() else None):
+                        self._drain_one(recorder, publisher, celery_tasks)
+                    drained[alias] = self._latest(alias)
+                # A handler may have enqueued a message in an outbox that was already drained.
+                waiting = [alias for alias, last in drained.items() if last != self._latest(alias)]
         if publisher is None and celery_tasks is None:
             log_skipped_tasks(recorder.published)
         if recorder.failures and not allow_failures:
             text = "Messages were not published:\n" + "\n".join(recorder.failures)
-            raise AssertionError(text) from (errors[0] if errors else None)
+            raise AssertionError(text) from next(iter(recorder.errors), None)
         return recorder.published
 
     def run_schedule(self, name: str, scheduled_for: datetime | None = None) -> list[Message]:
@@ -309,22 +288,69 @@ class Outbox:
 
         :returns: The number of messages and deliveries that were changed.
         """
-        if has_deliveries(self._rows().db):
-            Outage.objects.using(outbox_alias()).update(probe_at=DatabaseNow())
-        return sum(
-            lifecycle.make_due(rows.filter(~is_parked(), available_at__gt=DatabaseNow()))
-            for rows in (self._rows().pending(), Delivery.objects.using(outbox_alias()).open())
-        )
+        changed = 0
+        for alias in self._aliases():
+            for rows in (self._rows(alias).pending(), Delivery.objects.using(alias).open()):
+                later = rows.filter(~is_parked(), available_at__gt=DatabaseNow())
+                changed += lifecycle.make_due(later)
+            if has_deliveries(alias):
+                Outage.objects.using(alias).update(probe_at=DatabaseNow())
+        return changed
 
     def clear(self) -> None:
         """Delete all messages, deliveries and ``MessageKey`` rows, and empty ``locmem.outbox`` and
         ``webhooks``.
         """
-        self._rows().delete()
-        Delivery.objects.using(outbox_alias()).delete()
-        Outage.objects.using(outbox_alias()).delete()
-        MessageKey.objects.using(outbox_alias()).delete()
+        for alias in self._aliases():
+            self._rows(alias).delete()
+            Delivery.objects.using(alias).delete()
+            Outage.objects.using(alias).delete()
+            MessageKey.objects.using(alias).delete()
         forget_captured()
+
+    def _drain_one(
+        self,
+        recorder: Recorder,
+        publisher: Publisher | None,
+        celery_tasks: bool | Mapping[str, str] | None,
+    ) -> None:
+        """Publish the due messages of the current outbox, and run their deliveries."""
+        __tracebackhide__ = True
+        # Query the table first, so that a test without access to this database fails before a relay
+        # is created.
+        self._leave_to_relays()
+        if publisher is None:
+            self._refuse_tasks_without_backend()
+        earlier = len(recorder.published)
+        own = _publishers_for_documents(recorder, is_local=publisher is None)
+        settings = _for_draining(outbox_settings())
+        aliases = [] if publisher is not None or recorder.is_simulating else database_publishers()
+        if celery_tasks and _shares_a_route(aliases, celery_tasks):
+            aliases = []  # Only the local publisher can call both the consumers and the tasks.
+        if aliases:
+            settings = only_to(settings, aliases)
+            own |= {each: recorder.beside(DatabasePublisher(each, _LOCAL)) for each in aliases}
+            for alias in settings.routes.of_kind(*EVENT_KINDS).publishers:
+                if alias in aliases:
+                    own[alias].published = recorder.published
+        deliveries = None
+        if aliases or isinstance(publisher, DatabasePublisher):
+            store_consumers(routed_consumers() if aliases else all_consumers())
+            deliveries = DrainedDeliveries(recorder.failures)
+        relay = Relay(
+            database_for(outbox_alias()),
+            settings=settings,
+            publisher_for=lambda alias: own.get(alias, recorder),
+            runs_schedules=False,
+        )
+        relay.drain()
+        while (
+            self._leave_to_relays() or recorder.deliver_held() or (deliveries and deliveries.run())
+        ):
+            relay.drain()
+        if apps.is_installed("django_outbox.webhooks"):
+            app: Any = apps.get_app_config("django_outbox_webhooks")
+            _webhooks.extend(app.capture(recorder.published[earlier:]))
 
     def _refuse_tasks_without_backend(self) -> None:
         """Fail if a task is waiting that ``drain()`` would drop, because no consumer runs tasks."""
@@ -342,8 +368,25 @@ class Outbox:
         """Turn messages meant for Debezium into pending events. Return whether there were any."""
         return lifecycle.leave_to_relays(self._rows()) > 0
 
-    def _rows(self) -> OutboxMessageQuerySet:
-        return OutboxMessage.objects.using(outbox_alias())
+    def _aliases(self) -> list[str]:
+        """Return the databases whose outboxes this helper covers now."""
+        listed = () if current_outbox() else listed_aliases()
+        return [each for each in listed if _is_allowed(each)] or [outbox_alias()]
+
+    def _latest(self, alias: str) -> UUID | None:
+        return self._rows(alias).order_by("id").values_list("message_id", flat=True).last()
+
+    def _rows(self, alias: str = "") -> OutboxMessageQuerySet:
+        return OutboxMessage.objects.using(alias or outbox_alias())
+
+
+def _is_allowed(alias: str) -> bool:
+    """Return False if the running test case has not listed this database in ``databases``."""
+    try:
+        connections[alias].cursor().close()
+    except DatabaseOperationForbidden:
+        return False
+    return True
 
 
 class _GuardedOutbox(Outbox):
@@ -355,19 +398,23 @@ class _GuardedOutbox(Outbox):
     def __init__(self, remedy: str) -> None:
         self._remedy = remedy
 
-    def refuse_real_database(self) -> None:
+    def refuse_real_database(self, alias: str = "") -> None:
         """Raise ``AssertionError`` unless the outbox's alias points to a test database."""
         __tracebackhide__ = True
-        alias = outbox_alias()
+        alias = alias or outbox_alias()
         if not _is_test_database(alias):
             raise AssertionError(
                 f"No test database was created for the alias {alias!r}, so this test would use"
                 f" the real outbox. {self._remedy}"
             )
 
-    def _rows(self) -> OutboxMessageQuerySet:
+    def _aliases(self) -> list[str]:
         self.refuse_real_database()
-        return super()._rows()
+        return super()._aliases()
+
+    def _rows(self, alias: str = "") -> OutboxMessageQuerySet:
+        self.refuse_real_database(alias)
+        return super()._rows(alias)
 
 
 def _is_test_database(alias: str) -> bool:
@@ -484,7 +531,7 @@ def _shares_a_route(aliases: Sequence[str], celery_tasks: bool | Mapping[str, st
     return any(alias in route.publishers for route in of_tasks for alias in aliases)
 
 
-def _publishers_for_documents(recorder: _Recorder, *, is_local: bool) -> dict[str, _Recorder]:
+def _publishers_for_documents(recorder: Recorder, *, is_local: bool) -> dict[str, Recorder]:
     """Return the publishers that ``drain()`` uses for e-mail and incoming webhooks, by alias.
 
     E-mail goes to ``django.core.mail.outbox``, and incoming webhooks go to the local consumers. If
@@ -509,106 +556,17 @@ def _for_draining(settings: OutboxSettings) -> OutboxSettings:
 
 
 @contextmanager
-def _raised_by_consumers() -> Iterator[list[Exception]]:
+def _raised_by_consumers(errors: list[Exception]) -> Iterator[None]:
     """Collect the exceptions that handlers raise, so that a failed test can show a traceback."""
-    errors: list[Exception] = []
 
     def remember(error: Exception, **kwargs: Any) -> None:
         errors.append(error)
 
     consumer_failed.connect(remember, weak=False)
     try:
-        yield errors
+        yield
     finally:
         consumer_failed.disconnect(remember)
-
-
-@contextmanager
-def _rolled_back(messages: Sequence[Message], publisher: Publisher) -> Iterator[None]:
-    """Roll back the database changes that these messages' consumers make inside the block."""
-    consumers = [each for message in messages for each in consumers_for(message.topic)]
-    if isinstance(publisher, PublisherWithTasks):
-        for message in messages:
-            with suppress(ImproperlyConfiguredOutbox):  # The message's receipt reports it.
-                consumers += publisher.consumers_of(message)
-    with ExitStack() as transactions:
-        for alias in sorted({outbox_alias(), *map(inbox_alias, consumers)}):
-            transactions.enter_context(database_for(alias).rolled_back())
-        yield
-
-
-@dataclass(eq=False)
-class _Recorder(InProcessPublisher):
-    """A publisher wrapper that simulates delivery problems and records each message's outcome."""
-
-    publisher: Publisher
-    twice: bool = False
-    late: timedelta = timedelta(0)
-    out_of_order: bool = False
-    failing_first: bool = False
-    failures: list[str] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
-        self.creates_deliveries = creates_deliveries(self.publisher)
-        self._held: list[Message] = []
-        self.published: list[Message] = []
-
-    def beside(self, publisher: Publisher) -> _Recorder:
-        """Return a ``_Recorder`` for another publisher, which shares this one's list of failures.
-
-        The new recorder simulates no delivery problems.
-        """
-        return _Recorder(publisher, failures=self.failures)
-
-    def retry_policy_for(self, message: Message, default: RetryPolicy) -> RetryPolicy:
-        """Return a task's own number of attempts, with delays that never pass during a test."""
-        own = own_retry_policies(self.publisher, [message], default).get(message.id, default)
-        return replace(default, max_attempts=own.max_attempts)
-
-    def probe(self) -> str:
-        return self.publisher.probe()
-
-    def close(self) -> None:
-        self.publisher.close()
-
-    def publish(self, messages: Sequence[Message]) -> list[Receipt]:
-        if self.late:
-            messages = [
-                replace(each, created_at=each.created_at and each.created_at - self.late)
-                for each in messages
-            ]
-        if self.out_of_order:
-            # Confirm the messages now and deliver them later, because the relay sends an
-            # aggregate's next message only after the previous one is confirmed.
-            self._held += messages
-            return [Receipt(each.id, Outcome.CONFIRMED) for each in messages]
-        return self._deliver(messages)
-
-    def deliver_held(self) -> bool:
-        """Deliver the buffered messages in reverse order. Return whether there were any."""
-        held, self._held = self._held[::-1], []
-        if held:
-            self._deliver(held)
-        return bool(held)
-
-    def _deliver(self, messages: Sequence[Message]) -> list[Receipt]:
-        if self.failing_first:
-            with _rolled_back(messages, self.publisher):
-                self.publisher.publish(messages)
-        if self.twice:
-            self.publisher.publish(messages)
-        receipts = self.publisher.publish(messages)
-        by_id: dict[UUID, Message] = {message.id: message for message in messages}
-        for receipt in receipts:
-            message = by_id[receipt.message_id]
-            if receipt.outcome is Outcome.CONFIRMED:
-                self.published.append(message)
-            elif receipt.outcome is not Outcome.NOT_SENT:
-                reason = f": {receipt.reason}" if receipt.reason else ""
-                self.failures.append(
-                    f"  {message.topic} {message.id} {receipt.outcome.name.lower()}{reason}"
-                )
-        return receipts
 
 
 def _not_enqueued(

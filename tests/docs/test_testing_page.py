@@ -56,7 +56,7 @@ def test_the_example_tests_pass_with_the_keys_of_the_page(tmp_path):
     (tmp_path / "ledger/test_keys.py").write_text(TEST_OF_THE_KEYS)
     headings = (
         "Test settings with keys",
-        "Test a consumer of another team's event",
+        "Test one consumer",
         "Test delayed work",
     )
     text = "\n".join(section("howto/test-your-code.md", heading) for heading in headings)

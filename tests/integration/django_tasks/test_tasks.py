@@ -206,6 +206,13 @@ def test_an_async_task_writes_in_the_transaction_as_well(outbox_settings):
     assert booked() == ["ledger"]
 
 
+def test_a_simulated_crash_repeats_the_writes_of_a_task_without_a_transaction():
+    result = tasks.charge.enqueue("card")
+    Outbox().drain(failing_first=True)
+    result.refresh()
+    assert (booked(), result.return_value) == (["card", "card"], False)
+
+
 def test_a_redelivered_message_runs_its_task_once():
     tasks.book.enqueue("ledger")
     tasks.charge.enqueue("card")
