@@ -25,6 +25,7 @@ from django_outbox.admin.steps import (
     Figure,
     Step,
     pauses_of,
+    problems_first,
     steps_of,
     visible_status,
 )
@@ -63,7 +64,7 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     elif state == "problems":
         steps = sorted((each for each in steps if each.problems), key=Step.urgency)
     else:
-        state, steps = "", steps[1:]
+        state, steps = "", problems_first(steps[1:])
         if len(steps) > PER_PAGE:
             steps.sort(key=Step.urgency)
     steps = [each for each in steps if text.casefold() in each.name.casefold()]

@@ -20,7 +20,7 @@ from django_outbox.admin.lists import query_string
 from django_outbox.admin.menu import other_pages
 from django_outbox.admin.outboxes import in_outbox
 from django_outbox.admin.problems import problems
-from django_outbox.admin.steps import Step, steps_of, totals, visible_status
+from django_outbox.admin.steps import Step, problems_first, steps_of, totals, visible_status
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.outboxes import listed_aliases
@@ -140,7 +140,7 @@ _OF_THE_RELAYS = ("no_relay", "relay_missing")
 
 
 def _most_urgent(steps: list[Step]) -> list[Step]:
-    return steps if len(steps) <= STEPS else sorted(steps, key=Step.urgency)[:STEPS]
+    return problems_first(steps) if len(steps) <= STEPS else sorted(steps, key=Step.urgency)[:STEPS]
 
 
 def _brokers(stats: Stats) -> list[tuple[str, str, str | None]]:

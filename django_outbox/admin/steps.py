@@ -170,6 +170,24 @@ def steps_of(
     return steps
 
 
+def problems_first(steps: Sequence[Step]) -> list[Step]:
+    """Return the steps with those that have problems or failed messages first. Parts follow their step."""
+    groups: list[list[Step]] = []
+    for step in steps:
+        if step.is_part and groups:
+            groups[-1].append(step)
+        else:
+            groups.append([step])
+    groups.sort(key=lambda group: min(map(_severity, group)))
+    return [step for whole, *parts in groups for step in (whole, *sorted(parts, key=_severity))]
+
+
+def _severity(step: Step) -> tuple[bool, ...]:
+    """Return a sort key that ignores backlogs, so that rows do not move with every refresh."""
+    has_failures = step.number("retrying") or step.number("dead")
+    return step.level is not Level.ERROR, step.level is not Level.WARNING, not has_failures
+
+
 def pauses_of(step: Step, stats: Stats) -> Iterator[PauseSeen]:
     """Yield the pauses that stop all or some of a task's messages, or a whole consumer or queue."""
     for each in stats.pauses:

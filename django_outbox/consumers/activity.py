@@ -114,6 +114,8 @@ class Report:
     """The seconds since the last attempt ended, or None if no attempt has ended yet."""
     busy_for: float = 0.0
     """The seconds for which the worker has been handling messages without becoming idle."""
+    busy_with: Mapping[str, float] = field(default_factory=dict)
+    """The name and the running time of a busy Celery worker's oldest task, other than a wake-up or a tick."""
     wait: float | None = None
     """The seconds that recent messages waited before their first attempt, or None if unknown."""
     celery_queue: str = ""

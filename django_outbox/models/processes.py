@@ -26,7 +26,8 @@ _ALIVE = models.Q(stopped_at=None, seen_at__gt=DatabaseNow() - SILENCE)
 
 def _relay_is_alive() -> Q:
     # The relay task is silent between its runs, and ALERT_LAG is how long a message may wait for one.
-    since = DatabaseNow() - (SILENCE + outbox_settings().alert_lag)
+    settings = outbox_settings()
+    since = DatabaseNow() - (max(SILENCE, 2 * settings.celery.tick) + settings.alert_lag)
     return _ALIVE | Q(name__startswith=BEAT_RELAY, seen_at__gt=since)
 
 

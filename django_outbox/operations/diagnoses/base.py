@@ -51,9 +51,9 @@ class Diagnosis:
     subject: str
     """The publisher, queue or consumer that has the problem, or an empty string for the whole outbox."""
     summary: str
-    """One sentence that describes the problem.
+    """One or two sentences that describe the problem.
 
-    The health view is public, so the sentence must not name a host, a message or an error.
+    The health view is public, so they must not name a host, a message or an error.
     """
     advice: str = ""
     button: Button | None = None

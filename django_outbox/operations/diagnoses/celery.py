@@ -13,11 +13,15 @@ from django.utils.translation import gettext as _
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, Report
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.logs.times import in_words
 from django_outbox.operations.monitoring.stats import Stats
+from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.startup.lazy import on_use
 
-#: A worker that has run for this long should have received the relay task.
+#: A worker that has run for this long, and for two ticks, should have received the relay task.
 _FIRST_TICK: Final = timedelta(minutes=1)
+#: Workers that have been busy for fewer seconds than this do not explain why ticks are missing.
+_BRIEFLY: Final = 1.0
 
 
 def wakes_workers() -> bool:
@@ -38,8 +42,9 @@ def _readers(stats: Stats, consumer: str = "") -> list[Report]:
 
 def expects_ticks(stats: Stats) -> bool:
     """Return whether a worker has run for long enough that beat should have called the relay task."""
+    patience = max(_FIRST_TICK, 2 * outbox_settings().celery.tick)
     return wakes_workers() and any(
-        each.is_alive and stats.taken_at - each.started_at > _FIRST_TICK for each in stats.consumers
+        each.is_alive and stats.taken_at - each.started_at > patience for each in stats.consumers
     )
 
 
@@ -68,6 +73,27 @@ def advice_without_worker(stats: Stats, consumer: str = "") -> str:
     return advice % {"names": ", ".join(map(repr, queues)), "list": ",".join(queues)}
 
 
+def cause_if_busy(stats: Stats, consumer: str = "") -> str:
+    """Return a sentence that names the slowest task, if all workers of a consumer or the relay are busy."""
+    readers = _readers(stats, consumer)
+    if not readers or not all(each.busy_for for each in readers):
+        return ""
+    running = {name: seconds for each in readers for name, seconds in each.busy_with.items()}
+    workers = [each for each in stats.consumers if any(it in readers for it in each.reports)]
+    served = {name for each in workers for name in each.consumes}
+    for each in stats.tallies.values():
+        is_served = (TASK_CONSUMER if each.kind == TASK else each.name) in served
+        if is_served and each.name != TASK_CONSUMER and (age := each["running"].oldest):
+            running[each.name] = age.total_seconds()
+    name = max(running, key=running.__getitem__, default="")
+    if running.get(name, 0) >= _BRIEFLY:
+        cause = _("All Celery workers are busy, and '%(name)s' has been running for %(time)s.")
+        return cause % {"name": name, "time": in_words(timedelta(seconds=running[name]))}
+    if min(each.busy_for for each in readers) >= _BRIEFLY:
+        return _("All Celery workers are busy.")
+    return ""
+
+
 def _advice_if_busy(readers: list[Report]) -> str:
     if not all(each.busy_for for each in readers):
         return ""
@@ -86,11 +112,25 @@ def _advice_without_beat() -> str:
     )
 
 
-def advice_without_relay(stats: Stats) -> str:
-    """Return what to do if the relay task is not running."""
+def why_no_relay(stats: Stats) -> tuple[str, str]:
+    """Return a sentence that says why the relay task is not running, and what to do."""
     if not (readers := _readers(stats)):
-        return advice_without_worker(stats)
-    return _advice_if_busy(readers) or _advice_without_beat()
+        return _("No Celery worker is running the relay."), advice_without_worker(stats)
+    if cause := cause_if_busy(stats):
+        return cause, _advice_if_busy(readers)
+    return _("Celery beat is not calling the relay task."), _advice_without_beat()
+
+
+def advice_if_ticks_are_rare(limit: timedelta) -> str:
+    """Return what to do if work may wait for a tick for longer than ``limit``, or an empty string."""
+    tick = outbox_settings().celery.tick
+    if not wakes_workers() or tick <= limit:
+        return ""
+    advice = _(
+        "Retries and delayed messages may wait for beat, which calls the relay task only every %s. Lower"
+        " OUTBOX['CELERY']['TICK'], or raise ALERT_LAG and ALERT_AGE."
+    )
+    return advice % in_words(tick)
 
 
 def advice_if_behind(stats: Stats, consumer: str) -> str:
@@ -100,7 +140,9 @@ def advice_if_behind(stats: Stats, consumer: str) -> str:
     if advice := _advice_if_busy(readers):
         return advice
     if not stats.relays_alive:
-        return advice_without_relay(stats)
+        return why_no_relay(stats)[1]
+    if advice := advice_if_ticks_are_rare(outbox_settings().alert_lag):
+        return advice
     if consumer == TASK_CONSUMER:
         return ""
     return _(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from operator import attrgetter
 
@@ -32,6 +33,8 @@ KEY_CAUSES = (Cause.MISSING_KEY, Cause.KEYS_UNREACHABLE)
 #: The causes with which a message can wait for a day although somebody needs it. A topic that nobody
 #: reads is not among them, because that is often intended.
 _WAITING_CAUSES = (*STALL_CAUSES, Cause.NO_DESTINATION, Cause.ACCESS_REFUSED)
+#: The maximum number of topics that a summary names.
+_TOPICS_NAMED = 3
 
 
 def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -66,7 +69,10 @@ def no_relay(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "Start manage.py outbox_relay, or run the relay task from Celery beat. No messages are lost."
         )
     if celery.wakes_workers():
-        advice = celery.advice_without_relay(stats)
+        summary, advice = celery.why_no_relay(stats)
+        if waiting.number:
+            backlog = ngettext("%s message is waiting.", "%s messages are waiting.", waiting.number)
+            summary += " " + backlog % str(waiting)
         level = Level.WARNING if celery.expects_ticks(stats) else level
     if Absence(stats.oldest_due or timedelta(0), last, stats.taken_at).is_outage(limits):
         level = Level.ERROR
@@ -238,7 +244,8 @@ def dead(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         advice = _("Fix the cause, then requeue or discard the messages.")
         button = _of_state(MessageState.DEAD, _("Requeue or discard"))
-        yield Diagnosis("dead", Level.ERROR, "", summary % count, advice, button)
+        problem = Diagnosis("dead", Level.ERROR, "", summary % count, advice, button)
+        yield _with_unroutable_topics(problem, stats, MessageState.DEAD)
 
 
 def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
@@ -297,6 +304,7 @@ def too_old(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
     elif stats.relays_alive and not stats.broker_down:
         advice = _("The relays do not keep up, or none of them publishes its topic.")
+        advice = celery.advice_if_ticks_are_rare(limits.age) or advice
     yield Diagnosis("too_old", Level.ERROR, "", summary, advice, button)
 
 
@@ -329,7 +337,27 @@ def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         button = _of_state(MessageState.RETRYING, _("View the errors"))
         advice = _outage_advice(stats)
-        yield Diagnosis("retrying", Level.WARNING, "", summary % count, advice, button)
+        problem = Diagnosis("retrying", Level.WARNING, "", summary % count, advice, button)
+        yield _with_unroutable_topics(problem, stats, MessageState.RETRYING)
+
+
+def _with_unroutable_topics(problem: Diagnosis, stats: Stats, state: MessageState) -> Diagnosis:
+    """Begin the summary with the topics whose messages are in this state because nobody receives them."""
+    sentences: dict[str, str] = {
+        Cause.UNHANDLED: _("No consumer handles %s."),
+        Cause.RETURNED: _("No queue is bound to %s."),
+        Cause.NO_ROUTE: _("No route matches %s."),
+    }
+    groups = [each for each in stats.failures if each.state is state and each.cause in sentences]
+    if not groups:
+        return problem
+    cause = groups[0].cause
+    topics = list(dict.fromkeys(f"'{each.topic}'" for each in groups if each.cause == cause))
+    named = ", ".join(topics[:_TOPICS_NAMED])
+    if len(topics) > _TOPICS_NAMED:
+        named = _("%s and other topics") % named
+    summary = f"{sentences[cause] % named} {problem.summary}"
+    return replace(problem, summary=summary, advice=problem.advice or advice_for(cause))
 
 
 def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

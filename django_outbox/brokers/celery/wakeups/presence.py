@@ -21,6 +21,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
+from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.prefetching import passing_on_prefetched
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
@@ -112,7 +113,15 @@ class _JobActivity(Activity):
             if job.work is Work.RELAY or (job.work, job.name) == (Work.RUNNER, "webhooks"):
                 kind = RELAY_READER if job.work is Work.RELAY else SENDER
                 reports.append(Report(transport=kind, busy_for=busy_for, celery_queue=queue))
-        return reports
+        busy_with = _oldest_task(running) if is_busy else {}
+        return [replace(each, busy_with=busy_with) for each in reports]
+
+
+def _oldest_task(running: list[Any]) -> dict[str, float]:
+    """Return the value of ``Report.busy_with`` for these requests."""
+    own = (RELAY_TASK, WAKE_UP_TASK)
+    starts = sorted((it.time_start or time(), it.type) for it in running if it.type not in own)
+    return {name: round(max(time() - start, 0.0), 3) for start, name in starts[:1]}
 
 
 def _note_running(reported: dict[str, tuple[str, float]]) -> None:
