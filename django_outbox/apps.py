@@ -9,7 +9,7 @@ from typing import Any
 from django.apps import AppConfig, apps
 from django.conf import settings
 from django.core.signals import setting_changed
-from django.db.models.signals import post_migrate
+from django.db.models.signals import post_migrate, pre_save
 from django.utils.module_loading import module_has_submodule
 from django.utils.translation import gettext_lazy as _
 
@@ -55,7 +55,11 @@ class OutboxConfig(AppConfig):
         derive_routes(_mail_routes, *MAIL_SETTINGS)
         register_checks()
         install_migration_rules()
-        post_migrate.connect(on_use("deliveries.destinations.store_after_migrate"), sender=self)
+        post_migrate.connect(on_use("operations.stored_consumers.store_and_compare"), sender=self)
+        pre_save.connect(on_use("operations.loading.make_room"), self.get_model("Destination"))
+        pre_save.connect(
+            on_use("operations.loading.keep_null_payload"), self.get_model("OutboxMessage")
+        )
         installation.install()
         if settings.DEBUG:
             from django_outbox.relay.on_commit import publish_on_commit

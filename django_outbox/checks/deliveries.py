@@ -108,16 +108,18 @@ def deliveries_on_mongodb(pattern: str, alias: str) -> checks.Error:
 def not_in_the_code(stored: Stored) -> checks.Warning:
     from django_outbox.operations.dead_letters.deliveries import queue_of
 
-    name = queue_of(stored.destination)
+    name, first = queue_of(stored.destination), ""
     if stored.is_in_use:
         what = f"{name} is stored with the patterns {', '.join(stored.undeclared_patterns)}, which the code does not declare."
         option = f" --pattern '{stored.undeclared_patterns[0]}'"
     else:
         what = f"{name} is stored, but this code and these settings do not use it. Its deliveries wait, and their messages are not pruned."
         option = ""
+        if stored.destination.kind == DestinationKind.CONSUMER:
+            first = "If it was renamed, follow the advice of manage.py outbox_consumers instead of removing it. "
     return checks.Warning(
         what,
-        hint=f"Once no deployed version needs it, run: manage.py outbox_consumers --remove {name}{option}",
+        hint=f"{first}Once no deployed version needs it, run: manage.py outbox_consumers --remove {name}{option}",
         id="django_outbox.W116",
     )
 

@@ -179,21 +179,22 @@ def store_destinations(
     return database.retrying(store)
 
 
-def store_after_migrate(*, using: str, **kwargs: Any) -> None:
+def store_after_migrate(*, using: str, **kwargs: Any) -> list[Destination]:
     """Save the consumers' names and topic patterns in the database when ``migrate`` ends.
 
-    This is a ``post_migrate`` receiver. It ensures that a new consumer gets deliveries as soon as
-    the new code enqueues messages.
+    This ensures that a new consumer gets deliveries as soon as the new code enqueues messages.
+    Return their rows, or nothing if this database cannot store them.
     """
     try:
         consumers = routed_consumers()
     except ImproperlyConfiguredOutbox:
-        return  # The system checks report it.
+        return []  # The system checks report it.
     connection = connections[using]
     if not consumers or not uses_sql(connection):
-        return
+        return []
     if not router.allow_migrate_model(using, Destination):
-        return
+        return []
     # The table is missing after migrating backwards.
-    if Destination._meta.db_table in connection.introspection.table_names():
-        store_consumers(consumers, using=using)
+    if Destination._meta.db_table not in connection.introspection.table_names():
+        return []
+    return store_consumers(consumers, using=using)

@@ -243,8 +243,8 @@ def test_events_take_effect_once_and_other_tasks_run_as_before(project):
     stats = outbox_stats(project)
     assert [(each["name"], each["is_alive"]) for each in stats["relays"]] == [("Celery beat", True)]
     assert {each["name"]: each["attached"] for each in stats["flow"]} == {
-        "ledger.tasks.book_invoice": 1,
-        "ledger.tasks.plan_reminder": 1,
+        "ledger.book_invoice": 1,
+        "ledger.plan_reminder": 1,
     }
     assert project.query("SELECT 1 FROM django_outbox_historyinterval WHERE is_measured")
 

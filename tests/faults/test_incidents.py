@@ -496,6 +496,14 @@ def test_the_advice_tells_an_unread_queue_from_busy_workers_and_a_stopped_beat(w
     ConsumerProcess.objects.update(started_at=F("started_at") - timedelta(minutes=2))
     diagnosed("no_relay", "warning")
     wait_until(lambda: "beat has stopped" in advice("no_relay"), "beat is blamed", every=0.1)
+    exported = workers.folder / "exported"
+    woken.app.send_task("reports.export", [str(exported)])
+    wait_until(
+        lambda: "reports.export" in diagnosed("no_relay", "warning").summary,
+        "the task is named",
+        every=0.2,
+    )
+    exported.touch()
     woken.tick()
     wait_until(lambda: "no_relay" not in problems(), "the tick has arrived", every=0.1)
 

@@ -2,12 +2,14 @@
 
 import json
 import os
+from pathlib import Path
 
 import django
 from celery import Celery
 
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib.celery import add_periodic_tasks
+from tests.support.threads import wait_until
 
 PATH = f"{__name__}:app"
 
@@ -31,6 +33,8 @@ def make_app(broker, **conf):
     consumer("limited", rate_limit="20/m")
     consumer("timed", max_attempts=2, soft_time_limit=2, time_limit=3, retry_schedule=[0.2])
     consumer("routed")
+    if options := os.environ.get("CHILD_TASK"):
+        app.task(base=ConsumerTask, shared=False, **json.loads(options))(act)
     app.conf.task_routes = {"routed": {"queue": f"{app.conf.task_default_queue}-apart"}}
 
     @app.task(name="plain", shared=False)
@@ -38,6 +42,10 @@ def make_app(broker, **conf):
         """Write down how many lines the diary had when this task ran."""
         with open(os.environ["CHILD_DIARY"]) as diary, open(path, "w") as file:  # noqa: PTH123 - short
             file.write(diary.read())
+
+    @app.task(name="reports.export", shared=False)
+    def export(path):
+        wait_until(Path(path).exists, "the test lets the task finish", every=0.1)
 
     return app
 

@@ -20,7 +20,7 @@ from django_outbox.management.arguments import (
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import DestinationKind
-from django_outbox.operations import sequences
+from django_outbox.operations import merging, sequences
 from django_outbox.operations.audit import audited
 from django_outbox.operations.dead_letters.deliveries import queue_of
 from django_outbox.operations.stored_consumers import (
@@ -30,6 +30,7 @@ from django_outbox.operations.stored_consumers import (
     older_relays,
     remove,
     remove_patterns,
+    rename_warnings,
     stored_destinations,
 )
 
@@ -37,7 +38,9 @@ from django_outbox.operations.stored_consumers import (
 _NEEDS = {
     "pattern": ["remove"],
     "delete_deliveries": ["remove"],
-    "dry_run": ["remove", "reset_sequences"],
+    "merge": ["into"],
+    "into": ["merge"],
+    "dry_run": ["remove", "merge", "reset_sequences"],
     "aggregate_type": ["reset_sequences"],
     "aggregate_id": ["reset_sequences"],
 }
@@ -67,11 +70,24 @@ class Command(OutboxCommand):
             " publisher that no route names any more.",
         )
         what.add_argument(
+            "--merge",
+            type=not_empty,
+            metavar="NAME",
+            help="After a rename: give the deliveries and the inbox of this consumer, which the code no"
+            " longer declares, to another one, and remove it.",
+        )
+        what.add_argument(
             "--reset-sequences",
             type=not_empty,
             metavar="NAME",
             help="Make this drop_stale consumer accept any sequence number again, for example after"
             " the producer's database was restored. This works on every transport.",
+        )
+        parser.add_argument(
+            "--into",
+            type=not_empty,
+            metavar="NAME",
+            help="With --merge: the consumer that stays. It must be paused, or have no running worker.",
         )
         parser.add_argument(
             "--aggregate-type",
@@ -98,7 +114,7 @@ class Command(OutboxCommand):
         parser.add_argument(
             "--dry-run",
             action="store_true",
-            help="With --remove or --reset-sequences: show what would be changed.",
+            help="With --remove, --merge or --reset-sequences: show what would be changed.",
         )
         add_database_argument(parser)
 
@@ -118,8 +134,23 @@ class Command(OutboxCommand):
                 store_consumers(using=alias)
         if options["remove"]:
             self._remove(_named(options["remove"].strip(), alias), options)
+        elif options["merge"]:
+            source, target = (_named(options[each].strip(), alias) for each in ("merge", "into"))
+            self._merge(source, target, is_dry_run=options["dry_run"])
         else:
             self._list(alias)
+
+    def _merge(self, source: Stored, target: Stored, *, is_dry_run: bool) -> None:
+        merging.check_merge(source, target)
+        for message_id in merging.handled_by_both(source, target):
+            self.stdout.write(f"Handled under both names: {message_id}")
+        names = f"{source.destination.name} into {target.destination.name}"
+        if is_dry_run:
+            self.stdout.write(f"Would merge {names}.")
+            return
+        with audited("consumers.merge", names) as entry:
+            entry.count = merging.merge(source, target)
+        self.stdout.write(f"Merged {names}.")
 
     def _reset(self, name: str, options: dict[str, Any]) -> None:
         kind, identifier = options["aggregate_type"], options["aggregate_id"]
@@ -153,6 +184,8 @@ class Command(OutboxCommand):
                 f"Not stored yet: {' '.join(missing)} of {name!r}. Run migrate, or this command"
                 " with --store."
             )
+        for line in rename_warnings(alias):
+            self.stdout.write(line)
         if older := older_relays(alias):
             self.stdout.write(f"Relays that are too old for deliveries: {', '.join(older)}.")
 

@@ -20,6 +20,7 @@ from django_outbox.operations.diagnoses import (
     outages,
     pauses,
     publishing,
+    renames,
     vacuum,
 )
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
@@ -30,6 +31,7 @@ __all__ = ["Button", "Diagnosis", "Level", "Limits", "diagnose", "headline"]
 
 #: Diagnoses of the same level appear in this order: outages, then their symptoms, then what they left behind.
 CONDITIONS: tuple[Condition, ...] = (
+    renames.consumer_renamed,
     publishing.no_relay,
     publishing.relay_too_old,
     pauses.pause_ignored,

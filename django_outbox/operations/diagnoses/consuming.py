@@ -104,6 +104,7 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     It is an error once messages have waited, and a warning if a process was killed or cannot
     connect. A process that was stopped or has not started yet is no problem until then.
     """
+    renamed = {name for each in stats.renames for name in (each.old, each.new)}
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
@@ -136,6 +137,11 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " messages are lost."
             )
             advice %= row.name
+        elif row.name in renamed:
+            advice = _(
+                "It was probably renamed, so starting a worker could repeat events. Follow the advice of"
+                " manage.py outbox_consumers first."
+            )
         elif row.transport == "database" and not is_registered(row.name):
             advice = _(
                 "This code does not declare the consumer. Start a worker with the code that does, or"
@@ -347,6 +353,7 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         button = _processes()
         if row.kind == CONSUMER:
             advice = celery.advice_if_behind(stats, row.name) or advice
+            summary = f"{summary} {celery.cause_if_busy(stats, row.name)}".rstrip()
         if row.name == TASK_CONSUMER:
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:

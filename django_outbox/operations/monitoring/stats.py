@@ -44,7 +44,8 @@ from django_outbox.operations.monitoring.figures import (
     in_seconds,
     missing_processes,
 )
-from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow
+from django_outbox.operations.monitoring.flow import ConsumerSeen, FlowRow, consumer_processes
+from django_outbox.operations.monitoring.renames import Rename
 from django_outbox.operations.monitoring.tallies import Tallies
 from django_outbox.pauses.messages import held_back, rows_of
 
@@ -396,7 +397,7 @@ class Stats:
     pauses: tuple[PauseSeen, ...] = field(default=(), kw_only=True)
     """The pauses that are in force, oldest first."""
 
-    # Only collect_status() fills the remaining fields.
+    # collect_status() fills the remaining fields.
     dead_letters: Mapping[str, int | None] = field(default_factory=dict)
     """The number of dead letters in each of the brokers' queues, or None if the broker reports no count."""
     brokers: Mapping[str, str] = field(default_factory=dict)
@@ -411,6 +412,8 @@ class Stats:
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
     outages: tuple[OutageSeen, ...] = field(default=(), kw_only=True)
     """The consumers and tasks that wait for a service."""
+    renames: tuple[Rename, ...] = field(default=(), kw_only=True)
+    """The stored consumers that were probably renamed."""
     connector: ConnectorState | None = field(default=None, kw_only=True)
     """The state of the Debezium connector, or None if no route uses Debezium."""
     refusing_mailers: Mapping[str, str] = field(default_factory=dict, kw_only=True)
@@ -530,7 +533,8 @@ class Stats:
 def collect_stats(*, database: str | None = None, with_calls: bool = True) -> Stats:
     """Return the statistics of the outbox and its relays.
 
-    They leave out the consumers and the brokers' queues, which ``collect_status()`` adds.
+    They leave out the consumers and the brokers' queues, which ``collect_status()`` adds. If Celery's
+    workers should run the relay and do not, their heartbeats are included, because they show why.
 
     :param database: The database alias. The default is the database that the outbox writes to.
     :param with_calls: Whether to count unresolved external calls, which may require queries to
@@ -547,6 +551,8 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
     oldest_due = None if oldest_due_at is None else max(taken_at - oldest_due_at, timedelta(0))
     may_be_stuck = counts["blocked"].number and (counts["retrying"].number or counts["dead"].number)
     blocking = blocking_the_oldest(messages) if may_be_stuck else None
+    relays = _relays(alias)
+    misses_ticks = outbox_settings().celery.app and not any(each.is_alive for each in relays)
     return Stats(
         taken_at=taken_at,
         counts=counts,
@@ -556,7 +562,8 @@ def collect_stats(*, database: str | None = None, with_calls: bool = True) -> St
         published_per_minute=per_minute,
         latency=latency,
         failures=failure_groups(messages),
-        relays=_relays(alias),
+        relays=relays,
+        consumers=consumer_processes(alias) if misses_ticks else (),
         pauses=pauses,
         calls=_open_calls(alias, taken_at) if with_calls else _NO_CALLS,
     )

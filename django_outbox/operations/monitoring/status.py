@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from dataclasses import replace
 
 from django_outbox.conf import outbox_settings
@@ -26,6 +27,7 @@ from django_outbox.operations.monitoring.flow import (
 from django_outbox.operations.monitoring.mail import refusing_mailers
 from django_outbox.operations.monitoring.outages import outages
 from django_outbox.operations.monitoring.queues import with_configured_queues
+from django_outbox.operations.monitoring.renames import likely_renames
 from django_outbox.operations.monitoring.reported import reported_tallies
 from django_outbox.operations.monitoring.retention import unpruned_for
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats, collect_stats
@@ -55,6 +57,9 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
         unpruned_for=unpruned_for(alias, stats.taken_at),
         vacuum_holders=tuple(vacuum_holders(alias, outbox_settings().alert_age)),
     )
+    with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
+        names = [name for kind, name in stats.tallies if kind == CONSUMER]
+        stats = replace(stats, renames=likely_renames(alias, names))
     if outbox_settings().routes.of_kind(Kind.DEBEZIUM).routes:
         stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)
