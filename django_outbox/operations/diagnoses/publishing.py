@@ -357,7 +357,13 @@ def _with_unroutable_topics(problem: Diagnosis, stats: Stats, state: MessageStat
     if len(topics) > _TOPICS_NAMED:
         named = _("%s and other topics") % named
     summary = f"{sentences[cause] % named} {problem.summary}"
-    return replace(problem, summary=summary, advice=problem.advice or advice_for(cause))
+    advice = advice_for(cause)
+    if cause == Cause.UNHANDLED:  # Its usual advice is for the dead letters of a queue.
+        advice = _(
+            "Add the topic to a consumer and run migrate, and the messages are then delivered. If nobody"
+            " needs them, set the publisher's option WITHOUT_CONSUMER to 'confirm'."
+        )
+    return replace(problem, summary=summary, advice=problem.advice or advice)
 
 
 def blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:

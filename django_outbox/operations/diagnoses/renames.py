@@ -35,7 +35,7 @@ def describe(rename: Rename) -> Diagnosis:
         )
     else:
         advice = _(
-            'Before workers with the new code start, make sure that it has %(option)s="%(old)s".'
+            'Before the new workers start, make sure that the code has %(option)s="%(old)s".'
             " Otherwise events take effect twice. After the deployment, pause '%(old)s', run manage.py"
             " outbox_consumers --merge %(new)s --into %(old)s, and resume."
         )
