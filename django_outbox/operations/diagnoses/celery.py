@@ -81,6 +81,9 @@ def cause_if_busy(stats: Stats, consumer: str = "") -> str:
     running = {name: seconds for each in readers for name, seconds in each.busy_with.items()}
     workers = [each for each in stats.consumers if any(it in readers for it in each.reports)]
     served = {name for each in workers for name in each.consumes}
+    if not stats.tallies:  # They are more exact, but the basic health check does not read them.
+        for report in (it for each in workers for it in each.reports if it.consumer):
+            running[report.consumer] = max(report.running_for, running.get(report.consumer, 0))
     for each in stats.tallies.values():
         is_served = (TASK_CONSUMER if each.kind == TASK else each.name) in served
         if is_served and each.name != TASK_CONSUMER and (age := each["running"].oldest):

@@ -39,12 +39,14 @@ def sentence():
         ({}, "Celery beat"),
         ({"busy_for": 0.001, "busy_with": {"quick": 0.02}}, "Celery beat"),
         ({"busy_for": 200}, "are busy"),
+        ({"busy_for": 200, "running": 1, "running_for": 200}, "'ledger'"),
         ({"busy_for": 200, "busy_with": {"reports.export": 200}}, "'reports.export'"),
     ],
 )
 def test_all_front_ends_say_why_the_relay_task_does_not_run(busy, cause):
     if busy is not None:
         worker(**busy)
+        deliver(number=busy.get("running", 0), **running(3))
     [check] = [it for it in check_operation(databases=["default"]) if it.id.endswith("W020")]
     for text in (sentence(), health()["no_relay"], check.msg):
         assert cause in text
