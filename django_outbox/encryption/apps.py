@@ -30,6 +30,7 @@ class EncryptionConfig(AppConfig):
         """Register the checks, lookups and hooks, and record key fingerprints after ``migrate``."""
         # Imported here: models are not ready when Django reads this module.
         from django_outbox.encryption import checks, debug, patches, rotation
+        from django_outbox.encryption.conversion import checks as conversion_checks
         from django_outbox.encryption.decryptors import checks as decryptor_checks
         from django_outbox.encryption.erasure import addresses, fixtures
         from django_outbox.encryption.keys import checks as key_checks
@@ -44,6 +45,9 @@ class EncryptionConfig(AppConfig):
         register(checks.check_models, Tags.models)
         register(checks.check_stored, Tags.database)
         register(checks.check_admin, Tags.admin)
+        register(conversion_checks.check_setting, Tags.models)
+        register(conversion_checks.check_deployment, Tags.security, deploy=True)
+        register(conversion_checks.check_plaintext, Tags.database)
         register(key_checks.check_values, Tags.database)
         register(decryptor_checks.check_decryptors, Tags.models)
         register(decryptor_checks.check_unconverted, Tags.database)

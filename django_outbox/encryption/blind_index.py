@@ -13,7 +13,7 @@ label, the generated column holds the start of the token instead, by which ``unt
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from functools import partial
 from hashlib import sha256
 from itertools import chain, compress, repeat
@@ -21,15 +21,16 @@ from typing import Any
 
 from django.core.exceptions import EmptyResultSet, FieldError
 from django.db import models
-from django.db.models import Case, F, Lookup, Q, Transform, Value, When
+from django.db.models import Case, ExpressionWrapper, F, Lookup, Q, Transform, Value, When
 from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import Exact, GreaterThan, IsNull
+from django.db.models.lookups import Exact, GreaterThan, IsNull, Regex
 from django.db.models.query_utils import DeferredAttribute
 from django.utils.translation import gettext as _
 
 from django_outbox.encryption import crypto, patches, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
+from django_outbox.encryption.conversion.spellings import stored_spellings
 from django_outbox.encryption.databases import without_like_index
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys.fingerprints import verify_for_searching, verify_for_writing
@@ -240,9 +241,10 @@ class BlindIndexField(models.GeneratedField):
         __traceback_hide__ = True
         if value is None:
             return None
-        if not self.is_named:
-            return Q(**{self.source_name: value})
         part = self.part_of(self.source.index_text(value))
+        if not self.is_named:
+            # Only a lookup of the empty text finds every value that has the same tag as it.
+            return Q(**{self.source_name: value if part else ""})
         if part is None:
             return None
         return Q(**{f"{self.source_name}__{self.index_name}": _OwnPart(part)})
@@ -437,6 +439,9 @@ class BlindExact(Lookup):
         name, name_params = compiler.compile(index.get_col(self.lhs.alias))
         sql = f"{name} IN ({_placeholders(tags)})"
         params = [*name_params, *tags]
+        if self._would_match_empty(index):
+            empty, empty_params = compiler.compile(self._is_empty())
+            sql, params = f"({sql} AND NOT ({empty}))", [*params, *empty_params]
         if not (index.is_named or allows_plaintext(index.source.seal_context)):
             return sql, params
         # The tag is NULL if a value is plaintext or lacks the part. The negated condition must be
@@ -461,13 +466,31 @@ class BlindExact(Lookup):
                 either.append({"$in": [name, {"$literal": texts}]})
             else:  # MongoDB's unique index is partial, and serves only queries that name the type.
                 either.append({name: {"$in": texts, "$type": "string"}})
+        if self._would_match_empty(index):
+            is_set = {"$not": [self._is_empty().as_mql(compiler, connection, as_expr=True)]}
+            either[0] = {"$and": [either[0], is_set if as_expr else {"$expr": is_set}]}
         return {"$or": either}
+
+    def _would_match_empty(self, index: Any) -> bool:
+        """Return whether no value is blank, but one has the tag of the empty text.
+
+        For example, the normaliser ``digits`` leaves nothing of "undefined".
+        """
+        __traceback_hide__ = True
+        if index.is_named or not index.normalisers:
+            return False
+        texts = list(map(index.source.index_text, self.values()))
+        return all(map(str.strip, texts)) and not all(map(index.part_of, texts))
+
+    def _is_empty(self) -> Any:
+        """Return a condition for the encrypted empty text, which the token's length reveals."""
+        return Regex(ExpressionWrapper(self.lhs, models.TextField()), crypto.EMPTY_PATTERN)
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
         """Return the blind index, its tags and the plaintext values to search for.
 
         The plaintext values find rows that have not been encrypted yet. That list is empty unless
-        the field is in ``ALLOW_PLAINTEXT``.
+        the field is in ``ALLOW_PLAINTEXT`` or ``WRITE_PLAINTEXT``.
         """
         __traceback_hide__ = True
         column = self.lhs
@@ -498,6 +521,11 @@ class BlindExact(Lookup):
         if not texts:
             raise EmptyResultSet
         tags = list(chain.from_iterable(map(index.tags, texts, repeat(using))))
+        if not allows_plaintext(field.seal_context):
+            return index, tags, []
+        texts = sorted({*texts, *stored_spellings(index, texts, tags, using)})
+        if self._would_match_empty(index):
+            texts = list(filter(str.strip, texts))
         # Do not search for valid ciphertext as if it were plaintext, because that would find the
         # row that the ciphertext was copied from.
         return index, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))
@@ -517,6 +545,12 @@ class BlindIn(BlindExact):
     """The ``in`` lookup of an encrypted field. It ignores None, because NULL equals nothing."""
 
     lookup_name = "in"
+
+    def get_prep_lookup(self) -> Any:
+        """Return the values in a form that can be read more than once."""
+        __traceback_hide__ = True
+        values = super().get_prep_lookup()
+        return list(values) if isinstance(values, Iterator) else values
 
     def values(self) -> Iterable[Any]:
         """Return the values that the lookup searches for, without None."""

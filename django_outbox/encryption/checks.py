@@ -36,6 +36,7 @@ from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
 from django_outbox.encryption.fields import EncryptedField, encrypted_fields
 from django_outbox.encryption.guards.queries import encrypted_field_at, label_of
+from django_outbox.encryption.guards.uniqueness import may_keep_unique_index
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState
 from django_outbox.encryption.keys.report import find_unreadable, unreadable
@@ -386,7 +387,9 @@ def _encrypted(model: type[Model], items: Iterable[Any]) -> list[EncryptedField]
 def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
     for option in _COMPARING:
         # A primary key is unique too, and is reported once.
-        if getattr(field, option, None) and not (option == "unique" and field.primary_key):
+        if option == "unique" and (field.primary_key or may_keep_unique_index(field)):
+            continue
+        if getattr(field, option, None):
             yield _compares_tokens(field, f"{option}=…")
     if field.db_default is not NOT_PROVIDED:
         text = f"{label_of(field)}: the database would write db_default in plaintext."

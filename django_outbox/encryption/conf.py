@@ -49,6 +49,7 @@ _KEYS = (
     "ON_ERROR",
     "ERASURE_JOURNAL",
     "ALLOW_PLAINTEXT",
+    "WRITE_PLAINTEXT",
     "ALLOW_FOREIGN_TOKENS",
     "KMS",
     "RELOAD_INTERVAL",
@@ -75,6 +76,8 @@ class EncryptionSettings:
     on_error: Literal["raise", "sentinel"] = "raise"
     #: The lower-case contexts (such as ``crm.customer.tax_id``) of columns that may hold plaintext.
     allow_plaintext: frozenset[str] = frozenset()
+    #: The contexts of columns that may hold plaintext, and whose new values are not encrypted.
+    write_plaintext: frozenset[str] = frozenset()
     #: The contexts of columns whose plaintext values may legitimately look like another library's
     #: ciphertext, and must not be rejected for that.
     allow_foreign_tokens: frozenset[str] = frozenset()
@@ -98,11 +101,16 @@ def encryption_settings() -> EncryptionSettings:
 
 
 def allows_plaintext(context: str) -> bool:
-    """Return whether ``ALLOW_PLAINTEXT`` lists this column.
+    """Return whether ``ALLOW_PLAINTEXT`` or ``WRITE_PLAINTEXT`` lists this column.
 
     ``context`` is the column's permanent name, usually ``app.model.field``.
     """
-    return context.lower() in encryption_settings().allow_plaintext
+    return context.lower() in encryption_settings().allow_plaintext or writes_plaintext(context)
+
+
+def writes_plaintext(context: str) -> bool:
+    """Return whether ``WRITE_PLAINTEXT`` lists this column."""
+    return context.lower() in encryption_settings().write_plaintext
 
 
 def settings_problems() -> list[tuple[str, str]]:
@@ -337,6 +345,7 @@ def _read() -> tuple[EncryptionSettings, tuple[tuple[str, str], ...]]:
         topic_providers=_providers(raw, "TOPIC_KEYS", problems),
         on_error=on_error,
         allow_plaintext=_contexts(raw, "ALLOW_PLAINTEXT", problems),
+        write_plaintext=_contexts(raw, "WRITE_PLAINTEXT", problems),
         allow_foreign_tokens=_contexts(raw, "ALLOW_FOREIGN_TOKENS", problems),
         search_max_rows=_limit(raw, "SEARCH_MAX_ROWS", _SEARCH_MAX_ROWS, problems),
         search_max_matches=_limit(raw, "SEARCH_MAX_MATCHES", _SEARCH_MAX_MATCHES, problems),

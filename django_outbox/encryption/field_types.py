@@ -24,7 +24,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import compat
-from django_outbox.encryption.exceptions import ValueWouldChange
+from django_outbox.encryption.exceptions import EncryptionSettingsError, ValueWouldChange
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.overwrites import has_mask
 from django_outbox.encryption.masking import MASK
@@ -256,6 +256,14 @@ class EncryptedDateTimeField(EncryptedField, models.DateTimeField):
         """Parse an unencrypted timestamp. Without an offset it is in UTC, as Django stores it."""
         return self._match_use_tz(super().from_clear(text), UTC)
 
+    def to_clear(self, plaintext: bytes, connection: Any) -> str:
+        """Return the timestamp as Django stores it, with an offset only if the database has them."""
+        __traceback_hide__ = True
+        timestamp = self.from_plaintext(plaintext)
+        if timezone.is_aware(timestamp) and not connection.features.supports_timezones:
+            timestamp = timezone.make_naive(timestamp, UTC)
+        return str(timestamp)
+
     @staticmethod
     def _match_use_tz(timestamp: datetime, zone_of_naive: Any) -> datetime:
         if settings.USE_TZ and timezone.is_naive(timestamp):
@@ -334,6 +342,14 @@ class EncryptedBinaryField(EncryptedField):
         Each database converts binary data to text differently when the column's type changes.
         """
         raise ValueError
+
+    def to_clear(self, plaintext: bytes, connection: Any) -> str:
+        """Raise ``EncryptionSettingsError``, because ``from_clear()`` could not read the value."""
+        __traceback_hide__ = True
+        raise EncryptionSettingsError(
+            'is binary. Remove it from OUTBOX_ENCRYPTION["WRITE_PLAINTEXT"].',
+            place=self.seal_context,
+        )
 
     def to_python(self, value: Any) -> Any:
         """Convert base64 text, as serialisers write it, to bytes. Other types stay unchanged."""

@@ -25,7 +25,13 @@ from django.utils.translation import gettext_lazy as _
 
 from django_outbox.encryption import crypto, patches
 from django_outbox.encryption.blind_index import BlindIndexField, lookup_for, transform_for
-from django_outbox.encryption.conf import INDEX, allows_plaintext, encryption_settings, keyring
+from django_outbox.encryption.conf import (
+    INDEX,
+    allows_plaintext,
+    encryption_settings,
+    keyring,
+    writes_plaintext,
+)
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.decryptors import Decryptor, checked_decryptors, decrypt_with
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
@@ -223,6 +229,26 @@ class EncryptedField(models.Field):
         """
         return super().to_python(text)
 
+    def to_clear(self, plaintext: bytes, connection: Any) -> str:
+        """Convert decrypted bytes to text that the database can cast to the plain field's type."""
+        __traceback_hide__ = True
+        return plaintext.decode()
+
+    def clear_text(self, plaintext: bytes, connection: Any) -> str | None:
+        """Return the text to store if ``WRITE_PLAINTEXT`` lists the column, or None to encrypt.
+
+        A text that would not be read back as itself is always encrypted. Otherwise a user could
+        have a stolen token decrypted by saving it.
+        """
+        __traceback_hide__ = True
+        if not writes_plaintext(self.seal_context):
+            return None
+        text = self.to_clear(plaintext, connection)
+        if "\0" in text and connection.features.prohibits_null_characters_in_text_exception:
+            return None
+        is_ours = crypto.contains_token(text) or self._is_per_subject(text)
+        return None if is_ours or self._is_of_other_library(text) else text
+
     def read_plaintext(self, raw: str) -> Any:
         """Convert column text that this package has not encrypted yet to a Python value.
 
@@ -307,6 +333,7 @@ class EncryptedField(models.Field):
 
         None and query expressions are returned unchanged. Ciphertext in a ``StoredValue`` is not
         encrypted again, and an ``Erased`` from a model field becomes the marker for erased values.
+        A column in ``WRITE_PLAINTEXT`` gets plaintext.
         """
         __traceback_hide__ = True
         if value is None or hasattr(value, "resolve_expression"):
@@ -314,10 +341,13 @@ class EncryptedField(models.Field):
         if isinstance(value, Erased) and not value.is_from_message:
             return crypto.ERASED
         if isinstance(value, StoredValue):
-            if isinstance(value, Undecryptable) or not self.is_clear(value.raw, connection.alias):
+            is_final = isinstance(value, Undecryptable | VerifiedValue)
+            if is_final or not self.is_clear(value.raw, connection.alias):
                 return self._stored(value, connection.alias)
             value = self.read_plaintext(value.raw)
         plaintext = self.plaintext_of(value)
+        if (text := self.clear_text(plaintext, connection)) is not None:
+            return text
         key = verify_for_writing(keyring(), connection.alias)
         return seal(plaintext, key, self.seal_context, *self.tags_for(plaintext, connection.alias))
 
@@ -384,11 +414,15 @@ class EncryptedField(models.Field):
             raise InvalidSubject(self._why_no_subject(owner), place=self.seal_context)
         key = subject_fields.secret_for(self, subject, using)
         if key is None:
+            if subject_fields.is_empty(value) and writes_plaintext(self.seal_context):
+                return self.get_db_prep_value(value, connection)
             # A history table records the deletion of an instance that was loaded before the erasure.
             if subject_fields.is_empty(value) or self.original_context is not None:
                 return crypto.ERASED
             raise subject_keys.erased_error(subject, self.seal_context)
         plaintext = self.plaintext_of(value)
+        if (text := self.clear_text(plaintext, connection)) is not None:
+            return text
         tags = self.tags_for(plaintext, using)
         return crypto.seal_for_subject(plaintext, key, self.seal_context, *tags)
 
@@ -485,8 +519,8 @@ class EncryptedField(models.Field):
     def is_clear(self, raw: str, using: str) -> bool:
         """Return whether the stored text is plaintext or another library's ciphertext.
 
-        Always return False unless the column is listed in ``ALLOW_PLAINTEXT`` or the field has
-        decryptors in ``previously``.
+        Always return False unless the column is listed in ``ALLOW_PLAINTEXT`` or ``WRITE_PLAINTEXT``,
+        or the field has decryptors in ``previously``.
 
         In a listed column, plaintext can look like ciphertext, so the format alone does not decide.
         The text counts as encrypted if it can be decrypted, or if it names a known key that is

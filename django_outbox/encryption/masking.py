@@ -85,7 +85,7 @@ class StoredValue:
 
 
 class VerifiedValue(StoredValue):
-    """Ciphertext that is known to be decryptable, so that it is saved without another check."""
+    """Column text that is known to be readable, so that it is saved without another check."""
 
     __slots__ = ()
 

@@ -12,18 +12,13 @@ from __future__ import annotations
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import timedelta
-from itertools import chain, repeat
-from typing import Any, Protocol
+from functools import partial
+from itertools import chain, repeat, starmap
+from typing import Any, NamedTuple, Protocol
 
 from django.core.exceptions import ValidationError
-from django.db import (
-    IntegrityError,
-    OperationalError,
-    connections,
-    transaction,
-)
 from django.db.models import (
     BooleanField,
     Case,
@@ -35,12 +30,12 @@ from django.db.models import (
     When,
 )
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import Exact, GreaterThan
+from django.db.models.lookups import Exact, GreaterThan, Regex
 
 from django_outbox.encryption import conf, crypto
-from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
+from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, writes_plaintext
+from django_outbox.encryption.conversion.damage import refuse_damaged
 from django_outbox.encryption.crypto import open_stored, seal
-from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import (
     EncryptionError,
     KeyringError,
@@ -58,8 +53,8 @@ from django_outbox.encryption.masking import StoredValue
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.parts import PartFailed
-from django_outbox.encryption.scanning.bulk_update import Change, in_statements, update_rows
 from django_outbox.encryption.scanning.locations import all_rows, database_identity, databases_with
+from django_outbox.encryption.scanning.row_writer import RowWriter
 from django_outbox.encryption.scanning.survey import Survey, locations_of, survey
 from django_outbox.encryption.scanning.views import shows_another_field
 
@@ -240,30 +235,48 @@ def reencrypt(
     ``report`` is called after each batch. A value that cannot be re-encrypted does not stop the
     run: the result lists it in ``failures``, and counts the remaining values in ``left``.
     """
-    result = Result()
-    if isinstance(source, FieldSource) and shows_another_field(source.field, task.using):
-        return result
+    return reencrypt_together([source], task, report)[0]
+
+
+def reencrypt_together(
+    together: Sequence[Source], task: Task, report: Callable[[Step], None]
+) -> list[Result]:
+    """Run ``reencrypt()`` for one source, or for several columns of one table at once.
+
+    Each row is then rewritten once, and not once for each column.
+    """
+    results = {source.name: Result() for source in together}
+    active = [
+        source
+        for source in together
+        if not (isinstance(source, FieldSource) and shows_another_field(source.field, task.using))
+    ]
     for _ in range(1 if task.dry_run else _MAX_PASSES):
-        moved = 0
-        result.failures.clear()
-        for step in _steps(source, task):
-            moved += step.changed + step.raced
+        moved: Counter[str] = Counter()
+        for source in active:
+            results[source.name].failures.clear()
+        for source, step in _steps(active, task):
+            result = results[source.name]
+            moved[source.name] += step.changed + step.raced
             result.changed += step.changed
             result.raced += step.raced
             result.failures |= {failure.pk: failure.reason for failure in step.failures}
             report(step)
-        result.left = source.remaining(task)
-        if not result.left or not moved:
-            break
-    return result
+        for source in active:
+            results[source.name].left = source.remaining(task)
+        active = [each for each in active if results[each.name].left and moved[each.name]]
+    return list(results.values())
 
 
-def _steps(source: Source, task: Task) -> Iterator[Step]:
+def _steps(together: Sequence[Any], task: Task) -> Iterator[tuple[Source, Step]]:
     after: Any = None
-    while True:
-        step = source.step(task, after)
-        yield step
-        after = step.after
+    while together:
+        if len(together) == 1:
+            steps = [together[0].step(task, after)]
+        else:
+            steps = _rewrite_batch(together, task, after)
+        yield from zip(together, steps, strict=True)
+        after = steps[0].after
         if after is None:
             return
         if task.pause:
@@ -371,13 +384,19 @@ def _refuse_used(ring_name: str, kid: str, ignore: Collection[str]) -> None:
 
 # The source for a model's encrypted column.
 
-#: The maximum number of attempts for a batch that fails with a deadlock or a lock timeout.
-_TRIES = 6
 #: The number of rows to sample from each end of a table when a full scan would take too long.
 _SAMPLE = 500
 #: The placeholder key id under which all values with per-person keys are counted. No key of a
 #: keyring can have this id.
 OF_A_PERSON = "(of a person)"
+
+
+class Rewrite(NamedTuple):
+    """A stored value that must be replaced, and a function that returns its replacement."""
+
+    pk: Any
+    old: str
+    new: Callable[[], StoredValue | None]
 
 
 class FieldSource:
@@ -441,44 +460,45 @@ class FieldSource:
 
         If ``task.index`` is true, also count rows whose blind index tag is missing or outdated.
         """
+        if self._has_to_open(task):
+            return self.count_rewrites(task)
         left: int = self._rows(task.using).exclude(self._names_primary_keys(task)).count()
-        if left or not self._has_to_open(task):
-            return left
-        return sum(not self._is_current_when_opened(raw, task) for raw in self.stored(task.using))
+        return left
 
     def step(self, task: Task, after: Any) -> Step:
         """Re-encrypt the next batch of rows after the primary key ``after``; return the result."""
-        __traceback_hide__ = True
-        rows = self._rows(task.using)
+        return _rewrite_batch([self], task, after)[0]
+
+    def selection(self, task: Task) -> tuple[Q, Any]:
+        """Return a filter for the rows that may need work, and an expression to read with each."""
+        current = self._names_primary_keys(task)
+        rows = Q(**{f"{self.field.name}__isnull": False})
         if not self._has_to_open(task):
-            rows = rows.exclude(self._names_primary_keys(task))
-        current = ExpressionWrapper(self._names_primary_keys(task), output_field=BooleanField())
-        batch = next_batch(rows.values_list("pk", self._stored, current), after, task.limit)
-        changes: list[Change] = []
-        failures: list[UnchangedRow] = []
+            rows &= ~current
+        return rows, ExpressionWrapper(current, output_field=BooleanField())
+
+    def rewrites(self, batch: list[Any], task: Task) -> Iterator[Rewrite]:
+        """Yield the values of a batch that must be replaced.
+
+        Each row has its primary key, the stored text, and the expression from ``selection()``.
+        """
+        __traceback_hide__ = True
         for pk, raw, is_current in batch:
-            if is_current and self._is_current_when_opened(raw, task):
+            if raw == crypto.ERASED or self._stays_plaintext(raw, task.using):
                 continue
-            try:
-                value = StoredValue(self._reencrypted(raw, task), self.field.seal_context)
-                changes.append(Change(pk, (value,), old=raw))
-            except EncryptionError as error:
-                failures.append(UnchangedRow(pk, str(error)))
-            except (ValidationError, ValueError, TypeError):
-                failures.append(
-                    UnchangedRow(pk, "the plaintext is not valid for the field's type.")
-                )
-        changed, raced = len(changes), 0
-        if not task.dry_run:
-            # On MongoDB a refused value would not roll back the rest of its batch.
-            one_by_one = not uses_sql(connections[task.using])
-            for together in [[each] for each in changes] if one_by_one else [changes]:
-                conflicts, refused = self._write(together, task.using)
-                raced += conflicts
-                changed -= conflicts + len(refused)
-                failures += refused
-        end = batch[-1][0] if len(batch) == task.limit else None
-        return Step(end, changed, raced, tuple(failures))
+            if not (is_current and self._is_current_when_opened(raw, task)):
+                yield Rewrite(pk, raw, partial(self._replacement, raw, task))
+
+    def count_rewrites(self, task: Task) -> int:
+        """Read the whole column, and count the values that must be replaced."""
+        __traceback_hide__ = True
+        task = replace(task, dry_run=True, limit=2000)
+        left, after = 0, None
+        while True:
+            [batch], after = _read_batch([self], task, after)
+            left += sum(1 for _ in self.rewrites(batch, task))
+            if after is None:
+                return left
 
     # Reading.
 
@@ -578,6 +598,8 @@ class FieldSource:
         If ``task.index`` is true, their blind index tag must use the current index key too.
         """
         current = _token_starts_with(self._stored, crypto.header(keyring().primary.kid))
+        # Code with a plain field may have appended text to the token.
+        current &= ~Q(Regex(self._stored, crypto.STRAY_PATTERN))
         if not task.index:
             return current
         wanted = f"{keyring(INDEX).primary.kid}:" if self.field.blind_indexes else ""
@@ -588,6 +610,7 @@ class FieldSource:
     def _plaintext(self, raw: str, using: str, wrapped: str | None = None) -> bytes:
         __traceback_hide__ = True
         if self.field.is_clear(raw, using):
+            refuse_damaged(raw, using)
             return self.field.plaintext_of(self.field.read_plaintext(raw))
         if not crypto.looks_encrypted(raw):
             raise PlaintextFound(
@@ -595,6 +618,16 @@ class FieldSource:
                 ' OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"].'
             )
         return self.field.decrypt(raw, keyring(), using, wrapped)
+
+    def _stays_plaintext(self, raw: str, using: str) -> bool:
+        """Return whether the value is plaintext that a process with a plain field may still need."""
+        __traceback_hide__ = True
+        return writes_plaintext(self.field.seal_context) and self.field.is_clear(raw, using)
+
+    def _replacement(self, raw: str, task: Task) -> StoredValue:
+        """Return the new ciphertext, which the field decrypts to verify it before it is written."""
+        __traceback_hide__ = True
+        return StoredValue(self._reencrypted(raw, task), self.field.seal_context)
 
     def _reencrypted(self, raw: str, task: Task) -> str:
         __traceback_hide__ = True
@@ -610,41 +643,46 @@ class FieldSource:
         key = verify_for_writing(keyring(), task.using)
         return seal(plaintext, key, context, *tags)
 
-    def _write(self, changes: list[Change], using: str) -> tuple[int, list[UnchangedRow]]:
-        """Write the re-encrypted values, and return ``(skipped count, rejected rows)``.
 
-        A row is skipped if someone else changed it in the meantime, and rejected if its new blind
-        index tag violates a unique constraint.
-        """
-        __traceback_hide__ = True
-        for attempt in range(1, _TRIES + 1):
+def _read_batch(
+    columns: Sequence[FieldSource], task: Task, after: Any
+) -> tuple[list[list[Any]], Any]:
+    """Return the next batch of each column of one table, and the position after it or None."""
+    __traceback_hide__ = True
+    filters, details = zip(*(each.selection(task) for each in columns), strict=True)
+    texts = [stored_text(each.field) for each in columns]
+    rows = all_rows(columns[0].field.model, task.using).filter(Q(*filters, _connector=Q.OR))
+    read = next_batch(rows.values_list("pk", *texts, *details), after, task.limit)
+    batches: list[list[Any]] = [[] for _ in columns]
+    for pk, *values in read:
+        for batch, raw, detail in zip(batches, values, values[len(columns) :], strict=False):
+            if raw is not None:
+                batch.append((pk, column_text(raw), detail))
+    return batches, read[-1][0] if len(read) == task.limit else None
+
+
+def _rewrite_batch(columns: Sequence[FieldSource], task: Task, after: Any) -> list[Step]:
+    """Rewrite the next batch of rows of one table, and return the result for each column."""
+    __traceback_hide__ = True
+    batches, end = _read_batch(columns, task, after)
+    writer = RowWriter(task.using)
+    for source, batch in zip(columns, batches, strict=True):
+        for pk, old, new in source.rewrites(batch, task):
             try:
-                with transaction.atomic(using=using):
-                    return len(changes) - self._update(changes, using), []
-            except IntegrityError:
-                # A new blind index tag violates a unique constraint. Split the batch in half to
-                # find the row.
-                if len(changes) == 1:
-                    reason = "another row has the same value, and it must be unique."
-                    return 0, [UnchangedRow(changes[0].pk, reason)]
-                middle = len(changes) // 2
-                raced, failures = self._write(changes[:middle], using)
-                more_raced, more_failures = self._write(changes[middle:], using)
-                return raced + more_raced, failures + more_failures
-            except OperationalError:
-                # A deadlock or lock timeout rolled back the whole batch, so it is safe to retry.
-                if attempt == _TRIES:
-                    raise
-        raise AssertionError("unreachable")
-
-    def _update(self, changes: list[Change], using: str) -> int:
-        """Write each value whose column has not changed since it was read, and return the count.
-
-        Each new ciphertext is decrypted before it is written, to verify that it can be read.
-        """
-        __traceback_hide__ = True
-        batches = in_statements(changes, lambda change: 2 * len(change.old or ""))
-        return sum(update_rows([self.field], batch, using) for batch in batches)
+                writer.add(source.field, pk, old, new())
+            except EncryptionError as error:
+                writer.failures[source.field][pk] = str(error)
+            except (ValidationError, ValueError, TypeError):
+                reason = "the plaintext is not valid for the field's type."
+                writer.failures[source.field][pk] = reason
+    if not task.dry_run:
+        writer.write()
+    changed = writer.added if task.dry_run else writer.changed
+    steps = []
+    for source in columns:
+        failures = starmap(UnchangedRow, writer.failures[source.field].items())
+        steps.append(Step(end, changed[source.field], writer.raced[source.field], tuple(failures)))
+    return steps
 
 
 def next_batch(rows: Any, after: Any, limit: int) -> list[Any]:

@@ -65,6 +65,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "persons.export": _("Export a person's data"),
     "keys.export": _("Export a topic's key"),
     "keys.destroy": _("Destroy a key"),
+    "keys.decrypt": _("Decrypt a column"),
     "keys.reencrypt": _("Re-encrypt stored values"),
     "consumers.store": _("Store the consumers"),
     "topology.declare": _("Create exchanges, queues and topics"),

@@ -27,6 +27,7 @@ from django.test.utils import setup_databases, teardown_databases
 from django_outbox import enqueue
 from django_outbox.encryption import rotation
 from django_outbox.encryption.keys.keyrings import Key, KeyState, entry_of
+from django_outbox.encryption.scanning import row_writer
 from django_outbox.encryption.scanning.bulk_update import Change, update_rows
 from django_outbox.event_types import event_type
 from django_outbox.models import OutboxMessage
@@ -81,7 +82,7 @@ def seconds(
         put(rows)
     with (
         keyrings("new", "old"),
-        patch.object(rotation, "update_rows", update),
+        patch.object(row_writer, "update_rows", update),
         patch.object(reencryption, "update_rows", update),
     ):
         clock, work = time.perf_counter(), time.process_time()

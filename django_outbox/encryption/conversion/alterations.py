@@ -7,10 +7,12 @@ SQLite shows what will happen in production.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator
 from math import inf
 from typing import Any
 
+from django.db import connections
 from django.db.models import Value
 from django.db.models.functions import Length
 from django.db.models.lookups import Contains, GreaterThan
@@ -25,6 +27,8 @@ from django_outbox.encryption.scanning.locations import all_rows
 
 _GUIDE = "docs/howto/encrypt-a-column.md"
 _LIMITED_TEXT = ("CharField", "SlugField", "FileField", "FilePathField")
+#: A subclass of a text field may have another column type, such as an enum.
+_TEXT_TYPE = re.compile(r"\b((var)?char|(long|ci)?text|string)\b", re.IGNORECASE)
 
 
 def capacity(field: Any) -> float:
@@ -43,7 +47,7 @@ def damage(model: Any, old: Any, new: Any, using: str) -> str | None:
         return _unreadable(rows, old, new)
     # A plain field can hold ciphertext too, if it was encrypted earlier.
     limit = capacity(new)
-    if limit >= capacity(old):
+    if limit >= capacity(old) or not _TEXT_TYPE.search(old.db_type(connections[using]) or ""):
         return None
     too_long = rows.filter(GreaterThan(Length(stored_text(old)), limit))
     if any(_encrypted(too_long, old)):
@@ -99,7 +103,10 @@ def _encrypted(rows: Any, field: Any) -> Iterator[tuple[Any, str]]:
     """Yield the primary key and the stored text of each row that has a token or is erased."""
     __traceback_hide__ = True
     stored = stored_text(field)
-    rows = rows.filter(Contains(stored, Value(f"{crypto.VERSION}."))).values_list("pk", stored)
+    rows = rows.filter(**{f"{field.name}__isnull": False}).values_list("pk", stored)
+    # PostgreSQL cannot search in a text whose collation is nondeterministic.
+    if not getattr(field, "db_collation", None):
+        rows = rows.filter(Contains(stored, Value(f"{crypto.VERSION}.")))
     after = None
     while batch := next_batch(rows, after, 500):
         for pk, raw in batch:

@@ -25,7 +25,7 @@ from django.utils.translation import gettext
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
+from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, settings_problems
 from django_outbox.encryption.masking import SentMask, StoredValue
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.subjects.fields import Owned
@@ -246,6 +246,16 @@ def index_may_miss_duplicates(field: Any) -> bool:
     has_untagged = bool(field.previously) or allows_plaintext(field.seal_context)
     is_in_transition = has_untagged or len(keyring(INDEX).active) > 1
     return is_in_transition and bool(rules_with(field))
+
+
+def may_keep_unique_index(field: Any) -> bool:
+    """Return whether the field may have ``unique=True``, to keep its plaintext values unique.
+
+    With a ``subject`` it may not, because all erased values are stored as the same marker.
+    """
+    if field.blind_index is None or field.subject is not None or settings_problems():
+        return False
+    return allows_plaintext(field.seal_context)
 
 
 def refuse_taken(field: Any, owned: Owned, using: str) -> None:

@@ -23,14 +23,17 @@ Item = TypeVar("Item")
 class Change(NamedTuple):
     """An update of one row: its primary key, and the new value of each field to update.
 
-    ``old`` is the stored text that was read from the first of those fields. If that column has
-    changed since then, the row is not updated. None skips this comparison, which is safe if the row
-    is locked.
+    ``old`` has the stored texts that were read from those fields, or from the first ones. If one of
+    them has changed since then, the row is not updated. It may be empty if the row is locked.
     """
 
     pk: Any
     new: tuple[Any, ...]
-    old: str | None = None
+    old: tuple[str, ...] = ()
+
+    def size(self) -> int:
+        """Estimate the number of characters that this change adds to a statement."""
+        return 2 * sum(map(len, self.old))
 
 
 def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iterator[list[Item]]:
@@ -53,7 +56,7 @@ def in_statements(items: Iterable[Item], size_of: Callable[[Item], int]) -> Iter
 def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) -> int:
     """Write the new values of ``fields`` from each change, and return the number of rows updated.
 
-    A row is skipped if it no longer exists, or if it no longer has the change's ``old`` text.
+    A row is skipped if it no longer exists, or if it no longer has the change's ``old`` texts.
     """
     __traceback_hide__ = True  # The old values may be plaintext.
     connection = connections[using]
@@ -64,7 +67,7 @@ def update_rows(fields: Sequence[Any], changes: Sequence[Change], using: str) ->
     table = quote(meta.db_table)
     keys = [quote(key.column) for key in meta.pk_fields]
     columns = [quote(field.column) for field in fields]
-    given = [*keys, *columns, *(columns[:1] if changes[0].old is not None else ())]
+    given = [*keys, *columns, *columns[: len(changes[0].old)]]
     # The batch is a table, and databases call its columns column1, column2 and so on.
     pairs = [(column, f"batch.column{number}") for number, column in enumerate(given, 1)]
     key_pairs, rest = pairs[: len(keys)], pairs[len(keys) :]
@@ -108,7 +111,7 @@ def _rows(
             field.get_db_prep_save(value, connection)
             for field, value in zip(fields, values, strict=True)
         ]
-        given += [] if old is None else [old]
+        given += old
         # As in Django's own UPDATE, a prepared value may bring its own SQL.
         compiled = [
             each.as_sql(None, connection) if hasattr(each, "as_sql") else ("%s", [each])
@@ -122,7 +125,7 @@ def _rows(
 def _update_document(fields: Sequence[Any], change: Change, using: str) -> int:
     __traceback_hide__ = True
     row = fields[0].model._base_manager.using(using).filter(pk=change.pk)
-    if change.old is not None:
-        row = row.filter(Exact(stored_text(fields[0]), Value(change.old)))
+    for field, old in zip(fields, change.old, strict=False):
+        row = row.filter(Exact(stored_text(field), Value(old)))
     written: int = row.update(**dict(zip((each.name for each in fields), change.new, strict=True)))
     return written

@@ -98,6 +98,13 @@ def unique_groups(meta: Any) -> list[Sequence[str]]:
     ]
 
 
+def _equal_to(field: Any, value: Any) -> Q:
+    __traceback_hide__ = True
+    if hasattr(field, "source_name"):
+        return field.equal_to(value) or Q(pk__in=[])
+    return Q(**{field.attname: value})
+
+
 def _conflict(instance: Model, groups: Iterable[Sequence[str]]) -> Q:
     __traceback_hide__ = True
     meta, condition = instance._meta, Q()
@@ -107,7 +114,7 @@ def _conflict(instance: Model, groups: Iterable[Sequence[str]]) -> Q:
         attnames = [getattr(each, "source_name", each.attname) for each in fields]
         values = {name: vars(instance).get(name) for name in attnames}
         if all(map(needs_key, values.values())):
-            condition |= Q(**values)
+            condition |= Q(*map(_equal_to, fields, map(values.get, attnames)))
     return condition
 
 

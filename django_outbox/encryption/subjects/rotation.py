@@ -13,17 +13,15 @@ from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
-from functools import cached_property
+from functools import cached_property, partial
 from typing import Any, NamedTuple
 
-from django.core.exceptions import ValidationError
 from django.db import transaction
 from django.db.models import Count, Exists, F, Model, OuterRef, Q, QuerySet
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.exceptions import EncryptionError
-from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.guards.queries import label_of
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
@@ -32,6 +30,7 @@ from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.rotation import (
     Census,
     FieldSource,
+    Rewrite,
     Source,
     Step,
     Task,
@@ -90,42 +89,28 @@ class SubjectFieldSource(FieldSource):
         They are not encrypted with the key of the person in their row, or belong to an erased
         person. If ``task.index`` is true, values with an outdated blind index tag count too.
         """
-        left, after = 0, None
-        while batch := self._next(task.using, after, 2000):
-            left += sum(1 for _ in self._outdated(batch, task))
-            after = batch[-1][0]
-        return left
+        return self.count_rewrites(task)
 
-    def step(self, task: Task, after: Any) -> Step:
-        """Re-encrypt the values in the next batch that do not use the key of their row's person.
+    def selection(self, task: Task) -> tuple[Q, Any]:
+        """Select every value, with the id of its person."""
+        return Q(**{f"{self.field.name}__isnull": False}), F(subject_column(self.field).attname)
 
-        The batch starts after the row whose primary key is ``after``, or at the first row if that
-        is None. If ``task.index`` is true, outdated blind index tags are recomputed too. Leftover
-        values of erased persons are replaced with the marker for erased values.
+    def rewrites(self, batch: list[Any], task: Task) -> Iterator[Rewrite]:
+        """Yield the values that do not use the key of their row's person, and create missing keys.
+
+        If ``task.index`` is true, outdated blind index tags are recomputed too. Leftover values of
+        erased persons are replaced with the marker for erased values.
         """
         __traceback_hide__ = True
-        batch = self._next(task.using, after, task.limit)
         outdated = list(self._outdated(batch, task))
         secrets = {} if task.dry_run else _target_secrets(outdated, task.using)
-        changes, failures = list[Change](), list[UnchangedRow]()
-        for each in outdated:
-            try:
-                new = VerifiedValue(self._rewritten(each, secrets, task), self.field.seal_context)
-                changes.append(Change(each.pk, (new,), old=each.raw))
-            except EncryptionError as error:
-                failures.append(UnchangedRow(each.pk, str(error)))
-            except (ValidationError, ValueError, TypeError):
-                reason = "the plaintext is not valid for the field's type."
-                failures.append(UnchangedRow(each.pk, reason))
         moves.record(label_of(self.field), _moved(outdated, secrets), task.using)
-        raced, refused = (0, []) if task.dry_run else self._write(changes, task.using)
-        end = batch[-1][0] if len(batch) == task.limit else None
-        return Step(end, len(changes) - raced - len(refused), raced, (*failures, *refused))
+        for each in outdated:
+            yield Rewrite(each.pk, each.raw, partial(self._verified, each, secrets, task))
 
-    def _next(self, using: str, after: Any, limit: int) -> list[Any]:
-        columns = ("pk", self._stored, subject_column(self.field).attname)
-        batch = next_batch(self._rows(using).values_list(*columns), after, limit)
-        return [(pk, column_text(raw), identifier) for pk, raw, identifier in batch]
+    def _verified(self, value: _Outdated, secrets: dict[Any, Any], task: Task) -> VerifiedValue:
+        __traceback_hide__ = True
+        return VerifiedValue(self._rewritten(value, secrets, task), self.field.seal_context)
 
     def _outdated(self, batch: list[Any], task: Task) -> Iterator[_Outdated]:
         __traceback_hide__ = True
@@ -135,6 +120,8 @@ class SubjectFieldSource(FieldSource):
         is_shared, tenant = may_be_of_other_tenant(self.field.model), subject_keys.active_tenant()
         owner = "" if is_shared else tenant
         for pk, raw, identifier in batch:
+            if raw == crypto.ERASED or self._stays_plaintext(raw, task.using):
+                continue
             subject, key = (
                 named_subject(self.field, identifier),
                 keys.get(crypto.subject_key_id(raw)),
@@ -154,6 +141,19 @@ class SubjectFieldSource(FieldSource):
                 yield _Outdated(pk, raw, key, None, last)
             elif not key.wrapped or (task.index and self._has_old_tag(raw, key, task.using)):
                 yield _Outdated(pk, raw, key, None)
+            elif self._is_damaged(raw, key, task.using):
+                yield _Outdated(pk, raw, key, None)  # Rewriting the value reports the error.
+
+    def _is_damaged(self, raw: str, key: SubjectKey, using: str) -> bool:
+        """Check the token's form, and during a conversion also that it can be decrypted."""
+        __traceback_hide__ = True
+        try:
+            crypto.parse(raw)
+            if conf.allows_plaintext(self.field.seal_context):
+                self.field.decrypt(raw, conf.keyring(), using, key.wrapped)
+        except EncryptionError:
+            return True
+        return False
 
     def _is_current_under_ring(self, raw: str, task: Task) -> bool:
         if not crypto.is_well_formed(raw) or not self._is_current_when_opened(raw, task):
@@ -287,7 +287,7 @@ class SubjectKeySource:
         if not task.dry_run:
             fields = [SubjectKey._meta.get_field(name) for name in ("wrapped", "wrapped_by")]
             # A row is written only if it is unchanged, so a key that was just erased stays erased.
-            parts = in_statements(changes, lambda change: 2 * len(change.old or ""))
+            parts = in_statements(changes, Change.size)
             changed = sum(update_rows(fields, part, task.using) for part in parts)
         end = batch[-1].pk if len(batch) == task.limit else None
         return Step(end, changed, len(changes) - changed, tuple(failures))
@@ -365,7 +365,7 @@ def _rewrapped(row: SubjectKey, ring: Keyring, task: Task) -> Change:
     key = ring.primary if task.dry_run else fingerprints.verify_for_writing(ring, task.using)
     kept = [kid for kid in row.wrapped_by.split() if not _is_destroyed(ring, kid)]
     wrapped_by = " ".join(dict.fromkeys([*kept, key.kid]))
-    return Change(row.id, (subject_keys.wrap(secret, row, key), wrapped_by), old=row.wrapped)
+    return Change(row.id, (subject_keys.wrap(secret, row, key), wrapped_by), old=(row.wrapped,))
 
 
 def _is_destroyed(ring: Keyring, kid: str) -> bool:

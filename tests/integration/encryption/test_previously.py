@@ -14,6 +14,7 @@ from django.core.management import CommandError, call_command
 from django_outbox.encryption import EncryptedTextField, Undecryptable, rotation, stored_values
 from django_outbox.encryption.decryptors import EncryptedModelFields, FernetEncryptedFields
 from django_outbox.encryption.exceptions import DecryptionFailed, PlaintextFound, ValueWouldChange
+from django_outbox.encryption.scanning.row_writer import RowWriter
 from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import put_stored, stored
 from tests.support.databases import on_every_database_and_mongodb
@@ -111,13 +112,13 @@ def test_blind_index_lookups_are_refused_until_previously_is_removed(row, previo
 
 
 def test_a_write_during_the_conversion_is_not_overwritten(row, monkeypatch):
-    write = rotation.FieldSource._write
+    write = RowWriter.write
 
     def after_the_application(*arguments):
         Customer.objects.update(surname="newer")
         return write(*arguments)
 
-    monkeypatch.setattr(rotation.FieldSource, "_write", after_the_application)
+    monkeypatch.setattr(RowWriter, "write", after_the_application)
     reencrypt()
     assert Customer.objects.get().surname == "newer"
 
@@ -207,7 +208,7 @@ def test_previously_must_be_a_list_of_decryptors(database, wrong):
 def test_outbox_reencrypt_prints_no_terminal_control_characters(database, monkeypatch):
     pk = "a\n\x1b[2J\u202e"
     result = rotation.Result(left=1, failures={pk: str(DecryptionFailed("damaged", pk=pk))})
-    monkeypatch.setattr(rotation, "reencrypt", lambda *arguments: result)
+    monkeypatch.setattr(rotation, "reencrypt_together", lambda *arguments: [result])
     errors = StringIO()
     with pytest.raises(CommandError):
         reencrypt(errors=errors)

@@ -5,28 +5,23 @@ from __future__ import annotations
 from argparse import ArgumentParser
 from contextlib import suppress
 from dataclasses import replace
-from datetime import timedelta
 from typing import Any
 
-from django.core.management.base import BaseCommand, CommandError
-from django.db import connections
+from django.core.management.base import CommandError
 
 from django_outbox.encryption import conf, rotation
-from django_outbox.encryption.audit import Report, audited
-from django_outbox.encryption.exceptions import EncryptionError, one_line
+from django_outbox.encryption.audit import audited
+from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.keys.report import Undecryptable, find_unreadable, undecryptable
-from django_outbox.encryption.management import add_ignore_argument, database_errors_in_words
+from django_outbox.encryption.management import database_errors_in_words
+from django_outbox.encryption.management.rewriting import RewritingCommand, Work, selected_sources
 from django_outbox.encryption.models import SubjectKey
-from django_outbox.encryption.scanning.locations import Location
-from django_outbox.encryption.scanning.survey import locations_of, survey, tables_of
+from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects.rotation import NewKeys
 
-#: The maximum number of failed rows to list. Further rows are only counted.
-_NAMED = 20
 
-
-class Command(BaseCommand):
+class Command(RewritingCommand):
     """Re-encrypt stored values. The command can be stopped at any time and started again."""
 
     help = (
@@ -36,7 +31,7 @@ class Command(BaseCommand):
     )
 
     def add_arguments(self, parser: ArgumentParser) -> None:
-        """Add the arguments that select the fields and the database, and control the batches."""
+        """Add the arguments that select the sources, and say what to renew."""
         parser.add_argument(
             "sources",
             nargs="*",
@@ -50,24 +45,11 @@ class Command(BaseCommand):
             help="after a leak: first give a new key to each person whose key is older than the"
             " primary key of the keyring subjects",
         )
-        parser.add_argument(
-            "--dry-run", action="store_true", help="decrypt and count the values, but write nothing"
-        )
-        parser.add_argument(
-            "--database",
-            choices=list(connections),
-            help="the database alias to process (default: all)",
-        )
-        parser.add_argument(
-            "--batch-size",
-            type=int,
-            default=500,
-            help="the number of rows per transaction (default: 500)",
-        )
-        parser.add_argument(
-            "--pause", type=float, default=0.0, help="seconds to wait between batches (default: 0)"
-        )
-        add_ignore_argument(parser)
+        super().add_arguments(parser)
+
+    def verb(self, source: rotation.Source) -> str:
+        """Return what happens to the source's values, for the output."""
+        return "created" if isinstance(source, NewKeys) else super().verb(source)
 
     @database_errors_in_words()
     def handle(self, *args: Any, sources: list[str], **options: Any) -> None:
@@ -75,112 +57,56 @@ class Command(BaseCommand):
 
         A dry run writes nothing, so it does not fail merely because values are left.
         """
-        if options["batch_size"] < 1 or options["pause"] < 0:
-            raise CommandError("--batch-size must be at least 1, and --pause must not be negative.")
+        task = replace(self.task(options), index=options["index"])
         rings = _rings()
-        wanted = options["database"]
-        task = rotation.Task(
-            index=options["index"],
-            dry_run=options["dry_run"],
-            limit=options["batch_size"],
-            pause=timedelta(seconds=options["pause"]),
-        )
-        selected = _selected(sources)
+        selected = selected_sources(sources)
         if options["new_keys"]:
             selected = [_new_keys(), *selected]
             self.stdout.write(
                 f"Persons' keys that were created under {conf.keyring(conf.SUBJECTS).primary.kid!r}"
                 " are kept. If that key has leaked too, rotate the keyring subjects again."
             )
-        surveyed = survey(selected, ignore=options["ignore"])
-        tasks = [
-            (source, location if wanted is None else replace(location, alias=wanted))
-            for source in selected
-            for location in surveyed.found[source.name]
-            if wanted is None or _is_in(source, location, wanted)
-        ]
-        if wanted is not None and not tasks:
-            raise CommandError(
-                f"The database {wanted!r} holds no values of these sources. If it is a"
-                " replica, run the command on its primary database."
-            )
+        tasks, problems = self.locate(selected, options)
         failed = _try_primary_key(tasks, rings)
-        problems = [*map(str, surveyed.gaps), *(f"{each} {each.hint}" for each in failed)]
+        problems += (f"{each} {each.hint}" for each in failed)
         if any(each.is_total for each in failed):
             # The primary key may be the wrong key. Stop here, because re-encrypting would move
             # readable values under it.
-            for source, location in tasks:
-                with location.entered():
-                    problems += map(str, find_unreadable(source, location.alias, rings))
+            problems += _unreadable(tasks, rings)
             raise CommandError("\n".join([*problems, "Nothing was re-encrypted."]))
         with audited(
             "keys.reencrypt", ", ".join(sources) or "all sources", dry_run=task.dry_run
         ) as action:
-            for source, location in tasks:
-                with location.entered():
-                    try:
-                        there = replace(task, using=location.alias)
-                        self.run(source, there, options["verbosity"], str(location), action)
-                    except EncryptionError as error:
-                        problems.append(f"{source.name}: {error}")
-                    problems += map(str, find_unreadable(source, location.alias, rings))
-            if (left := action.skipped) and not options["dry_run"]:
-                problems.append(f"Not done: {left:,} values are left. See the rows listed above.")
+            unfinished = self.rewrite(tasks, task, options["verbosity"], action)
+            problems += [*_unreadable(tasks, rings), *unfinished]
+            for note in _kept_as_plaintext(selected):
+                if sources:
+                    problems.append(note)
+                else:  # A key rotation must be able to succeed during a conversion.
+                    self.stderr.write(note)
             if problems:
                 raise CommandError("\n".join(problems))
 
-    def run(
-        self,
-        source: rotation.Source,
-        task: rotation.Task,
-        verbosity: int,
-        where: str,
-        action: Report,
-    ) -> None:
-        """Re-encrypt one field or other source of encrypted values in one database, and print the result.
 
-        ``task`` holds the options and the database alias, and ``where`` names the database in the
-        output. The numbers of changed and remaining values are added to ``action`` for the audit
-        log.
-        """
-        shows_progress = verbosity == 1 and self.stderr.isatty()
-
-        def report(step: rotation.Step) -> None:
-            action.count += step.changed
-            if shows_progress:
-                self.stderr.write(f"\r{action.count:,} values …\x1b[K", ending="")
-                self.stderr.flush()
-            if verbosity > 1:
-                self.stdout.write(f"  up to {one_line(step.after)}: {step.changed:,} re-encrypted")
-
-        result = rotation.reencrypt(source, task, report)
-        if shows_progress:
-            self.stderr.write("\r\x1b[K", ending="")
-        verb = "would be re-encrypted" if task.dry_run else "re-encrypted"
-        if isinstance(source, NewKeys):
-            verb = "would be created" if task.dry_run else "created"
-        self.stdout.write(
-            f"{source.name} ({where}): {result.changed:,} {verb}, {result.left:,} left"
-        )
-        for pk, reason in list(result.failures.items())[:_NAMED]:
-            self.stderr.write(one_line(f"  pk {pk}: {reason}"))
-        if len(result.failures) > _NAMED:
-            self.stderr.write(f"  and {len(result.failures) - _NAMED:,} more")
-        action.skipped += result.left
+def _kept_as_plaintext(selected: list[rotation.Source]) -> list[str]:
+    return [
+        f"{source.name}: its plaintext was not encrypted, because the column is in"
+        ' OUTBOX_ENCRYPTION["WRITE_PLAINTEXT"]. To encrypt it, move it to ALLOW_PLAINTEXT first.'
+        for source in selected
+        if isinstance(source, rotation.FieldSource)
+        and conf.writes_plaintext(source.field.seal_context)
+    ]
 
 
-def _is_in(source: rotation.Source, location: Location, alias: str) -> bool:
-    """Return whether the database ``alias`` and ``location`` lead to the same tables of ``source``.
+def _unreadable(tasks: Work, rings: list[Keyring]) -> list[str]:
+    problems: list[str] = []
+    for source, location in tasks:
+        with location.entered():
+            problems += map(str, find_unreadable(source, location.alias, rings))
+    return problems
 
-    The aliases may differ, because two aliases can refer to the same database.
-    """
-    with location.entered():
-        return tables_of(source, alias) == tables_of(source, location.alias)
 
-
-def _try_primary_key(
-    tasks: list[tuple[rotation.Source, Location]], rings: list[Keyring]
-) -> list[Undecryptable]:
+def _try_primary_key(tasks: Work, rings: list[Keyring]) -> list[Undecryptable]:
     """Decrypt a sample of the values that already use the primary key, and return the failures.
 
     Re-encryption normally skips these values, so it would not notice that the key is wrong.
@@ -222,18 +148,3 @@ def _rings() -> list[Keyring]:
         with suppress(EncryptionError):
             rings.append(conf.keyring(name))
     return rings
-
-
-def _selected(names: list[str]) -> list[rotation.Source]:
-    sources = rotation.sources()
-    if not names:
-        return sources
-    chosen: list[rotation.Source] = []
-    for name in names:
-        wanted = name.lower()
-        found = [s for s in sources if f"{s.name.lower()}.".startswith(f"{wanted}.")]
-        if not found:
-            known = ", ".join(source.name for source in sources)
-            raise CommandError(f"{name!r} holds no encrypted values. Sources: {known}.")
-        chosen += [source for source in found if source not in chosen]
-    return chosen

@@ -1,0 +1,114 @@
+"""System checks for columns that hold plaintext, with or without a setting that allows it."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Any
+
+from django.core.checks import CheckMessage
+from django.core.exceptions import ImproperlyConfigured
+from django.db import Error, transaction
+from django.db.models import Value
+from django.db.models.lookups import Contains
+
+from django_outbox.encryption import conf, crypto
+from django_outbox.encryption.checks import finding
+from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
+from django_outbox.encryption.field_types import EncryptedBinaryField
+from django_outbox.encryption.fields import EncryptedField, column_text, encrypted_fields
+from django_outbox.encryption.guards.queries import label_of, stored_text
+from django_outbox.encryption.scanning import locations
+from django_outbox.encryption.scanning.locations import Location
+
+_SETTING = 'OUTBOX_ENCRYPTION["WRITE_PLAINTEXT"]'
+_GUIDE = "See docs/howto/encrypt-a-column.md."
+#: The number of rows at each end of a table that are searched for plaintext.
+_ROWS = 10_000
+
+
+def _listed() -> list[str]:
+    return [] if conf.settings_problems() else sorted(conf.encryption_settings().write_plaintext)
+
+
+def check_setting(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Check that each column in ``WRITE_PLAINTEXT`` exists and can hold plaintext."""
+    fields = {field.seal_context.lower(): field for field in encrypted_fields()}
+    found = []
+    for context in _listed():
+        field = fields.get(context)
+        if field is None:
+            text = f"{_SETTING}: {context!r} is not an encrypted field."
+            hint = "Name fields by their context, usually app.model.field."
+            found.append(finding("E027", text, hint))
+        elif field.previously or isinstance(field, EncryptedBinaryField):
+            why = "has previously=…" if field.previously else "is binary"
+            text = f"{label_of(field)} {why}, so it cannot be written as plaintext."
+            found.append(finding("E036", text, f"Remove it from {_SETTING}. {_GUIDE}", field))
+    return found
+
+
+def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
+    """Warn of the columns that are not being encrypted. This runs with ``check --deploy``."""
+    hint = f"Once no process has the plain field, move the column to ALLOW_PLAINTEXT. {_GUIDE}"
+    return [
+        finding("W006", f"{context} is written as plaintext ({_SETTING}).", hint)
+        for context in _listed()
+    ]
+
+
+def check_plaintext(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
+    """Report plaintext that no setting allows. This runs with ``check --database`` and ``migrate``.
+
+    It is only a warning, because a pending migration may be about to encrypt the values.
+    """
+    if not databases or conf.settings_problems():
+        return []
+    found = []
+    with suppress(ImproperlyConfigured):  # Another check reports a wrong OUTBOX_TENANTS.
+        for field, location in _with_plaintext(databases):
+            text = (
+                f"{label_of(field)} ({location}) contains plaintext, which cannot be read and which"
+                " lookups do not find."
+            )
+            hint = (
+                f'List "{field.seal_context}" in {_SETTING} while any process has the plain field,'
+                f" and then in ALLOW_PLAINTEXT until outbox_reencrypt has succeeded. {_GUIDE}"
+            )
+            found.append(finding("W007", text, hint, field))
+    return found
+
+
+def _with_plaintext(databases: Sequence[str]) -> Iterator[tuple[EncryptedField, Location]]:
+    fields = [
+        field
+        for field in encrypted_fields()
+        if not (field.previously or conf.allows_plaintext(field.seal_context))
+    ]
+    seen: set[tuple[EncryptedField, tuple[str, ...]]] = set()
+    for tenant in locations.tenants_to_check():
+        with locations.in_tenant(tenant):
+            for alias in filter(locations.is_configured, databases):
+                for field in fields:
+                    # A pending migration may create the table or the column.
+                    with suppress(Error), transaction.atomic(using=alias):
+                        column = (field, locations.table_identity(field.model, alias))
+                        if column not in seen and _has_plaintext(field, alias):
+                            yield field, Location(alias, tenant)
+                        seen.add(column)
+
+
+def _has_plaintext(field: EncryptedField, alias: str) -> bool:
+    __traceback_hide__ = True
+    rows, stored = locations.all_rows(field.model, alias), stored_text(field)
+    values = rows.filter(**{f"{field.name}__isnull": False}).values_list(stored, flat=True)
+    values = values.exclude(Contains(stored, Value(f"{crypto.VERSION}.")))
+    for order, lookup in (("pk", "pk__lt"), ("-pk", "pk__gt")):
+        beyond = list(rows.order_by(order).values_list("pk", flat=True)[_ROWS : _ROWS + 1])
+        near_the_end = values.filter(**{lookup: beyond[0]}) if beyond else values
+        # Another library's ciphertext needs other advice, which the check E062 gives.
+        if not all(map(foreign_format, map(column_text, near_the_end.order_by(order)[:20]))):
+            return True
+        if not beyond:
+            break
+    return False
