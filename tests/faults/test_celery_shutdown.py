@@ -40,3 +40,12 @@ def test_the_workers_hard_time_limit_still_counts(woken):
         lambda: woken.tick() or woken.diary.entries("handling")[1:], "it is repeated", every=1
     )
     assert woken.diary.entries("handling")[1]["attempt"] == 2
+
+
+def test_the_threads_pool_lets_the_attempt_finish(woken):
+    worker = woken.worker("--pool", "threads")
+    woken.send("invoice.issued", {"do": "sleep", "seconds": 2})
+    woken.diary.wait_for("handling")
+    worker.signal(signal.SIGQUIT)
+    worker.wait()
+    assert (Delivery.objects.get().status, LedgerEntry.objects.count()) == ("done", 1)

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from django.apps import apps
-from django.db import transaction
+from django.db import connection, transaction
 from opentelemetry import trace
 from opentelemetry.sdk.trace import ReadableSpan, TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
@@ -16,13 +16,15 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 from django_outbox import Event, Message, enqueue, enqueue_many
-from django_outbox.consumers import Consumer, process_once
+from django_outbox.consumers import Consumer, consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.batches import process_batch
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib import opentelemetry as outbox_tracing
 from django_outbox.contrib.opentelemetry import LINKS_PER_SPAN, SENT_BY
 from django_outbox.contrib.opentelemetry.apps import OpenTelemetryConfig
 from django_outbox.observers import is_observed, untraced
+from tests.support import deliveries
 from tests.support.journeys import consume, produce, relay_all
 from tests.support.messages import received
 from tests.support.plants import plant
@@ -245,3 +247,19 @@ def test_an_event_of_a_schedule_is_traced_although_its_tick_is_not(database, tra
         traces.tracer.start_span("claim").end()
     assert (traces.only("process").parent, traces.named("claim")) == (None, [])
     assert traces.only("create").parent.span_id == traces.only("process").context.span_id
+
+
+def test_the_claims_of_outbox_consume_are_not_traced(database, settings, traces):
+    def traced(execute, *given):
+        with traces.tracer.start_as_current_span("query") as span:
+            sampled.add(span.is_recording())
+            return execute(*given)
+
+    settings.OUTBOX, sampled = deliveries.SETTINGS, set()
+    with isolated_registry():
+        consumer("order.*", name="ledger")(book)
+        deliveries.send(1)
+        with connection.execute_wrapper(traced):
+            deliveries.consume()
+    assert sampled == {True, False}
+    assert all(each.parent for each in traces.named("query"))
