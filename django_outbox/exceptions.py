@@ -14,6 +14,10 @@ from django_outbox.causes import Cause
 
 #: In seconds. Celery's delays on RabbitMQ end at about eight years.
 _LONGEST_POSTPONEMENT = 5 * 365 * 86_400
+#: The shortest, the default and the longest time for which a whole consumer is postponed.
+_SHORTEST_HOLD = timedelta(seconds=1)
+_DEFAULT_HOLD = timedelta(seconds=5)
+_LONGEST_HOLD = timedelta(hours=1)
 
 
 class OutboxError(Exception):
@@ -269,10 +273,39 @@ class PostponeMessage(OutboxError):
         an exception, the name of its class is used.
     """
 
-    def __init__(self, delay: timedelta | datetime | float, reason: str | BaseException) -> None:
+    def __init__(
+        self,
+        delay: timedelta | datetime | float,
+        reason: str | BaseException = "the handler postponed the message",
+    ) -> None:
         super().__init__(reason)
         self.delay = postponement(delay)
         self.reason = reason_text(reason)
+
+
+class PostponeConsumer(PostponeMessage):
+    """Raise this in a handler to postpone all messages of its consumer or task, as after HTTP 429.
+
+    No attempt is counted. In a request of ``once_outside``, it also says that the request had no
+    effect. It needs the database transport. Elsewhere, only the current message is postponed.
+
+    :param delay: The value of a ``Retry-After`` header, which is a number of seconds or a date, or
+        a delay as for ``PostponeMessage``. The wait is between a second and an hour. It is five
+        seconds if the header is None, is invalid or names no time in the future.
+    :param reason: Why the consumer waits. It is logged, so do not include personal data.
+    """
+
+    def __init__(
+        self,
+        delay: str | timedelta | datetime | float | None = None,
+        reason: str | BaseException = "the handler postponed its consumer",
+    ) -> None:
+        if isinstance(delay, str):
+            from django_outbox.messages.retry_after import read_retry_after
+
+            delay = read_retry_after(delay, datetime.now(UTC).timestamp(), _LONGEST_HOLD) or None
+        wait = _DEFAULT_HOLD if delay is None else postponement(delay)
+        super().__init__(min(max(wait, _SHORTEST_HOLD), _LONGEST_HOLD), reason)
 
 
 class MessageInProgress(PostponeMessage):
@@ -369,7 +402,8 @@ class CallRefused(OutboxError):
     """Raise this in a function run by ``once_outside`` if its request certainly had no effect.
 
     The request is then made again when the message is redelivered. After any other exception, the
-    outcome counts as unknown. The exception's message is not stored.
+    outcome counts as unknown. The exception's message is not stored. If you raise it while
+    handling another exception, ``outage_on`` also applies to that one.
     """
 
 
@@ -450,6 +484,12 @@ class ArchiveFailed(OutboxError):
             f"The archive {archive!r} raised {raised} for {count:,} messages. They were not"
             " deleted; the next pruning tries again."
         )
+
+
+def refused_because(error: object) -> type[BaseException] | None:
+    """Return the class of the exception from which a ``CallRefused`` was raised, or else None."""
+    cause = (error.__cause__ or error.__context__) if isinstance(error, CallRefused) else None
+    return None if cause is None else type(cause)
 
 
 def reason_text(reason: object) -> str:

@@ -12,6 +12,8 @@ consumers are tasks. See ``celery.py``.
 ``STRIPE_WEBHOOK_SECRET`` records payments from Stripe's webhooks at ``/webhooks/stripe/``.
 ``SEND_WEBHOOKS=true`` sends each issued invoice to the endpoints of its customer. "View on site" on a customer in
 the admin opens the page on which the customer manages them.
+``TAKE_ORDERS=true`` adds the app ``orders``, which calls other systems and refunds a failed shipment. It needs an
+SQL database, and ``outbox_consume`` or Celery's workers.
 """
 
 from __future__ import annotations
@@ -206,6 +208,17 @@ if SEND_WEBHOOKS:
     ]
     if DEBUG:  # Allow a receiver on this machine.
         OUTBOX_WEBHOOKS |= {"ALLOW_HTTP": True, "ALLOWED_NETWORKS": ["127.0.0.1"]}
+
+TAKE_ORDERS = env.bool("TAKE_ORDERS", default=False)
+if TAKE_ORDERS:
+    INSTALLED_APPS.append("example_project.orders")
+if TAKE_ORDERS and not CELERY_BROKER_URL:  # Limits and on_give_up need the database transport.
+    OUTBOX["PUBLISHERS"] = {
+        "default": {"BACKEND": "django_outbox.publishers.local.LocalPublisher"},
+        **OUTBOX.get("PUBLISHERS", {}),
+        "orders": {"BACKEND": "django_outbox.publishers.database.DatabasePublisher"},
+    }
+    OUTBOX["ROUTES"] = [("order.*", {"publisher": "orders"}), *OUTBOX["ROUTES"]]
 
 LOGGING = {
     "version": 1,

@@ -303,7 +303,9 @@ def nobody_watches_afterwards() -> Iterator[None]:
 @pytest.fixture(autouse=True)
 def no_task_of_another_test_reacts(request: pytest.FixtureRequest) -> Iterator[None]:
     """Keep the check W220 from seeing the tasks that other test modules have imported."""
-    paths = getattr(sys.modules.get("django_outbox.django_tasks.options"), "_reacting", set())
+    paths = getattr(
+        sys.modules.get("django_outbox.django_tasks.options"), "_needing_deliveries", set()
+    )
     own = getattr(request.module, "__name__", "")
     others = {each for each in paths if not each.startswith(f"{own}.")}
     paths -= others

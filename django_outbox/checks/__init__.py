@@ -56,6 +56,7 @@ _WITH_VALID_SETTINGS: Final = (
     "brokers.kafka.checks.check_config",
     "checks.deliveries.check_routes",
     "checks.deliveries.check_reactions",
+    "checks.deliveries.check_limits",
     "checks.databases.check_database",
     "checks.databases.check_business_models",
     "checks.databases.check_list",

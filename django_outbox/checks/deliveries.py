@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
@@ -11,6 +11,7 @@ from django.core.checks import CheckMessage
 from django.db import Error as DatabaseError
 
 from django_outbox.conf import LOCAL_PUBLISHER, outbox_settings, task_backends
+from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.registry import all_consumers, registry_problems
 from django_outbox.databases import is_on_mongodb, outbox_alias
 from django_outbox.deliveries.destinations import (
@@ -46,20 +47,34 @@ def check_routes(**kwargs: Any) -> Iterator[CheckMessage]:
 
 def check_reactions(**kwargs: Any) -> Iterator[CheckMessage]:
     """Warn about each consumer and imported task whose ``on_give_up`` cannot run for all its messages."""
+    for name, patterns in _without_deliveries(lambda options: options.on_give_up):
+        yield reaction_without_deliveries(name, patterns)
+
+
+def check_limits(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn about each consumer and imported task whose limits do not apply to all its messages."""
+    for name, patterns in _without_deliveries(lambda options: options.limits):
+        yield limit_without_deliveries(name, patterns)
+
+
+def _without_deliveries(
+    option: Callable[[AttemptOptions], object],
+) -> Iterator[tuple[str, list[str]]]:
+    """Yield each consumer or task that has the option, with its topics that use another transport."""
     topics = {
         f"consumer {each.name!r}": each.patterns
         for each in (() if registry_problems() else all_consumers())
-        if each.on_give_up and not each.has_outages_by_topic
+        if option(each.options_for(None)) and not each.has_outages_by_topic
     }
     if task_backends():
-        from django_outbox.django_tasks.options import tasks_with_reactions
+        from django_outbox.django_tasks.options import tasks_with
 
-        for task in tasks_with_reactions():
+        for task in tasks_with(option):
             topic = fitting_topic(DJANGO_TASKS, task.queue_name, task.module_path)
             topics[f"task {task.module_path!r}"] = (topic,)
     for name, patterns in topics.items():
         if elsewhere := [each for each in patterns if not is_only_on_database(each)]:
-            yield reaction_without_deliveries(name, elsewhere)
+            yield name, elsewhere
 
 
 def check_relays(
@@ -157,4 +172,13 @@ def reaction_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Wa
         f" the messages of {', '.join(patterns)} that come from a broker or the local publisher.",
         hint="Route these topics to django_outbox.publishers.database.DatabasePublisher, or remove on_give_up.",
         id="django_outbox.W220",
+    )
+
+
+def limit_without_deliveries(name: str, patterns: Sequence[str]) -> checks.Warning:
+    return checks.Warning(
+        f"The {name} has max_concurrency or max_rate, which only the database transport enforces. The"
+        f" messages of {', '.join(patterns)} that come from a broker or the local publisher are not limited.",
+        hint="Route these topics to django_outbox.publishers.database.DatabasePublisher, or remove the limit.",
+        id="django_outbox.W230",
     )

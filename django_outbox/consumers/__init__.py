@@ -16,7 +16,13 @@ if TYPE_CHECKING:
     from django_outbox.consumers.effect import handling
     from django_outbox.consumers.policy import Processed
     from django_outbox.consumers.registry import Consumer, Mode, consumer
-    from django_outbox.idempotency.calls import NOT_MADE, Found, once_outside, same_key_again
+    from django_outbox.idempotency.calls import (
+        NOT_MADE,
+        Found,
+        find_call,
+        once_outside,
+        same_key_again,
+    )
     from django_outbox.idempotency.http import idempotent_request
 
 _HOMES = {
@@ -26,6 +32,7 @@ _HOMES = {
     "NOT_MADE": "django_outbox.idempotency.calls",
     "Processed": "django_outbox.consumers.policy",
     "consumer": "django_outbox.consumers.registry",
+    "find_call": "django_outbox.idempotency.calls",
     "handling": "django_outbox.consumers.effect",
     "idempotent_request": "django_outbox.idempotency.http",
     "once_outside": "django_outbox.idempotency.calls",
@@ -40,6 +47,7 @@ __all__ = [
     "Mode",
     "Processed",
     "consumer",
+    "find_call",
     "handling",
     "idempotent_request",
     "once_outside",
@@ -51,7 +59,7 @@ __all__ = [
 def __getattr__(name: str) -> Any:
     if name not in _HOMES:
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name in ("handling", "once_outside", "process_once"):
+    if name in ("find_call", "handling", "once_outside", "process_once"):
         from django_outbox.startup.lazy import function_with_models
 
         return function_with_models(_HOMES[name], name)

@@ -25,7 +25,13 @@ from django_outbox.consumers.inbox import (
     inbox_alias,
     refuse_unrecordable,
 )
-from django_outbox.consumers.outages import LocalOutage, local_outages, waiting
+from django_outbox.consumers.outages import (
+    LocalOutage,
+    Requests,
+    current_requests,
+    local_outages,
+    waiting,
+)
 from django_outbox.consumers.policy import (
     UNKNOWN_CAUSES,
     Ack,
@@ -76,14 +82,17 @@ class Lease(Protocol):
         :raises LeaseLost: Somebody already has.
         """
 
-    def note_outage(self, topic: str, error: str) -> timedelta | None:
+    def note_outage(self, topic: str, error: str, requests: Requests) -> timedelta | None:
         """Store that the handler has raised an exception of ``outage_on``, whose class is ``error``.
 
         Return for how long to postpone the message, or None if its attempt counts.
         """
 
-    def note_success(self, topic: str) -> None:
+    def note_success(self, topic: str, requests: Requests) -> None:
         """Note that a handler with ``outage_on`` has succeeded."""
+
+    def hold_consumer(self, message: Message, delay: timedelta) -> None:
+        """Postpone all messages of this message's consumer or task, in all workers."""
 
 
 class LeaseLost(PostponeMessage):
@@ -115,6 +124,7 @@ class Attempt:
         """
         self.consumer, self.message = consumer, message
         self.lease, self.before_commit = lease, before_commit
+        self._requests = Requests()
         if local_outages and (known := local_outages.get(self._service)):
             self._failures_before = known.failures
 
@@ -144,6 +154,8 @@ class Attempt:
                 result = self.process()
             except BaseException as error:
                 result = self.catch(error)
+        if self.lease and isinstance(result, Failed) and result.holds_consumer and result.delay:
+            self.lease.hold_consumer(self.message, result.delay)
         result = self.apply_outage_on(result)
         disposition = self.decide(result)
         self.record(result, disposition)
@@ -152,6 +164,7 @@ class Attempt:
 
     def process(self, *, is_direct: bool = False) -> Processed:
         """Process the message in its tenant and its trace, as ``process_once()`` describes."""
+        current_requests.set(self._requests)
         message = unscoped(self.message.identified())
         work = Consuming(self.consumer.name, (message,), is_direct=is_direct)
         with consuming(work), Timing(work), in_tenant_of(message):
@@ -197,24 +210,26 @@ class Attempt:
         options = self.consumer.options_for(self.message)
         if not options.outage_on:
             return result
-        if isinstance(result, Failed) and options.means_outage(result.exception):
+        if isinstance(result, Failed) and options.means_outage(
+            result.exception, result.refused_because
+        ):
             self._outage_result = self._outage_result or self._note_outage(result)
             return self._outage_result
         if result is Processed.HANDLED and self.lease:
-            self.lease.note_success(self._service[1])
+            self.lease.note_success(self._service[1], self._requests)
         elif result is Processed.HANDLED and (known := local_outages.get(self._service)):
-            known.note_success(self._failures_before)
+            known.note_success(self._failures_before, self._requests)
         return result
 
     def _note_outage(self, failed: Failed) -> Failed:
         error = failed.report.exception if failed.report else failed.reason
         if self.lease:
-            pause = self.lease.note_outage(self._service[1], error)
+            pause = self.lease.note_outage(self._service[1], error, self._requests)
         else:
             known = local_outages.setdefault(self._service, LocalOutage())
-            pause = known.note_failure(self.message)
+            pause = known.note_failure(self.message, self._requests)
         if pause is None:  # Without its exception, the failure is retried whatever retry_on says.
-            return replace(failed, exception=None)
+            return replace(failed, exception=None, refused_because=None)
         return waiting(error, pause, failed.report)
 
     def decide(self, result: Result) -> Disposition:

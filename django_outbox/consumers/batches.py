@@ -122,6 +122,7 @@ def process_batch(
     message that must be dead-lettered.
     """
     results: dict[int, Result] = {}
+    hold: Failed | None = None
     for group in _by_tenant(messages, in_order=in_order):
         batch = _Batch(
             consumer,
@@ -132,7 +133,10 @@ def process_batch(
             before_commit,
             on_error,
         )
+        batch.outage = hold
         batch.process_in_tenant(group)
+        if batch.outage and batch.outage.holds_consumer:
+            hold = batch.outage
         results |= batch.results
         if batch.is_over or (in_order and batch.outage):
             break
@@ -215,7 +219,8 @@ class _Batch:
                 return
             self.results[position] = failed = failure_of(error, inbox_alias(self.consumer))
             self.on_failure(message, error, failed)
-            is_outage = self.consumer.options_for(message).means_outage(failed.exception)
+            options = self.consumer.options_for(message)
+            is_outage = options.means_outage(failed.exception, failed.refused_because)
             self.in_a_row += is_outage
             if self.in_order:
                 disposition = decide(failed, message.attempt, retry_policy(self.consumer))
@@ -248,7 +253,8 @@ class _Batch:
             self._catch(error)
             failed = failure_of(error, inbox_alias(self.consumer))
             stopped = error.message_ids if isinstance(error, HandlerStopped) else frozenset()
-            if failed.failure is Failure.UNAVAILABLE or process.is_shutdown(error):
+            concerns_all = failed.failure is Failure.UNAVAILABLE or failed.holds_consumer
+            if concerns_all or process.is_shutdown(error):
                 self.outage = failed
                 self._process(group)
             elif len(group) == 1:

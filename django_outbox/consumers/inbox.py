@@ -55,6 +55,7 @@ from django_outbox.exceptions import (
     HandlerStopped,
     InvalidReceivedPayload,
     MalformedMessage,
+    PostponeConsumer,
     PostponeMessage,
     RejectMessage,
     RetryMessage,
@@ -66,6 +67,7 @@ from django_outbox.exceptions import (
     is_interrupt,
     postponement,
     reason_text,
+    refused_because,
 )
 from django_outbox.logs import class_name
 from django_outbox.logs.error_details import error_message
@@ -488,7 +490,12 @@ def _classified(error: BaseException, alias: str) -> Failed:
                 is_permanent=is_permanent,
             )
         case PostponeMessage():
-            return Failed(Failure.POSTPONED, reason_text(error.reason), postponement(error.delay))
+            return Failed(
+                Failure.POSTPONED,
+                reason_text(error.reason),
+                postponement(error.delay),
+                holds_consumer=isinstance(error, PostponeConsumer),
+            )
         case TenantRefused():
             return Failed(Failure.REJECTED, str(error), specific_cause=error.cause)
         case HandlerStopped():
@@ -543,6 +550,7 @@ def _classified(error: BaseException, alias: str) -> Failed:
                 details,
                 specific_cause=cause,
                 exception=exception_class,
+                refused_because=refused_because(error),
             )
 
 

@@ -12,8 +12,9 @@ from typing import Any, Final, Self, TypeAlias
 from django.utils.module_loading import import_string
 
 from django_outbox.causes import Cause
+from django_outbox.consumers.limits import NO_LIMITS, SharedLimits
 from django_outbox.consumers.retry_schedules import read_schedule
-from django_outbox.exceptions import HandlerInterrupted
+from django_outbox.exceptions import CallRefused, HandlerInterrupted
 from django_outbox.messages.policies import RetryPolicy
 
 MAX_ATTEMPTS: Final = 32_000
@@ -38,6 +39,7 @@ class AttemptOptions:
     fail_on: tuple[type[BaseException], ...] = ()
     outage_on: tuple[type[BaseException], ...] = ()
     on_give_up: Reaction | None = None
+    limits: SharedLimits = NO_LIMITS
 
     @classmethod
     def read(
@@ -49,6 +51,8 @@ class AttemptOptions:
         fail_on: object = None,
         outage_on: object = None,
         on_give_up: object = None,
+        max_concurrency: object = None,
+        max_rate: object = None,
     ) -> Self:
         """Validate the options as a user has written them.
 
@@ -61,7 +65,8 @@ class AttemptOptions:
             for kind in set(named[one]) & set(named[other]):
                 raise ValueError(f"{kind.__name__} is in {one} and in {other}. Remove it from one.")
         attempts = _attempts(max_attempts, len(delays))
-        return cls(attempts, delays, _timeout(timeout), on_give_up=_reaction(on_give_up), **named)
+        limits, reaction = SharedLimits.read(max_concurrency, max_rate), _reaction(on_give_up)
+        return cls(attempts, delays, _timeout(timeout), on_give_up=reaction, limits=limits, **named)
 
     @property
     def attempts(self) -> int | None:
@@ -79,10 +84,21 @@ class AttemptOptions:
             self.outage_on
             or tuple(it for it in other.outage_on if it not in (*self.retry_on, *self.fail_on)),
             self.on_give_up or other.on_give_up,
+            self.limits.over(other.limits),
         )
 
-    def means_outage(self, exception: type[BaseException] | None) -> bool:
-        """Return whether ``outage_on`` names a nearer base class than ``retry_on`` and ``fail_on`` do."""
+    def means_outage(
+        self,
+        exception: type[BaseException] | None,
+        refused_because: type[BaseException] | None = None,
+    ) -> bool:
+        """Return whether ``outage_on`` names a nearer base class than ``retry_on`` and ``fail_on`` do.
+
+        A ``CallRefused`` is also an outage if its cause is one, unless ``fail_on`` names the refusal.
+        """
+        if exception and refused_because and self.means_outage(refused_because):
+            refusals = tuple(each for each in self.fail_on if issubclass(each, CallRefused))
+            return not issubclass(exception, refusals)
         for kind in exception.__mro__ if exception and self.outage_on else ():
             if kind in (*self.outage_on, *self.retry_on, *self.fail_on):
                 return kind in self.outage_on

@@ -2,6 +2,7 @@
 
 Failures are numbered, and a success *clears* those that had happened before it began. If a message fails
 again after its last failure was cleared, the service works for other messages, so that attempt counts.
+If requests of ``once_outside()`` have failed, a handler that returns without making one clears nothing.
 
 The database transport stores these numbers (deliveries/outages.py). On other transports, each process
 keeps its own. See docs/decisions/deliveries.md.
@@ -10,6 +11,7 @@ keeps its own. See docs/decisions/deliveries.md.
 from __future__ import annotations
 
 import threading
+from contextvars import ContextVar
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
 from typing import Final
@@ -42,22 +44,37 @@ def waiting(error: str, pause: timedelta, report: ErrorReport | None = None) -> 
 
 
 @dataclass(slots=True)
+class Requests:
+    """What ``once_outside()`` has seen of the service during one attempt."""
+
+    has_failed: bool = False
+    has_succeeded: bool = False
+
+
+#: The record of the running attempt. Each attempt has a context of its own.
+current_requests: ContextVar[Requests] = ContextVar("django_outbox_requests")
+
+
+@dataclass(slots=True)
 class LocalOutage:
     """What this process has seen of one consumer's service."""
 
     failures: int = 0
     cleared: int = 0
+    needs_request: bool = False
     _last: dict[object, int] = field(default_factory=dict)
     """The number of each message's last failure, oldest first."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
-    def note_success(self, seen: int) -> None:
+    def note_success(self, seen: int, requests: Requests) -> None:
         """Note the success of an attempt that began after ``seen`` failures."""
-        self.cleared = max(self.cleared, seen)
+        if requests.has_succeeded or not self.needs_request:
+            self.cleared, self.needs_request = max(self.cleared, seen), False
 
-    def note_failure(self, message: Message) -> timedelta | None:
+    def note_failure(self, message: Message, requests: Requests) -> timedelta | None:
         """Return for how long to postpone the message, or None if its attempt counts."""
         with self._lock:
+            self.needs_request |= requests.has_failed
             previous = self._last.pop(message.id, None)
             self._last[message.id] = self.failures = self.failures + 1
             if len(self._last) > _REMEMBERED:

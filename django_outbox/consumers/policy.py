@@ -124,6 +124,10 @@ class Failed:
     """Whether even a relay, which retries the messages that a handler rejects, must not retry."""
     exception: type[BaseException] | None = field(default=None, compare=False, repr=False)
     """The class of the exception, if ``retry_on`` and ``fail_on`` apply to it."""
+    refused_because: type[BaseException] | None = field(default=None, compare=False, repr=False)
+    """The class of the exception from which the handler has raised ``CallRefused``."""
+    holds_consumer: bool = field(default=False, compare=False, repr=False)
+    """Whether the consumer's other messages must also wait for ``delay``."""
 
     @property
     def cause(self) -> Cause:

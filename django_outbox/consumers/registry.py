@@ -154,12 +154,17 @@ class Consumer:
     The handler then receives a ``TypedMessage``, whose ``event`` is an instance of one of these
     classes.
     """
+    max_concurrency: int | None = None
+    """How many calls of the handler may run at once, in all workers together."""
+    max_rate: str | float | None = None
+    """How often a call of the handler may start in all workers together, such as ``"5/s"``."""
 
     def __post_init__(self) -> None:
         retry = None if self.retry == () else self.retry
         exceptions = self.retry_on, self.fail_on, self.outage_on
+        limits = self.max_concurrency, self.max_rate
         options = _options(
-            self.name, self.max_attempts, retry, self.timeout, *exceptions, self.on_give_up
+            self.name, self.max_attempts, retry, self.timeout, *exceptions, self.on_give_up, *limits
         )
         object.__setattr__(self, "retry", options.retry)
         object.__setattr__(self, "timeout", options.timeout)
@@ -231,6 +236,8 @@ def consumer(
     fail_on: Exceptions | None = ...,
     outage_on: Exceptions | None = ...,
     on_give_up: Reaction | str | None = ...,
+    max_concurrency: int | None = ...,
+    max_rate: str | float | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -252,6 +259,8 @@ def consumer(
     fail_on: Exceptions | None = ...,
     outage_on: Exceptions | None = ...,
     on_give_up: Reaction | str | None = ...,
+    max_concurrency: int | None = ...,
+    max_rate: str | float | None = ...,
 ) -> Callable[[Callable[[TypedMessage[E]], R]], Callable[[TypedMessage[E]], R]]: ...
 
 
@@ -273,6 +282,8 @@ def consumer(
     fail_on: Exceptions | None = ...,
     outage_on: Exceptions | None = ...,
     on_give_up: Reaction | str | None = ...,
+    max_concurrency: int | None = ...,
+    max_rate: str | float | None = ...,
 ) -> Callable[[Callable[[list[TypedMessage[E]]], R]], Callable[[list[TypedMessage[E]]], R]]: ...
 
 
@@ -295,6 +306,8 @@ def consumer(
     fail_on: Exceptions | None = ...,
     outage_on: Exceptions | None = ...,
     on_give_up: Reaction | str | None = ...,
+    max_concurrency: int | None = ...,
+    max_rate: str | float | None = ...,
 ) -> Callable[[F], F]: ...
 
 
@@ -313,6 +326,8 @@ def consumer(
     fail_on: Exceptions | None = None,
     outage_on: Exceptions | None = None,
     on_give_up: Reaction | str | None = None,
+    max_concurrency: int | None = None,
+    max_rate: str | float | None = None,
 ) -> Callable[[Any], Any]:
     """Register the decorated function as a consumer of the given topics.
 
@@ -355,6 +370,10 @@ def consumer(
         consumer waits after three of them in a row, and tries one message now and then.
     :param on_give_up: A function that is called with the message and its ``Cause`` each time a message
         becomes a dead letter. Its database changes happen exactly once. It needs the database transport.
+    :param max_concurrency: How many calls may run at once, in all workers together. It needs the
+        database transport.
+    :param max_rate: How often a call may start, in all workers together: ``"5/s"``, ``"100/m"`` or
+        ``"1000/h"``. The starts are evenly spaced, and include retries. It needs the database transport.
     :returns: A decorator that registers the function.
     :raises ImproperlyConfiguredOutbox: An option is invalid, or the function is async, is a
         generator, or cannot be called with one argument.
@@ -393,6 +412,8 @@ def consumer(
                 fail_on=fail_on,
                 outage_on=outage_on,
                 on_give_up=on_give_up,
+                max_concurrency=max_concurrency,
+                max_rate=max_rate,
             )
         )
         return handler

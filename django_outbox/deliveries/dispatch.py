@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -23,6 +23,7 @@ from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import LaneFinder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.limits import Limiter, is_limited, offset_of
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
 from django_outbox.messages.policies import listening_interval
@@ -91,6 +92,7 @@ class Claim:
     """The monotonic time just before the claim."""
     lane: Lane
     services: Services
+    limiter: Limiter
     is_full: bool = False
     """Whether the claim has taken as many deliveries as it wanted, so that more may be due."""
 
@@ -168,8 +170,8 @@ class Claimer:
         was paused or resumed. If so, another attempt may find more work at once.
         """
         self._least_used = 0.0
-        self._served: dict[tuple[int, str], float] = {}
-        """The monotonic time of the last claim for each (destination id, task queue) pair.
+        self._served: dict[tuple[int, str, int], float] = {}
+        """The monotonic time of the last claim for each destination id, task queue and limited task.
 
         The queue that has waited longest is served first.
         """
@@ -357,10 +359,18 @@ class Claimer:
     def _claim_first(self, lanes: Sequence[Lane], limit: int) -> Claim | None:
         """Claim from the first of these lanes that has anything, and note which lanes come next."""
         for position, lane in enumerate(lanes):
-            if (claim := self._claim_from(lane, limit)) is None:
-                self._is_moving |= self.gate.has_parked
-                continue
             others = list(lanes[position + 1 :])
+            limiter = Limiter(self.store, self.consumers[lane.name], lane)
+            claim = self._claim_from(lane, limit, limiter, others)
+            if limiter.has_diverted:  # There is a new lane, which may come before the others.
+                self._lane_finder.forget()
+                self._served[lane.destination_id, lane.queue, 0] = monotonic()
+                self.paces[lane.name].used += SLICE
+                self._is_moving = True
+                return claim
+            if claim is None:
+                self._is_moving |= self.gate.has_parked or limiter.is_refused
+                continue
             if claim.is_full:
                 self.next_lanes = [lane] if claim.consumer.batch and not others else []
             elif not any(each.has_successor for each in claim.deliveries):
@@ -382,8 +392,8 @@ class Claimer:
         return interval
 
     def _serves(self, lane: Lane) -> bool:
-        is_limited = self._task_queues and lane.name == TASK_CONSUMER
-        return lane.name in self.consumers and (not is_limited or lane.queue in self._task_queues)
+        is_narrowed = self._task_queues and lane.name == TASK_CONSUMER
+        return lane.name in self.consumers and (not is_narrowed or lane.queue in self._task_queues)
 
     def _in_fair_order(self, lanes: list[Lane]) -> list[Lane]:
         """Sort the groups of due deliveries into the order in which to serve them.
@@ -399,32 +409,36 @@ class Claimer:
             lanes,
             key=lambda lane: (
                 self.paces[lane.name].used,
-                lane.niceness,
-                self._served.get((lane.destination_id, lane.queue), 0.0),
+                lane.niceness - offset_of(lane),
+                self._served.get((lane.destination_id, lane.queue, offset_of(lane)), 0.0),
             ),
         )
 
-    def _claim_from(self, lane: Lane, limit: int) -> Claim | None:
+    def _claim_from(
+        self, lane: Lane, limit: int, limiter: Limiter, others: Sequence[Lane]
+    ) -> Claim | None:
+        """Claim deliveries of this lane. ``others`` are the due lanes that would come next."""
         consumer, began = self.consumers[lane.name], monotonic()
         rows = min(consumer.batch or self.paces[lane.name].rows, limit)
         size = self._settings.batch_bytes
         lease = Lease.new(self._settings.lease, self._name)
-        claim = self.store.claim
-        # During a pause or an outage, some of the claimed deliveries may have to be given back.
-        if self.starts_at_once and self.pauses.paused.topics.is_nothing:
-            if consumer.batch:
-                claim = self.store.claim_batch
-            elif not (consumer.outage_on or consumer.has_outages_by_topic):
-                claim = self.store.claim_and_start
+        if is_limited(consumer, lane):
+            rows = min(consumer.batch or 1, rows)
+            may_wait = all(is_limited(self.consumers[each.name], each) for each in others)
+            claimed = limiter.claim(rows, size, lease, may_wait=may_wait)
+        else:
+            claim = self._claim_method(consumer)
+            claimed = limiter.admit(self.gate, claim(lane, rows, size, lease))
         services = Services(self.store, consumer, lane.destination_id)
-        claimed = services.admit(self.gate, self.gate.admit(lane, claim(lane, rows, size, lease)))
+        claimed = services.admit(self.gate, self.gate.admit(lane, claimed))
         if not claimed:
+            limiter.give_back()
             return None
         self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
-        self._served[lane.destination_id, lane.queue] = began
+        self._served[lane.destination_id, lane.queue, offset_of(lane)] = began
         # The other threads must not all choose this consumer before its handler has been timed.
-        self.paces[lane.name].used += SLICE / 100
-        is_full = len(claimed) >= rows
+        self.paces[lane.name].used += SLICE / 100 + limiter.seconds_to_start
+        is_full = len(claimed) >= rows or limiter.has_diverted
         heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
         # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.
         if (
@@ -440,4 +454,15 @@ class Claimer:
         # Deliveries that were running during a crash may cause another one, so they are handled
         # last. The one with the most failures is the last of all.
         claimed.sort(key=lambda each: each.was_interrupted * (each.failures + 1))
-        return Claim(consumer, claimed, began, lane, services, is_full)
+        return Claim(consumer, claimed, began, lane, services, limiter, is_full)
+
+    def _claim_method(self, consumer: Consumer) -> Callable[..., list[ClaimedDelivery]]:
+        """Return the store's method that claims for a consumer without limits in the fewest commits."""
+        claim = self.store.claim
+        # During a pause or an outage, some of the claimed deliveries may have to be given back.
+        if self.starts_at_once and self.pauses.paused.topics.is_nothing:
+            if consumer.batch:
+                claim = self.store.claim_batch
+            elif not (consumer.outage_on or consumer.has_outages_by_topic):
+                claim = self.store.claim_and_start
+        return claim

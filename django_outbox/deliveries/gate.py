@@ -11,8 +11,6 @@ from collections.abc import Iterable
 from time import monotonic
 from typing import Final
 
-from django.db.models import Q
-
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Moved
 from django_outbox.deliveries.store import DeliveryStore, Lane
@@ -78,8 +76,7 @@ class DeliveryGate:
         if not paused:
             return claimed
         self.release(paused)
-        where = Q(destination_id=lane.destination_id, queue=lane.queue, niceness=lane.niceness)
-        self.has_parked = self._store.park(where) > 0
+        self.has_parked = self._store.park(lane.condition) > 0
         return [each for each in claimed if each not in paused]
 
     def claim_unpaused(

@@ -67,7 +67,7 @@ from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs.text import storable_text
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
-from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Status
+from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
 from django_outbox.pauses.state import is_movable, lock_matching, locked_pauses
 
 # The states.
@@ -157,6 +157,11 @@ def concerned_by(outage: Outage) -> Q:
     return Q(of_topic, destination_id=outage.destination_id)
 
 
+def may_be_probed() -> Q:
+    """Return a filter for the deliveries from which an outage's next probe is chosen."""
+    return _HELD_BACK | State.DUE.condition
+
+
 def may_be_pruned() -> Q:
     """Return a filter that excludes the finished deliveries which are still needed.
 
@@ -199,6 +204,8 @@ class ClaimedDelivery:
     """Whether the claim has also marked the delivery as started."""
     is_stopped: bool = False
     """Whether an operator had asked to stop the delivery before this claim, so it must not start."""
+    may_be_held: bool = False
+    """Whether its consumer, or any Django task if it is one, waits after ``PostponeConsumer``."""
     may_have_run: bool = False
     """Whether the handler, publisher or endpoint may have been given the message under this lease.
 
@@ -709,6 +716,26 @@ class Lifecycle(DeliveryTable):
         # The time of a pause does not count towards UNROUTABLE_TIMEOUT.
         return rows.update(available_at=shifted(rows.db, parks=parks), unroutable_since=None)
 
+    # Limits.
+
+    def divert(self, lane: Q, topic: str, offset: int) -> int:
+        """Move due deliveries of a limited task to its own lane, and return their number.
+
+        Like ``park()``, one call inspects only the first 1,000 that match ``lane``.
+        """
+        due = self._rows.filter(lane, State.DUE.condition).order_by("available_at", "id")
+
+        def divert() -> int:
+            with self._transaction():
+                first = due.values_list("id", "topic")[:ROWS_PER_STATEMENT]
+                ids = [pk for pk, each in first if each == topic]
+                rows = lock_matching(self._rows, ids, lane & State.DUE.condition)
+                if count := rows.update(niceness=F("niceness") + offset):
+                    self.wake(ids)
+                return count
+
+        return self.database.retrying(divert)
+
     # Outages. While a service is down, deliveries are *held back*: they are postponed with the cause
     # ``service_down``. ``which`` is a filter for the deliveries that need the service.
 
@@ -833,13 +860,18 @@ class Lifecycle(DeliveryTable):
     def retry_now(self, deliveries: QuerySet[Delivery]) -> int:
         """Make retrying and postponed deliveries due now. They keep their attempts.
 
-        If their consumer waits for a service that is down, it tries one of them at once.
+        If their consumer waits for a service that is down, it tries one of them at once. If it has
+        raised ``PostponeConsumer``, that wait ends.
         """
         waiting = deliveries.using(self.database.alias).filter(is_waiting_for_retry())
         outages = Outage.objects.using(self.database.alias)
         for each in outages.exclude(since=None):
             if waiting.filter(concerned_by(each)).exists():
                 outages.filter(pk=each.pk).update(probe_at=DatabaseNow())
+        held = Quota.objects.using(self.database.alias).filter(held_until__gt=DatabaseNow())
+        for pk, destination_id, task in held.values_list("pk", "destination_id", "task"):
+            if waiting.filter(destination_id=destination_id, topic__endswith=task).exists():
+                held.filter(pk=pk).update(held_until=None, not_before=DatabaseNow())
         return self._update(deliveries, is_waiting_for_retry(), _DUE_NOW)
 
     def discard(self, deliveries: QuerySet[Delivery], note: str = "") -> int:

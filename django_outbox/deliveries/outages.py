@@ -20,10 +20,10 @@ from django_outbox.consumers import outages as rules
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.clock import as_moment, as_parameter, read_clock
 from django_outbox.deliveries.gate import DeliveryGate
-from django_outbox.deliveries.lifecycle import ClaimedDelivery, concerned_by
+from django_outbox.deliveries.lifecycle import ClaimedDelivery, concerned_by, may_be_probed
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.logs.safety import get_logger
-from django_outbox.models import Delivery, Outage
+from django_outbox.models import Delivery, DeliveryStatus, Outage
 
 logger = get_logger("django_outbox.consumers")
 
@@ -47,7 +47,8 @@ class Services:
         self._store, self._consumer, self._destination_id = store, consumer, destination_id
         self._seen: dict[str, Outage | None] = {}
         """The row of each service as it was before the current attempt, or None if it has none."""
-        self._succeeded: set[str] = set()
+        self._succeeded: dict[str, bool] = {}
+        """The services whose handler has succeeded, and whether it has made a request."""
 
     def admit(self, gate: DeliveryGate, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
         """Return the claimed deliveries that may be tried, and hold back the others.
@@ -66,8 +67,14 @@ class Services:
                 continue
             self._seen[topic] = outage = self._rows(topic).first()
             if outage and is_down(outage):
-                held = own[1:] if self._change(topic, self._take_probe) else own
+                own.sort(key=lambda each: each.was_attempted)
+                is_due = self._change(topic, self._take_probe)
+                yields = is_due and self._should_yield(own[0], outage)
+                held = own[1:] if is_due and not yields else own
                 gate.release(held)
+                if yields:
+                    self._change(topic, partial(self._line_up, at_once=True))
+                    gate.has_parked = True
                 gate.has_parked |= self._change(topic, self._hold_back) > 0
                 claimed = [each for each in claimed if each not in held]
         return claimed
@@ -76,7 +83,9 @@ class Services:
         """Return whether the service was down when this claim last looked."""
         return bool((outage := self._seen.get(topic)) and is_down(outage))
 
-    def note_failure(self, delivery: ClaimedDelivery, topic: str, error: str) -> timedelta | None:
+    def note_failure(
+        self, delivery: ClaimedDelivery, topic: str, error: str, requests: rules.Requests
+    ) -> timedelta | None:
         """Store a failure. Return for how long to postpone the delivery, or None if its attempt counts."""
         database = self._store.database
         own = Delivery.objects.using(database.alias).filter(
@@ -88,6 +97,7 @@ class Services:
                 return rules.SHORTEST_PAUSE  # The lease was lost.
             [previous] = found
             outage.failures += 1
+            outage.needs_request |= requests.has_failed
             own.update(outage_failure=outage.failures)
             if previous and previous <= outage.cleared and not is_down(outage):
                 return None
@@ -103,9 +113,9 @@ class Services:
                 database.insert_missing([Outage(destination_id=self._destination_id, topic=topic)])
         return self._change(topic, note)
 
-    def note_success(self, topic: str) -> None:
+    def note_success(self, topic: str, requests: rules.Requests) -> None:
         """Note that a handler has succeeded. ``settled()`` stores that."""
-        self._succeeded.add(topic)
+        self._succeeded[topic] = requests.has_succeeded
 
     def settled(self, delivery: ClaimedDelivery, *, has_failed: bool) -> bool:
         """End the outage or line up the next probe, after the result of a delivery was stored.
@@ -123,13 +133,32 @@ class Services:
 
     def _note_successes(self, latest: ClaimedDelivery) -> None:
         while self._succeeded:
-            topic = self._succeeded.pop()
+            topic, has_requested = self._succeeded.popitem()
             if topic not in self._seen:  # The task had not been imported when it was claimed.
                 self._seen[topic] = self._rows(topic).first()
             seen = self._seen[topic]
             is_news = seen and (seen.since or seen.failures > seen.cleared)
-            if seen and is_news and self._change(topic, partial(_clear, seen.failures)):
+            if not (seen and is_news) or (not has_requested and self._needs_request(seen)):
+                continue
+            if self._change(topic, partial(_clear, seen.failures)):
                 self._store.end_hold(concerned_by(seen), latest.id)
+
+    def _needs_request(self, outage: Outage) -> bool:
+        """Return whether requests have failed, and one of their deliveries can still try again."""
+        failed = self._pending(outage).exclude(outage_failure=None)
+        return outage.needs_request and failed.exists()
+
+    def _should_yield(self, probe: ClaimedDelivery, outage: Outage) -> bool:
+        """Return whether the probe has failed before, and a new delivery has come since its line-up."""
+        pending = self._pending(outage)
+        return (
+            pending.filter(pk=probe.id).exclude(outage_failure=None).exists()
+            and pending.filter(may_be_probed(), started_at=None, outage_failure=None).exists()
+        )
+
+    def _pending(self, outage: Outage) -> QuerySet[Delivery]:
+        rows = Delivery.objects.using(self._store.database.alias)
+        return rows.filter(concerned_by(outage), status=DeliveryStatus.PENDING)
 
     def _take_probe(self, outage: Outage, now: datetime) -> bool:
         if is_due := now >= self._moment(outage.probe_at):
@@ -191,6 +220,7 @@ def _clear(seen: int, outage: Outage, _now: datetime) -> bool:
     """Note the success of an attempt that began after ``seen`` failures. Return whether it ends a hold."""
     was_down = is_down(outage)
     outage.cleared, outage.in_a_row, outage.since = max(outage.cleared, seen), 0, None
+    outage.needs_request = False
     return was_down
 
 

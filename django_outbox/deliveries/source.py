@@ -21,7 +21,7 @@ from django.db import connections
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import LeaseLost, new_attempt, retry_policy
-from django_outbox.consumers.outages import SHORTEST_PAUSE
+from django_outbox.consumers.outages import SHORTEST_PAUSE, Requests
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases import compat
@@ -29,6 +29,7 @@ from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
 from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
+from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
@@ -83,6 +84,7 @@ class LeasedDelivery:
     delivery: ClaimedDelivery
     store: DeliveryStore
     services: Services
+    limiter: Limiter
     state: _State = _State.CLAIMED
     result: Statement | None = None
     """A statement that stores the handler's result just before its transaction commits.
@@ -108,16 +110,21 @@ class LeasedDelivery:
                 raise LeaseLost
             yield
 
-    def note_outage(self, topic: str, error: str) -> timedelta | None:
+    def note_outage(self, topic: str, error: str, requests: Requests) -> timedelta | None:
         """Store a failure of the service. Return the delay, or None if the attempt counts."""
         try:
-            return self.services.note_failure(self.delivery, topic, error)
+            return self.services.note_failure(self.delivery, topic, error, requests)
         except DatabaseError:  # Storing the delivery's result reports the outage of the database.
             return SHORTEST_PAUSE
 
-    def note_success(self, topic: str) -> None:
+    def note_success(self, topic: str, requests: Requests) -> None:
         """Note that the service works."""
-        self.services.note_success(topic)
+        self.services.note_success(topic, requests)
+
+    def hold_consumer(self, message: Message, delay: timedelta) -> None:
+        """Postpone all messages of this message's consumer or task."""
+        with suppress(DatabaseError):  # Storing the delivery's result reports the outage.
+            self.limiter.hold(message, delay)
 
 
 class DatabaseSource(Source):
@@ -229,7 +236,9 @@ class DatabaseSource(Source):
         leased: list[LeasedDelivery] = []
         for delivery in claim.deliveries:
             state = _State.STARTED if delivery.is_started else _State.CLAIMED
-            leased.append(LeasedDelivery(delivery, self._store, claim.services, state))
+            leased.append(
+                LeasedDelivery(delivery, self._store, claim.services, claim.limiter, state)
+            )
         with self._lock:
             self._claim, self._leased, self._extended_at = claim, dict.fromkeys(leased), claim.began
         self._has_worked = True
@@ -336,6 +345,7 @@ class DatabaseSource(Source):
                 )
             with self._lock:
                 self._lose([each for each in new if each.delivery not in started])
+        leased[0].limiter.wait()
         self._called_at, self._is_session_used = now, True
         for each in leased:
             if each.state is not _State.LOST:
@@ -521,9 +531,11 @@ class DatabaseSource(Source):
                 self._lose(self._successors([leased]))
         try:
             is_down = leased.services.settled(leased.delivery, has_failed=has_failed)
+            if not self._leased:
+                leased.limiter.finish()
         except DatabaseError:  # The next claim reports it, and a later probe makes up for this.
             return
-        if is_down:  # The consumer's service is down, so the next claim postpones the others.
+        if is_down or leased.limiter.is_holding:  # The claim's other deliveries must wait too.
             with self._lock:
                 self._lose([each for each in self._leased if each.state is _State.CLAIMED])
 

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 import json
 from collections.abc import Collection, Mapping, Sequence
+from contextlib import AbstractContextManager
 from datetime import UTC, datetime, timedelta
 from typing import Any, ClassVar, Final, NamedTuple
 from uuid import UUID
 
 from django.db import NotSupportedError
 from django.db.backends.utils import CursorWrapper
+from django.db.models import Q
 
 from django_outbox.databases.claims import Lease, claimed_rows
 from django_outbox.databases.clock import as_utc
@@ -39,12 +41,19 @@ class Lane(NamedTuple):
     niceness: int
     due_in: float
     """The seconds until the group's first delivery is due. Zero or less means that it is due now.
+
+    While a limit keeps the group waiting, it is not due.
     """
     due_since: int = 0
     """On PostgreSQL, the due time of that delivery, in microseconds since 1970.
 
     A claim reads no index entries before it.
     """
+
+    @property
+    def condition(self) -> Q:
+        """A filter for the deliveries with this destination, task queue and priority."""
+        return Q(destination_id=self.destination_id, queue=self.queue, niceness=self.niceness)
 
 
 class Survey(NamedTuple):
@@ -62,11 +71,20 @@ class Survey(NamedTuple):
     """
 
 
+def quota_of(destination: str, niceness: str, column: str = "not_before") -> str:
+    """Return a subquery for a column of the lane's ``Quota``, which is NULL if it has none."""
+    return f"""(
+    SELECT {column} FROM {{quotas}} AS quota WHERE quota.destination_id = {destination}
+        AND lane_offset BETWEEN {niceness} - 100 AND {niceness} + 100
+)"""
+
+
 CLAIMED: Final = """
 anchor.id, anchor.destination_id, {failures}, anchor.ordering_key, anchor.blocks_when_dead,
 anchor.was_interrupted, {was_attempted}, {since_unroutable},
 anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_running,
-anchor.stop_requested_at IS NOT NULL
+anchor.stop_requested_at IS NOT NULL,
+(SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now}
 """
 _PATTERNS: Final = "SELECT id, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
@@ -77,7 +95,7 @@ SELECT id, name, {until_not_before}, (
 FROM {destinations} AS destination WHERE kind = %s
 """
 _FIRST_OF_LANE: Final = f"""
-SELECT * FROM (
+SELECT lane.*, {quota_of("lane.destination_id", "lane.niceness", "{until_not_before}")} FROM (
     SELECT destination_id, queue, niceness, {{until_available}} AS due_in FROM {{table}} {{due_index}}
     WHERE status = 'pending' AND destination_id = %s AND {{after}} AND {FREE}
     ORDER BY {{lane_order}} LIMIT 1
@@ -151,10 +169,9 @@ class DeliveryStore(Lifecycle):
             queues: set[tuple[int, str]] = set()
             while parts:
                 rows, parts = _union(cursor, parts), []
-                for destination_id, queue, niceness, due_in in rows:
+                for destination_id, queue, niceness, due_in, limited in rows:
                     _, name, waits, _ = destinations[destination_id]
-                    if waits is not None:
-                        due_in = max(due_in, waits)
+                    due_in = max(each for each in (due_in, waits, limited) if each is not None)
                     lanes.append(Lane(destination_id, name, queue, niceness, float(due_in)))
                     parts.append((next_priority, [destination_id, queue, niceness]))
                     if (destination_id, queue) not in queues:
@@ -186,6 +203,10 @@ class DeliveryStore(Lifecycle):
         in microseconds since 1970. With ``with_leased``, leased deliveries count too.
         """
         raise NotSupportedError("Only PostgreSQL can survey lanes from a due time.")
+
+    def claiming(self) -> AbstractContextManager[object]:
+        """Return a transaction in which a claim can be combined with other statements."""
+        return self._transaction()
 
     def claim(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
         """Lease due deliveries of one destination, task queue and priority, and return them sorted
@@ -280,7 +301,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
     message_rows = [
-        (row[0], row[2] + 1, 0, None, "", *row[11:]) for row in by_id.values() if row[11]
+        (row[0], row[2] + 1, 0, None, "", *row[12:]) for row in by_id.values() if row[12]
     ]
     messages = {each.row_id: each.message for each in claimed_rows(message_rows)}
     deliveries = []
@@ -302,6 +323,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             message=messages.get(row_id),
             is_started=bool(row[9]),
             is_stopped=bool(row[10]),
+            may_be_held=bool(row[11]),
         )
         deliveries.append(delivery)
     return deliveries

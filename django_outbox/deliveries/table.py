@@ -17,7 +17,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
-from django_outbox.models import Delivery, Destination
+from django_outbox.models import Delivery, Destination, Quota
 
 
 class NewDelivery(NamedTuple):
@@ -128,6 +128,7 @@ class DeliveryTable(ABC):
         words = {
             "table": quote(Delivery._meta.db_table),
             "destinations": quote(Destination._meta.db_table),
+            "quotas": quote(Quota._meta.db_table),
             "outbox": self.database.table,
             "new_columns": ", ".join(NewDelivery._fields),
             "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),

@@ -44,6 +44,7 @@ from django_outbox.deliveries.store import (
     Lane,
     Survey,
     claimed_deliveries,
+    quota_of,
 )
 from django_outbox.deliveries.table import FREE, NewDelivery, Statement
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -180,7 +181,8 @@ WITH RECURSIVE destination AS MATERIALIZED (
     UNION ALL
     SELECT id, name, not_before, first.* FROM lane AS previous, {_NEXT_LANE}
 )
-SELECT id, name, queue, niceness, date_part('epoch', greatest(available_at, not_before) - {{now}}),
+SELECT id, name, queue, niceness,
+    date_part('epoch', greatest(available_at, not_before, {quota_of("lane.id", "lane.niceness")}) - {{now}}),
     {MICROSECONDS.format("available_at")}
 FROM lane
 UNION ALL
@@ -190,8 +192,9 @@ SELECT id, name, NULL, NULL, NULL, NULL FROM destination WHERE (
 ) IS NOT NULL
 """
 _FROM_MICROSECONDS: Final = "('epoch'::timestamptz + {}::bigint * INTERVAL '1 microsecond')"
+_NOT_BEFORE: Final = quota_of("(value->>0)::bigint", "(value->>2)::integer")
 _SURVEY_FROM: Final = f"""
-SELECT date_part('epoch', available_at - {{now}}), {MICROSECONDS.format("available_at")},
+SELECT date_part('epoch', greatest(available_at, {_NOT_BEFORE}) - {{now}}), {MICROSECONDS.format("available_at")},
     {MICROSECONDS.format("{now}")}, number
 FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEFT JOIN LATERAL (
     SELECT available_at FROM {{table}}

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import warnings
 from contextlib import nullcontext
+from dataclasses import asdict
 from datetime import UTC, timedelta
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
@@ -80,6 +81,8 @@ def enqueue_task(
             payload["max_attempts"] = own.attempts
         if own.on_give_up:
             payload["on_give_up"] = True
+        if own.limits:
+            payload |= {name: value for name, value in asdict(own.limits).items() if value}
         if expires := options.get("expires"):
             is_relative = isinstance(expires, timedelta)
             payload["expires"] = expires.total_seconds() if is_relative else expires.isoformat()

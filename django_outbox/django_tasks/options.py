@@ -38,14 +38,16 @@ _NAMES: Final = (
     "fail_on",
     "outage_on",
     "on_give_up",
+    "max_concurrency",
+    "max_rate",
     *_START_NAMES,
 )
 _START_ATTRIBUTE: Final = "django_outbox_start_options"
 _NONE: Final = AttemptOptions()
 #: The time limits of the tasks that have been imported.
 _timeouts: set[timedelta] = set()
-#: The imported task functions whose decorator has ``on_give_up``.
-_reacting: set[str] = set()
+#: The imported task functions whose decorator has ``on_give_up`` or a limit.
+_needing_deliveries: set[str] = set()
 _EXAMPLE: Final = 'For example: {"shop.tasks.charge": {"max_attempts": 3, "timeout": 30}}.'
 
 
@@ -58,6 +60,8 @@ def task_options(
     fail_on: Exceptions | None = None,
     outage_on: Exceptions | None = None,
     on_give_up: Reaction | str | None = None,
+    max_concurrency: int | None = None,
+    max_rate: str | float | None = None,
     lock: Lock | None = None,
     expires: float | timedelta | None = None,
 ) -> Callable[[T], T]:
@@ -80,6 +84,10 @@ def task_options(
         task waits for the service.
     :param on_give_up: A function that is called with the ``TaskResult`` and the ``Cause`` each time the
         task becomes a dead letter. It needs the database transport.
+    :param max_concurrency: How many calls may run at once, in all workers together. It needs the
+        database transport.
+    :param max_rate: How often a call may start, in all workers together: ``"5/s"``, ``"100/m"`` or
+        ``"1000/h"``. The starts are evenly spaced, and include retries. It needs the database transport.
     :param lock: A name. Tasks whose locks have the same name run one at a time, even if they are
         different functions. The name can contain parameters of the task, as in
         ``"account:{account_id}"``. You can also pass a function that takes the task's arguments, and
@@ -91,7 +99,15 @@ def task_options(
     """
     try:
         options = AttemptOptions.read(
-            max_attempts, retry, timeout, retry_on, fail_on, outage_on, on_give_up
+            max_attempts,
+            retry,
+            timeout,
+            retry_on,
+            fail_on,
+            outage_on,
+            on_give_up,
+            max_concurrency,
+            max_rate,
         )
         start = _read_start({"lock": lock, "expires": expires})
     except ValueError as error:
@@ -106,9 +122,9 @@ def task_options(
         marks[_START_ATTRIBUTE] = marks.get(_START_ATTRIBUTE, {}) | start
         if problem := _lock_problem(lock, function):
             raise ImproperlyConfiguredOutbox(f"@task_options: {problem}")
-        if options.on_give_up:
+        if options.on_give_up or options.limits:
             plain: Any = getattr(function, "func", function)
-            _reacting.add(f"{plain.__module__}.{plain.__qualname__}")
+            _needing_deliveries.add(f"{plain.__module__}.{plain.__qualname__}")
         return function
 
     return decorate
@@ -204,8 +220,8 @@ def options_of_message(message: Message) -> AttemptOptions:
     """Return the options of the task that the message names. This never raises an exception.
 
     No module is imported, because that could crash the process outside of a counted attempt. Until
-    the module is imported, the number of attempts is the one that was stored by ``enqueue()``. A new
-    process needs it to decide about a task that has crashed the previous one.
+    the module is imported, the attempts and the limits are those that ``enqueue()`` has stored. A new
+    process needs them for its first claim, and to decide about a task that has crashed the previous one.
     """
     try:
         payload = message.payload
@@ -213,7 +229,8 @@ def options_of_message(message: Message) -> AttemptOptions:
         module, _, name = path.rpartition(".")
         if is_task(task := getattr(sys.modules.get(module), name, None)):
             return options_for(task, path, backend)
-        return _overridden(AttemptOptions.read(payload.get("max_attempts")), path, backend)
+        stored = {it: payload.get(it) for it in ("max_attempts", "max_concurrency", "max_rate")}
+        return _overridden(AttemptOptions.read(**stored), path, backend)
     except Exception:  # The message is malformed, which its attempt reports.
         return _NONE
 
@@ -224,12 +241,13 @@ def longest_timeout() -> float:
     return max((each.total_seconds() for each in timeouts if each), default=0.0)
 
 
-def tasks_with_reactions() -> Iterator[Any]:
-    """Yield the imported tasks that have ``on_give_up``, in their decorator or in the settings."""
-    configured = {path for (_, path), (options, _) in _configured().items() if options.on_give_up}
-    for path in sorted(_reacting | configured):
+def tasks_with(option: Callable[[AttemptOptions], object]) -> Iterator[Any]:
+    """Yield the imported tasks that have an option which needs the database transport."""
+    configured = {path for (_, path), (options, _) in _configured().items() if option(options)}
+    for path in sorted(_needing_deliveries | configured):
         module, _, name = path.rpartition(".")
-        if is_task(task := getattr(sys.modules.get(module), name, None)):
+        task = getattr(sys.modules.get(module), name, None)
+        if is_task(task) and (path in configured or option(marks_of(task).get(_ATTRIBUTE, _NONE))):
             yield task
 
 

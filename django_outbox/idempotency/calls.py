@@ -19,7 +19,8 @@ from django.db.models import F, Model, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import database_answers, inbox_alias
-from django_outbox.consumers.registry import all_consumers
+from django_outbox.consumers.outages import Requests, current_requests
+from django_outbox.consumers.registry import all_consumers, is_registered
 from django_outbox.context import current_context
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
@@ -32,6 +33,8 @@ from django_outbox.exceptions import (
     InTransaction,
     MessageInProgress,
     OutcomeUnknown,
+    PostponeConsumer,
+    UnknownConsumer,
 )
 from django_outbox.idempotency.sealing import ENCRYPTED, Binding, token_in, verify_key
 from django_outbox.logs.error_details import error_summary
@@ -166,8 +169,8 @@ def once_outside(
 
     If the request has already succeeded for this message and consumer, the stored outcome is
     returned and no request is made. Exceptions from ``call`` and ``look_up`` are re-raised. After
-    ``CallRefused``, the next attempt makes the request again. After any other exception or a crash,
-    the outcome is unknown, and the next attempt needs ``look_up``.
+    ``CallRefused`` or ``PostponeConsumer``, the next attempt makes the request again. After any other
+    exception or a crash, the outcome is unknown, and the next attempt needs ``look_up``.
 
     :param message: The message that is being handled.
     :param call: A function that makes the request. It receives the key to send as
@@ -202,12 +205,95 @@ def once_outside(
     alias = using or alias_for(ExternalCall)
     # Two tenants may use the same message id, but their requests need different idempotency keys.
     message_id = scoped_id(
-        _stored_id(alias, message.identified(), name), scope_of(current_tenant())
+        _stored_id(alias, message.identified(), current_context().consumer, name),
+        scope_of(current_tenant()),
     )
     return _CallReservation(alias, message_id, name, lease).make(call, look_up)
 
 
-def _stored_id(alias: str, message: Message, name: str) -> UUID:
+def find_call(
+    message: Message | UUID | str,
+    *,
+    consumer: str,
+    look_up: LookUp | None = None,
+    name: str = "",
+    using: str | None = None,
+) -> Found | NotMade:
+    """Return whether a request of ``once_outside`` took effect, without ever making the request.
+
+    Use it in a compensation, such as a refund. It can be called inside a transaction. A request whose
+    record has been pruned counts as not made.
+
+    :param message: The message for which the request may have been made, or its ``id``.
+    :param consumer: The name of the consumer that calls ``once_outside``.
+    :param look_up: Asks the other system if the outcome is unknown. Its answer is stored.
+    :param name: The ``name`` that is passed to ``once_outside``.
+    :param using: The ``using`` that is passed to ``once_outside``.
+    :returns: ``Found(outcome)`` or ``NOT_MADE``.
+    :raises ValueError: ``look_up`` is ``same_key_again``, which does not ask the other system.
+    :raises UnknownConsumer: No such consumer is declared, and another one has made the request.
+    :raises CallInProgress: A worker is making the request.
+    :raises OutcomeUnknown: The outcome is unknown, and no ``look_up`` was given.
+    """
+    __traceback_hide__ = True
+    if look_up is same_key_again:
+        raise ValueError(
+            "find_call() cannot use same_key_again. Pass a look_up that asks the other system."
+        )
+    alias = using or alias_for(ExternalCall)
+    if isinstance(message, Message):
+        message = _stored_id(alias, message.identified(), consumer, name)
+    message_id = scoped_id(UUID(str(message)), scope_of(current_tenant()))
+    of_message = ExternalCall.objects.using(alias).filter(message_id=message_id, name=name)
+    rows = of_message.filter(consumer=consumer)
+    call = rows.first()
+    if call is None and not is_registered(consumer) and of_message.exists():
+        raise UnknownConsumer(consumer, [each.name for each in all_consumers()])
+    if call is None or call.state == CallState.FAILED:
+        return NOT_MADE
+    if call.state == CallState.SUCCEEDED:
+        return Found(outcome_in(call))
+    if not rows.unresolved().exists():
+        raise CallInProgress(_ASK_AGAIN)
+    if look_up is None:
+        raise OutcomeUnknown
+    answer, outcome = _ask(look_up, idempotency_key(message_id, name)), None
+    if isinstance(answer, Found):
+        if (written := _as_json(answer.outcome)) is None:
+            raise TypeError("The outcome that look_up has found is not JSON-serializable.")
+        answer = Found(outcome := written[1])
+    unchanged = rows.filter(attempts=call.attempts)
+    if not resolve(
+        unchanged, took_effect=answer is not NOT_MADE, outcome=outcome, reason="look_up"
+    ):
+        raise CallInProgress(_ASK_AGAIN)  # A worker has taken the request up meanwhile.
+    return answer
+
+
+def _ask(look_up: LookUp, key: str) -> Found | NotMade:
+    with _requesting():
+        answer = look_up(key)
+    if not isinstance(answer, Found | NotMade):
+        raise TypeError(
+            f"look_up returned {type(answer).__name__}. Return Found(outcome) if the call"
+            " took effect, or NOT_MADE if it certainly did not. Otherwise, raise an exception."
+        )
+    return answer
+
+
+@contextmanager
+def _requesting() -> Iterator[Requests]:
+    """Surround a function of the project that contacts the service, and tell the attempt if it fails."""
+    requests = current_requests.get(Requests())
+    try:
+        with keeping_tenant():
+            yield requests
+    except BaseException:
+        requests.has_failed = True
+        raise
+
+
+def _stored_id(alias: str, message: Message, consumer: str, name: str) -> UUID:
     """Return the message id under which the external request is recorded.
 
     This is normally ``message.id``. An older release may have recorded the request under
@@ -217,7 +303,7 @@ def _stored_id(alias: str, message: Message, name: str) -> UUID:
     unbound = message.unbound_id
     if unbound is None:
         return message.id
-    noted = {"consumer": current_context().consumer, "message_id": unbound}
+    noted = {"consumer": consumer, "message_id": unbound}
     if not ExternalCall.objects.using(alias).filter(**noted, name=name).exists():
         return message.id
     # The call's row has no topic. If the inbox has this id with another topic, the row belongs to a
@@ -266,28 +352,27 @@ class _CallReservation:
             if isinstance(answer, Found):
                 return self._succeeded(answer.outcome)
             self._renew()
+            return self._succeeded(self._call(call, may_repeat=look_up is same_key_again))
         return self._succeeded(self._call(call))
 
     def _look_up(self, look_up: LookUp) -> Found | NotMade:
         try:
-            with keeping_tenant():
-                answer = look_up(self.key)
-            if not isinstance(answer, Found | NotMade):
-                raise TypeError(
-                    f"look_up returned {type(answer).__name__}. Return Found(outcome) if the call"
-                    " took effect, or NOT_MADE if it certainly did not. Otherwise, raise an exception."
-                )
-            return answer
+            return _ask(look_up, self.key)
         except Exception as error:
             self._mark_unknown(error)
             raise
 
-    def _call(self, call: Call) -> Any:
+    def _call(self, call: Call, *, may_repeat: bool = False) -> Any:
         try:
-            with keeping_tenant():
-                return call(self.key)
-        except CallRefused:
-            self._finish(CallState.FAILED, "")
+            with _requesting() as requests:
+                outcome = call(self.key)
+            requests.has_succeeded = True
+            return outcome
+        except (CallRefused, PostponeConsumer) as error:
+            if may_repeat:  # This request had no effect, but the one before it may have had one.
+                self._mark_unknown(error)
+            else:
+                self._finish(CallState.FAILED, "")
             raise
         except Exception as error:
             self._mark_unknown(error)

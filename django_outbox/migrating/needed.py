@@ -93,6 +93,7 @@ EXPENDABLE: Final = frozenset(
         "django_outbox.outboxmessage.requeued_at",
         "django_outbox.outboxmessage.unroutable_since",
         "django_outbox.processedmessage",
+        "django_outbox.quota",
         "django_outbox.relayprocess",
         "django_outbox.scheduletiming",
         "django_outbox.storedfailure",

@@ -8,6 +8,7 @@ from django_outbox.models.deliveries import (
     Destination,
     DestinationKind,
     Outage,
+    Quota,
 )
 from django_outbox.models.features import DATABASE_FEATURES
 from django_outbox.models.inbox import (
@@ -94,6 +95,7 @@ __all__ = [
     "PauseQuerySet",
     "ProcessedMessage",
     "ProcessedMessageQuerySet",
+    "Quota",
     "RelayProcess",
     "RelayProcessQuerySet",
     "RetiredTenant",

@@ -125,7 +125,7 @@ class Delivery(models.Model):
     message_id = models.UUIDField(_("message id"))
     topic = models.CharField(_("topic"), max_length=255)
     size = models.PositiveIntegerField(_("size in bytes"), default=0, db_default=0)
-    # For Django tasks: the queue, and the negated priority.
+    # For Django tasks: the queue, and the negated priority plus any ``Quota.lane_offset``.
     queue = ExactCharField(_("task queue"), max_length=100, blank=True, db_default="")
     niceness = models.SmallIntegerField(_("niceness"), default=0, db_default=0)
     status = models.CharField(
@@ -256,6 +256,8 @@ class Outage(models.Model):
     probe_at = models.DateTimeField(db_default=DatabaseNow())
     # The class of the last exception.
     error = ExactCharField(max_length=255, blank=True)
+    # Whether a request of once_outside() has failed since the last success.
+    needs_request = models.BooleanField(default=False, db_default=False)
 
     class Meta:
         required_db_features = DATABASE_FEATURES
@@ -270,3 +272,50 @@ class Outage(models.Model):
 
     def __str__(self) -> str:
         return f"{self.destination_id} {self.topic}"
+
+
+class Quota(models.Model):
+    """What all workers together have used of the limits of one consumer or Django task.
+
+    The row is created by the first limited claim or ``PostponeConsumer``, and stays afterwards.
+    """
+
+    id = models.BigAutoField(primary_key=True)
+    destination = models.ForeignKey(
+        Destination, on_delete=models.CASCADE, db_constraint=False, db_index=False, related_name="+"
+    )
+    # The import path of a Django task, or empty for all messages of the consumer.
+    task = ExactCharField(max_length=255, blank=True)
+    # What is added to the niceness of the task's deliveries, so that they have lanes of their own.
+    lane_offset = models.SmallIntegerField(default=0)
+    # No claim can succeed before this time, as far as the last one could tell.
+    not_before = models.DateTimeField(db_default=DatabaseNow())
+    # The time that PostponeConsumer has asked for.
+    held_until = models.DateTimeField(null=True)
+    # The latest start, from which max_rate counts.
+    started_at = models.DateTimeField(null=True)
+    # For max_concurrency: the ids of the deliveries of each running claim, by its lease token.
+    places = models.JSONField(default=dict)
+    # The limits of the latest claim.
+    max_concurrency = models.PositiveIntegerField(null=True)
+    max_rate = models.CharField(max_length=32, blank=True)
+    # For the dashboard: when a claim last reached a limit, and for how long a call takes a place on average.
+    reached_at = models.DateTimeField(null=True)
+    seconds = models.FloatField(default=0)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("quota")
+        verbose_name_plural = _("quotas")
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_quota_once", fields=["destination", "task"]
+            ),
+            models.UniqueConstraint(
+                name="django_outbox_quota_lanes", fields=["destination", "lane_offset"]
+            ),
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.destination_id} {self.task}"

@@ -10,6 +10,7 @@ from typing import Any
 
 from django_outbox.conf import OutboxSettings
 from django_outbox.consumers.attempt import retry_policy
+from django_outbox.consumers.limits import NO_LIMITS
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
@@ -72,10 +73,11 @@ class DrainedDeliveries:
 
 
 def _retrying_after(consumer: Consumer, delay: timedelta) -> Consumer:
-    """Return a copy of the consumer with this retry delay, and the same number of attempts."""
+    """Return a copy of the consumer with this retry delay, the same attempts and no limits."""
 
     def delayed(message: Message) -> AttemptOptions:
         attempts = retry_policy(consumer, message).max_attempts
-        return replace(consumer.options_for(message), max_attempts=attempts, retry=(delay,))
+        options = consumer.options_for(message)
+        return replace(options, max_attempts=attempts, retry=(delay,), limits=NO_LIMITS)
 
-    return replace(consumer, options_of=delayed)
+    return replace(consumer, options_of=delayed, max_concurrency=None, max_rate=None)

@@ -44,7 +44,14 @@ from django_outbox.event_types.registry import latest_version
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
-from django_outbox.models import Delivery, MessageKey, Outage, OutboxMessage, OutboxMessageQuerySet
+from django_outbox.models import (
+    Delivery,
+    MessageKey,
+    Outage,
+    OutboxMessage,
+    OutboxMessageQuerySet,
+    Quota,
+)
 from django_outbox.producer.cancelling import was_cancelled
 from django_outbox.producer.placement import named
 from django_outbox.producer.validation import topic_of_class
@@ -295,6 +302,7 @@ class Outbox:
                 changed += lifecycle.make_due(later)
             if has_deliveries(alias):
                 Outage.objects.using(alias).update(probe_at=DatabaseNow())
+                Quota.objects.using(alias).update(not_before=DatabaseNow(), held_until=None)
         return changed
 
     def clear(self) -> None:
@@ -305,6 +313,7 @@ class Outbox:
             self._rows(alias).delete()
             Delivery.objects.using(alias).delete()
             Outage.objects.using(alias).delete()
+            Quota.objects.using(alias).delete()
             MessageKey.objects.using(alias).delete()
         forget_captured()
 

@@ -95,6 +95,14 @@ def test_an_issued_invoice_reaches_its_customers_endpoint(tmp_path: Path) -> Non
     assert "{'id': 1}" in manage_well("shell", "-c", WEBHOOK, **variables)
 
 
+def test_the_orders_pass_their_tests(tmp_path: Path) -> None:
+    variables = {"DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}", "TAKE_ORDERS": "true"}
+    told = manage_well("test", "example_project.orders", **variables)
+    assert "OK" in told
+    assert "no issues" in told
+    assert "skipped" not in told
+
+
 def test_the_customers_page_for_webhooks_passes_its_tests(tmp_path: Path) -> None:
     variables = {"DATABASE_URL": f"sqlite:///{tmp_path / 'db.sqlite3'}", "SEND_WEBHOOKS": "true"}
     told = manage_well("test", "example_project.portal", **variables)

@@ -19,7 +19,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.lifecycle import Lifecycle
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.exceptions import OutcomeUnknown, RejectMessage, TimeLimitExceeded
+from django_outbox.exceptions import CallRefused, OutcomeUnknown, RejectMessage, TimeLimitExceeded
 from django_outbox.models import Delivery, Outage, OutboxMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -333,3 +333,70 @@ def test_an_outage_ends_after_outage_on_is_removed_from_the_consumer(tries_now):
         call_command("outbox_requeue", *arguments, stdout=StringIO())
     after(0 if tries_now else 10)
     assert (len(booked()), problems()) == (8, [])
+
+
+def paying(down, **options):
+    """Declare a consumer whose requests are refused while ``down`` is true. Order 0 is free."""
+
+    def request(key):
+        if down:
+            raise CallRefused from ConnectionRefusedError()
+
+    @consumer("order.#", name="ledger", mode="seen", max_attempts=1, **options)
+    def pay(message):
+        if message.payload["n"]:
+            once_outside(message, request)
+
+
+@pytest.mark.parametrize(
+    ("options", "status"),
+    [
+        ({"outage_on": ConnectionError}, "pending"),
+        ({"outage_on": ConnectionError, "fail_on": Exception}, "pending"),
+        ({"outage_on": CallRefused}, "pending"),
+        ({"outage_on": TimeoutError}, "dead"),
+        ({"outage_on": ConnectionError, "fail_on": CallRefused}, "dead"),
+    ],
+)
+def test_a_refused_call_is_an_outage_if_its_cause_is_one(options, status):
+    paying([True], **options)
+    send(1)
+    consume()
+    assert Delivery.objects.get().status == status
+
+
+@pytest.mark.parametrize("orders", [1, 4])
+def test_only_a_request_ends_an_outage_of_requests(orders):
+    paying(down := [True], outage_on=ConnectionError)
+    send(*[1] * orders)
+    for _ in range(4):
+        send(0)
+        after(2)
+    assert states()[:orders] == [("pending", 0)] * orders
+    assert Delivery.objects.done().exists()
+    down.clear()
+    after(2)
+    assert set(states()) == {("done", 1)}
+
+
+def test_any_success_ends_an_outage_once_no_failed_request_is_left():
+    paying([True], outage_on=ConnectionError)
+    send(1, 2, 3)
+    consume()
+    store_for().discard(Delivery.objects.all())
+    send(0)
+    after(2)
+    assert Outage.objects.get().since is None
+
+
+@on_every_database
+@pytest.mark.parametrize("is_held_first", [True, False])
+def test_a_new_message_is_probed_before_those_that_have_failed(is_held_first):
+    service = Service()
+    send(0, 1, 2)
+    consume()
+    send(3)
+    if is_held_first:
+        consume()
+    after(2)
+    assert service.calls == [0, 1, 2, 3]

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from django_outbox.messages.retry_after import read_retry_after
 from django_outbox.webhooks import signing
 from django_outbox.webhooks.outgoing.addresses import AddressPolicy
 from django_outbox.webhooks.outgoing.payloads import is_granted
@@ -15,7 +16,6 @@ from django_outbox.webhooks.outgoing.policy import (
     Result,
     endpoint_wait,
     next_delay,
-    read_retry_after,
 )
 from django_outbox.webhooks.outgoing.validation import keeps_headers
 

@@ -50,6 +50,7 @@ from django_outbox.exceptions import (
     PostponeMessage,
     RejectMessage,
     RetryMessage,
+    refused_because,
 )
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy, retry_delay
@@ -140,6 +141,10 @@ class ConsumerMixin:
     #: A function or method that is called with the message and its ``Cause`` each time a message
     #: becomes a dead letter. It needs ``topics`` and ``OUTBOX["CELERY"]["APP"]``.
     on_give_up: Any = None
+    #: How many calls may run at once and how often one may start, in all workers together, like the
+    #: options of ``@consumer``. They need ``topics`` and ``OUTBOX["CELERY"]["APP"]``.
+    max_concurrency: int | None = None
+    max_rate: str | float | None = None
     #: The database alias for the inbox row and the transaction. If None, the routers choose it.
     database: str | None = None
 
@@ -241,6 +246,8 @@ class ConsumerMixin:
             options_of=lambda _: options,
             is_celery_task=True,
             on_give_up=on_give_up,
+            max_concurrency=self.max_concurrency,
+            max_rate=self.max_rate,
         )
 
     @classmethod
@@ -249,7 +256,12 @@ class ConsumerMixin:
         try:
             delays = None if schedule is None else read_schedule(schedule, "retry_schedule")
             return AttemptOptions.read(
-                retry=delays, retry_on=cls.retry_on, fail_on=cls.fail_on, outage_on=cls.outage_on
+                retry=delays,
+                retry_on=cls.retry_on,
+                fail_on=cls.fail_on,
+                outage_on=cls.outage_on,
+                max_concurrency=cls.max_concurrency,
+                max_rate=cls.max_rate,
             )
         except ValueError as error:
             name = getattr(cls, "name", cls.__name__)
@@ -301,7 +313,8 @@ class ConsumerMixin:
         if ending is not None:
             raise Retry("Already handled") from None
         exc: Any = kwargs.get("exc")
-        if _is_not_for_celery_to_retry(exc) or self._retries().means_outage(type(exc)):
+        is_outage = self._retries().means_outage(type(exc), refused_because(exc))
+        if is_outage or _is_not_for_celery_to_retry(exc):
             raise kwargs["exc"]
         parent: Any = super()
         wait: Any = countdown

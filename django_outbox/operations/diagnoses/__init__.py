@@ -24,6 +24,7 @@ from django_outbox.operations.diagnoses import (
     vacuum,
 )
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.limits import at_limit
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
 
@@ -51,6 +52,7 @@ CONDITIONS: tuple[Condition, ...] = (
     publishing.too_old,
     consuming.unknown_to_workers,
     consuming.consumer_behind,
+    at_limit,
     deliveries.postponed,
     publishing.relay_missing,
     consuming.consumer_missing,

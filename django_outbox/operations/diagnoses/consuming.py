@@ -19,6 +19,7 @@ from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import celery, deliveries
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.limits import waits_only_for_limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES, last_seen
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import (
@@ -334,7 +335,7 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """
     none = timedelta(0)
     for row in _with_backlog(stats):
-        if _is_unserved(row, stats, limits):
+        if _is_unserved(row, stats, limits) or waits_only_for_limits(row, stats, limits.lag):
             continue
         oldest = row.oldest or none
         is_explained = row.attached == 0 or row.cause == Cause.SERVICE_DOWN

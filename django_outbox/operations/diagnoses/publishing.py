@@ -263,8 +263,9 @@ def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         count.number,
     )
     advice = _(
-        "The call may have taken effect. If it has a look_up function, replay the message. Otherwise,"
-        " check the other system and record the outcome in the admin or with outbox_calls."
+        "The call may have taken effect. Check the other system, and record the outcome in the admin"
+        " or with outbox_calls. Requeue or replay the message only if the call is still wanted, because"
+        " that makes the call if it has not been made. If it is no longer wanted but took effect, undo it."
     )
     if stats.outages:
         advice = (

@@ -364,6 +364,29 @@ class OutageSeen:
 
 
 @dataclass(frozen=True, slots=True)
+class LimitSeen:
+    """A consumer or task whose messages wait because of a limit or ``PostponeConsumer``."""
+
+    kind: str
+    name: str
+    limit: str
+    """The option that has been reached, such as ``max_rate=5/s``. It is empty during ``held_for``."""
+    held_for: timedelta
+    backlog: Count
+    duration: timedelta | None
+    """How long the counted backlog will take at this limit, or None if that is unknown."""
+
+    def as_json(self) -> dict[str, Any]:
+        """Return the limit as a JSON-serialisable dictionary."""
+        return {
+            **{each: getattr(self, each) for each in ("kind", "name", "limit")},
+            "held_seconds": in_seconds(self.held_for),
+            "backlog": self.backlog.as_json(),
+            "backlog_seconds": in_seconds(self.duration),
+        }
+
+
+@dataclass(frozen=True, slots=True)
 class Stats:
     """A snapshot of the statistics of one outbox. Times are by the database's clock."""
 
@@ -410,6 +433,8 @@ class Stats:
     """The stored deliveries of each consumer, task and publisher by state. The keys are ``(kind, name)``."""
     reported: tuple[Tallies, ...] = field(default=(), kw_only=True)
     """The running and unfinished messages of each consumer and task on a broker, from the heartbeats."""
+    limited: tuple[LimitSeen, ...] = field(default=(), kw_only=True)
+    """The consumers and tasks that are at their limit."""
     outages: tuple[OutageSeen, ...] = field(default=(), kw_only=True)
     """The consumers and tasks that wait for a service."""
     renames: tuple[Rename, ...] = field(default=(), kw_only=True)
@@ -517,6 +542,7 @@ class Stats:
                 **self.calls.count.as_json(),
                 "oldest_seconds": in_seconds(self.calls.oldest),
             },
+            "limited": [each.as_json() for each in self.limited],
             "outages": [each.as_json() for each in self.outages],
             "pauses": [each.as_json() for each in self.pauses],
             "dead_letters": dict(self.dead_letters),

@@ -24,6 +24,7 @@ from django_outbox.operations.monitoring.flow import (
     reported_queues,
     with_reports,
 )
+from django_outbox.operations.monitoring.limits import reached_limits
 from django_outbox.operations.monitoring.mail import refusing_mailers
 from django_outbox.operations.monitoring.outages import outages
 from django_outbox.operations.monitoring.queues import with_configured_queues
@@ -64,6 +65,7 @@ def collect_status(*, database: str | None = None, with_brokers: bool = True) ->
         stats = replace(stats, connector=connector_state(alias))
     stats = with_flow(stats, alias, with_brokers=with_brokers)
     stats = replace(stats, flow=with_subscriptions(stats, alias), reported=reported_tallies(stats))
+    stats = replace(stats, limited=tuple(reached_limits(stats, alias)))
     return replace(stats, outages=tuple(outages(stats, alias)))
 
 

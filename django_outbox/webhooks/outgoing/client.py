@@ -19,12 +19,12 @@ import aiohttp
 from aiohttp.connector import Connection
 from yarl import URL
 
+from django_outbox.messages.retry_after import read_retry_after
 from django_outbox.webhooks.conf import WebhookSettings
 from django_outbox.webhooks.outgoing.policy import (
     ErrorClass,
     Result,
     error_of_status,
-    read_retry_after,
 )
 from django_outbox.webhooks.outgoing.status_line import StatusLineReader
 from django_outbox.webhooks.outgoing.targets import Target

@@ -7,8 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import UTC, datetime, timedelta
-from email.utils import parsedate_to_datetime
+from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 
@@ -67,23 +66,6 @@ def error_of_status(status: int) -> ErrorClass | None:
     if 200 <= status < 300:
         return None
     return ErrorClass.REDIRECT if 300 <= status < 400 else ErrorClass.STATUS
-
-
-def read_retry_after(header: str, now: float, most: timedelta) -> float:
-    """Convert a ``Retry-After`` header to seconds between 0 and ``most``. An invalid header gives 0.
-
-    If the header is a date, the seconds are counted from the Unix time ``now``.
-    """
-    header = header.strip()
-    try:
-        if header.isascii() and header.isdigit():
-            wait = float(header)
-        else:
-            date = parsedate_to_datetime(header)
-            wait = date.replace(tzinfo=date.tzinfo or UTC).timestamp() - now
-    except (ValueError, OverflowError):
-        return 0.0
-    return min(max(wait, 0.0), most.total_seconds())
 
 
 def next_delay(

@@ -157,7 +157,7 @@ FAULTS = {
     ),
     # Outages and reactions.
     "every-claim-is-a-probe": Fault(
-        "worker", "own[1:] if self._change(topic, self._take_probe) else own", "own[1:]"
+        "worker", "own[1:] if is_due and not yields else own", "own[1:]"
     ),
     "outages-never-count": Fault("worker", "previous <= outage.cleared and", "False and"),
     "deliveries-stay-held-back": Fault(
@@ -166,6 +166,11 @@ FAULTS = {
     "second-death-replaces-a-reaction": Fault(
         "worker", "[*(earlier.give_ups or ()), *owed]", "owed"
     ),
+    # Limits.
+    "one-place-too-many": Fault(
+        "worker", "len(quota.places) >= quota", "len(quota.places) > quota"
+    ),
+    "starts-are-forgotten": Fault("worker", "quota.started_at = self._stored(start)", "pass"),
     # Retries and dead letters.
     "relay-retries-once-too-often": Fault(
         "relay",

@@ -17,7 +17,7 @@ from django_outbox.consumers.registry import REACTION_SUFFIX, all_consumers, wit
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.exceptions import RejectMessage
+from django_outbox.exceptions import PostponeConsumer, RejectMessage
 from django_outbox.models import TaskRun
 from django_outbox.publishers.base import Outcome, Receipt, creates_deliveries
 from django_outbox.relay.loop import Relay
@@ -26,6 +26,7 @@ from django_outbox.webhooks.outgoing.policy import Result, error_of_status
 from django_outbox.webhooks.outgoing.results import Sent
 from django_outbox.webhooks.outgoing.sender import Sender
 from tests.contract.model.reference import (
+    BAN,
     BROKER,
     CONSUMER,
     ENDPOINT,
@@ -59,6 +60,8 @@ def handle(destination, number):
     assert loop.answered is None
     loop.answered = answer = loop.answer()
     LedgerEntry.objects.create(account=destination, amount=number)
+    if answer == BAN:
+        raise PostponeConsumer(RETRY_DELAY)
     if answer != SUCCEED:
         raise {REJECT: RejectMessage("refused"), OUTAGE: ConnectionError}.get(answer, ValueError)
 

@@ -7,6 +7,7 @@ To add a step, write a method here, and let ``sequences.py`` choose it.
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
+from dataclasses import replace
 from datetime import timedelta
 from itertools import count
 from uuid import UUID
@@ -17,12 +18,13 @@ from django.db.models import F
 from django.utils import timezone
 
 from django_outbox import Replace, cancel, enqueue, webhooks
-from django_outbox.consumers.registry import REACTION_SUFFIX
+from django_outbox.consumers.limits import SharedLimits
+from django_outbox.consumers.registry import REACTION_SUFFIX, consumer_named
 from django_outbox.deliveries.destinations import store_consumers, store_destinations
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message as Sent
-from django_outbox.models import Delivery, Destination, Outage, OutboxMessage, Status
+from django_outbox.models import Delivery, Destination, Outage, OutboxMessage, Quota, Status
 from django_outbox.operations.messages import changes
 from django_outbox.operations.messages.deliveries import SelectedDeliveries
 from django_outbox.operations.messages.selection import Selection
@@ -48,6 +50,7 @@ from tests.contract.model.reference import (
     Reference,
 )
 from tests.contract.model.tables import Tables
+from tests.support.limits import QUOTA_TIMES
 from tests.support.tables import empty_tables
 from tests.support.threads import PATIENCE
 
@@ -76,6 +79,7 @@ class Outbox:
         self.open = None
         """What to tell the reference if the second connection's open transaction commits."""
         self.request = ThreadPoolExecutor(1)
+        self.limit()
         store_consumers()
         store_destinations("publisher", {BROKER: ()})
         self.endpoint = webhooks.create_endpoint(
@@ -110,6 +114,17 @@ class Outbox:
         return result
 
     # The application. Its actions return what to tell the reference after the commit.
+
+    def limit(self, max_concurrency=None, max_rate=None):
+        """Give the consumer and the task these options. This must be the first step."""
+        limits, ledger = SharedLimits(max_concurrency, max_rate), consumer_named(CONSUMER)
+        object.__setattr__(ledger, "_options", replace(ledger._options, limits=limits))
+        if HAS_TASKS:
+            function = loops.work.func
+            function.django_outbox_options = replace(function.django_outbox_options, limits=limits)
+        for place in (CONSUMER, TASKS):
+            quota = self.reference.quotas[place]
+            quota.max_concurrency, quota.has_rate = max_concurrency, bool(max_rate)
 
     def _enqueue(self, topic, aggregate=None, key=None, delay=None, expires=None):
         number, reference, family = next(self.numbers), self.reference, topic.partition(".")[0]
@@ -220,6 +235,7 @@ class Outbox:
             Delivery: "available_at created_at started_at finished_at lease_expires_at",
             Destination: "due_at not_before lease_expires_at",
             Outage: "since probe_at",
+            Quota: QUOTA_TIMES,
         }
         for model, names in columns.items():
             model.objects.update(**{name: F(name) - HOUR for name in names.split()})
@@ -320,7 +336,7 @@ class Outbox:
             entries = [each for each in reference.entries.values() if each.status == OPEN]
             return [str(each) for each in entries if not reference.earlier_than(each)]
 
-        for _ in range(15):
+        for _ in range(15 + 2 * len(reference.messages)):  # A rate lets one through at a time.
             if unfinished():
                 self.pass_time()
                 running = sorted({*self.processes, *((name, 0) for name in LOOPS)})

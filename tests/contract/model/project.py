@@ -11,7 +11,7 @@ from django.test import override_settings
 
 from django_outbox.consumers import consumer, outages
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.deliveries import gate, lifecycle, source
+from django_outbox.deliveries import gate, lifecycle, limits, source
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.deliveries.dispatch import Pace
 from django_outbox.webhooks.outgoing import sender
@@ -72,6 +72,7 @@ def project(monkeypatch):
     monkeypatch.setattr(outages, "SHORTEST_PAUSE", HOUR / 6)
     monkeypatch.setattr(outages, "LONGEST_PAUSE", HOUR / 6)
     monkeypatch.setattr(lifecycle, "HOLD", HOUR * 5 / 6)
+    monkeypatch.setattr(limits, "RECOUNT", HOUR * 0)
     monkeypatch.setattr(sender, "_SWEEP", inf)
     # A loop that waits for the second connection fails instead of hanging.
     with connection.cursor() as cursor:

@@ -6,7 +6,7 @@ entry from that. Only what a process claims and starts is its own choice. ``comp
 choices from the tables after each step, and checks that they were allowed.
 """
 
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass, field, replace
 from itertools import count
 
@@ -20,6 +20,8 @@ OPEN, DONE, DEAD, DISCARDED = "open", "done", "dead", "discarded"
 SUCCEED, FAIL, REJECT, OUTAGE = "succeed", "fail", "reject", "outage"
 #: What a worker does instead with a task that has missed its deadline.
 EXPIRE = "expire"
+#: What a handler does if it raises ``PostponeConsumer``.
+BAN = "ban"
 MAX_ATTEMPTS = 2
 #: A service is down once this many messages have failed in a row, each for the first time.
 IN_A_ROW = 3
@@ -55,6 +57,16 @@ class Service:
     @property
     def is_down(self):
         return self.in_a_row >= IN_A_ROW
+
+
+@dataclass
+class Quota:
+    """The limits of a consumer or task. A rate allows one claim until time passes."""
+
+    max_concurrency: int | None = None
+    has_rate: bool = False
+    is_spent: bool = False
+    is_banned: bool = False
 
 
 @dataclass(eq=False)
@@ -118,6 +130,7 @@ class Reference:
         self.answers = {}
         """The answers that the holder of a token has received, by (token, number)."""
         self.services = {place: Service() for place in EXACTLY_ONCE}
+        self.quotas = defaultdict(Quota)
         self.known = {}
         """What the holder of a token last saw of its service."""
         self.deaths = Counter()
@@ -200,12 +213,22 @@ class Reference:
         }
         return next((name for name, applies in obstacles.items() if applies), None)
 
+    def _limit(self, place):
+        """Return the limit that forbids another claim at this place."""
+        quota, taken = self.quotas[place], sum(each.is_leased for each in self.at(place))
+        limits = {
+            "banned": quota.is_banned,
+            "at its rate": quota.has_rate and quota.is_spent,
+            "at its concurrency": quota.max_concurrency and taken >= quota.max_concurrency,
+        }
+        return next((name for name, applies in limits.items() if applies), None)
+
     def idle(self, place):
         """A process has found nothing to claim, although no transaction holds a lock."""
         for entry in self.at(place):
             if entry.status == OPEN:
                 waits = self.earlier_than(entry) or entry.lets_pass & set(self._aggregate_of(entry))
-                obstacle = self._obstacle(entry) or (waits and "blocked")
+                obstacle = self._obstacle(entry) or (waits and "blocked") or self._limit(place)
                 assert obstacle, f"{entry} is due, but was not claimed"
                 self.seen[f"{place}: left because {obstacle}"] += 1
 
@@ -302,7 +325,12 @@ class Reference:
             self._service_worked(place, known)
         elif is_held and answer == OUTAGE and self._service_failed(entry):
             self.answers[token, number] = FAIL
+        elif answer == BAN:
+            self.quotas[place].is_banned = True
+            self.answers[token, number] = OUTAGE  # It counts no attempt either.
         self.settled(place, number, token)
+        if is_held and answer == BAN:
+            entry.is_delayed = True
         if is_held and entry.status == DEAD:
             self.deaths[place, number] += 1
         if is_held and answer == OUTAGE and entry.status == OPEN and not entry.is_delayed:
@@ -365,6 +393,8 @@ class Reference:
             entry.is_leased, entry.is_delayed, entry.is_old = False, False, True
         for service in self.services.values():
             service.may_probe = True
+        for quota in self.quotas.values():
+            quota.is_spent = quota.is_banned = False
 
     # Operators.
 
@@ -393,6 +423,7 @@ class Reference:
             entry.take_away()
             entry.is_delayed = False
             self.services.get(entry.place, Service()).may_probe = True
+            self.quotas[entry.place].is_banned = False
 
     def reopened(self, entry, *statuses):
         if entry.status in statuses and not self.messages[entry.number].is_cancelled:
@@ -538,6 +569,7 @@ class Reference:
                 self.seen[f"{entry.place}: ended after a stop"] += 1
                 entry.take_away(DISCARDED)
                 entry.was_stopped = self.services[entry.place].may_probe = True
+                self.quotas[entry.place].is_spent = True
         claimed = {entry: row.token for entry, row in changed if row.token}
         for entry, token in claimed.items():
             if service := self.services.get(entry.place):
@@ -545,6 +577,8 @@ class Reference:
                     assert service.may_probe, f"{entry} was claimed although its service is down"
                     self.seen[f"{entry.place}: probed"] += 1
                     service.may_probe = False
+                    if entry.waits_for_service and not entry.last_outage:
+                        entry.is_delayed = False  # It may take the turn of one that has failed.
                 self.known[token] = replace(service)
             assert not (why := self._obstacle(entry)), f"{entry} was claimed although it is {why}"
             for each in self.ahead_of(entry):
@@ -557,6 +591,8 @@ class Reference:
                 self.seen[f"{entry.place}: taken over"] += 1
                 entry.take_away()
             if row.token:
+                assert not (why := self._limit(entry.place)), f"{entry} was claimed while {why}"
+                self.quotas[entry.place].is_spent = True
                 entry.token, entry.holder, entry.is_leased = row.token, process, True
                 entry.was_claimed = True
         for entry, row in pairs:

@@ -13,6 +13,7 @@ from django_outbox import Replace, Unique
 from tests.contract.model.loops import HOUR
 from tests.contract.model.machine import HAS_TASKS, TASK, Outbox
 from tests.contract.model.reference import (
+    BAN,
     BROKER,
     CONSUMER,
     DEAD,
@@ -28,7 +29,7 @@ from tests.contract.model.reference import (
     TASKS,
 )
 
-SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "18"))
+SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "24"))
 SEED = int(os.environ.get("TEST_SEED", "0"))
 STEPS = 200
 #: New messages are rare while this many are open at the place in focus.
@@ -48,6 +49,10 @@ THEMES = [
     (CONSUMER, "worker", ACCOUNTS),
     (CONSUMER, "worker", ORDERS),
 ]
+#: After two rounds of those come the consumer and the task with each ``max_concurrency`` and ``max_rate``.
+#: Their handlers also raise ``PostponeConsumer``.
+LIMITS = [(1, None), (2, "3/h"), (None, None)]
+THEMES = THEMES * 2 + [(*THEMES[number], each) for each in LIMITS for number in (1, 4)]
 
 
 def run_sequence(seed, number, seen):
@@ -61,11 +66,14 @@ def run_sequence(seed, number, seen):
 class Chooser:
     """Each move makes one step, or a few that belong together."""
 
-    def __init__(self, outbox, random, place, process, topics):
+    def __init__(self, outbox, random, place, process, topics, limits=()):
         self.outbox, self.reference, self.do = outbox, outbox.reference, outbox.do
         self.random, self.pick = random, random.choice
         self.place, self.process, self.topics = place, process, topics
         self.is_idle = self.is_down = False
+        self.limits = limits
+        if limits:
+            self.do("limit", *limits)
 
     def choose(self):
         entries = self.reference.at(self.place)
@@ -80,6 +88,8 @@ class Chooser:
             self.pause: 1.5,
             self.resume: 4 * len(self.outbox.pauses()),
         }
+        if self.limits:
+            moves[self.ban] = 3
         if self.outbox.open is not None:  # Applications and operators would wait for its locks.
             moves[self.end_request] = 10
         else:
@@ -153,6 +163,9 @@ class Chooser:
             self.do("run", which, lambda answer=answer: answer)
         self.do("pass_time")
         self.do("run", which, lambda: OUTAGE)
+
+    def ban(self):
+        self.do("run", (self.process, self.pick([0, 1])), lambda: BAN)
 
     def crash(self):
         self.do("crash", (self.process, self.pick([0, 1])))

@@ -47,6 +47,8 @@ def test_the_features_keep_their_promises_together():
     print(*(f"{times:6} {what}" for what, times in sorted(seen.items())), sep="\n")
     if not only and len(THEMES) <= SEQUENCES:
         situations = ("held back", "probed", "due after an outage", "an outage counts")
+        limits = ("banned", "at its rate", "at its concurrency")
+        situations += tuple(f"left because {each}" for each in limits)
         assert all(any(seen[f"{at}: {it}"] for at in EXACTLY_ONCE) for it in situations)
 
 

@@ -204,6 +204,11 @@ def test_an_unknown_queue_is_reported_only_for_own_tasks(
     assert found() == {}
 
 
+def test_a_limit_that_celerys_messages_cannot_keep(project, run_checks):
+    add_task(project({"#": "ledger.book"}), "ledger.book", max_rate="5/s")
+    assert "django_outbox.W231" in [each.id for each in run_checks(deploy=True)]
+
+
 def test_options_that_contradict_each_other(project, found):
     add_task(project({"#": "ledger.book"}), "ledger.book", max_attempts=1, retry_schedule=[1])
     assert "max_attempts" in found()["django_outbox.W201"].msg

@@ -1,4 +1,4 @@
-"""The check that ``on_give_up`` can run for all topics of its consumer."""
+"""The checks that ``on_give_up`` and the limits apply to all topics of their consumer."""
 
 import pytest
 from django.core import checks
@@ -9,13 +9,23 @@ from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 
 
 @pytest.mark.parametrize(("pattern", "warns"), [("order.#", False), ("stock.#", True), ("#", True)])
-def test_a_check_warns_of_a_reaction_that_cannot_run(outbox_settings, pattern, warns):
+@pytest.mark.parametrize(
+    ("options", "check"),
+    [
+        ({"on_give_up": lambda message, cause: None}, "django_outbox.W220"),
+        ({"max_rate": "5/s"}, "django_outbox.W230"),
+        ({"max_concurrency": 2}, "django_outbox.W230"),
+    ],
+)
+def test_a_check_warns_of_an_option_that_cannot_apply(
+    outbox_settings, pattern, warns, options, check
+):
     local = {"BACKEND": "django_outbox.publishers.local.LocalPublisher"}
     outbox_settings(
         PUBLISHERS={"default": local, "database": {"BACKEND": DATABASE_PUBLISHER}},
         ROUTES=[("order.#", {"publisher": "database"}), ("#", {})],
     )
     with isolated_registry():
-        consumer(pattern, name="ledger", on_give_up=lambda message, cause: None)(print)
+        consumer(pattern, name="ledger", **options)(print)
         found = [each.id for each in checks.run_checks(tags=["django_outbox"])]
-    assert ("django_outbox.W220" in found) is warns
+    assert (check in found) is warns

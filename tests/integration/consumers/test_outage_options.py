@@ -7,13 +7,18 @@ import pytest
 from celery import Celery
 
 from django_outbox.causes import Cause
-from django_outbox.consumers import Consumer, consumer
+from django_outbox.consumers import Consumer, Mode, consumer, once_outside
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.outages import local_outages
 from django_outbox.consumers.policy import Ack, GiveUp, Postpone, RetryLater
 from django_outbox.consumers.registry import isolated_registry
-from django_outbox.exceptions import ImproperlyConfiguredOutbox, PostponeMessage, RetryMessage
+from django_outbox.exceptions import (
+    CallRefused,
+    ImproperlyConfiguredOutbox,
+    PostponeMessage,
+    RetryMessage,
+)
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.testing import Outbox
@@ -91,6 +96,19 @@ def test_on_a_broker_outage_delays_grow_and_an_attempt_counts_once_another_messa
     assert [type(deliver(ledger, message)) for _ in range(2)] == [RetryLater, Postpone]
 
 
+def test_on_a_broker_a_handler_that_makes_no_request_does_not_end_the_outage(database):
+    def request(key):
+        raise CallRefused from ConnectionError()
+
+    def pay(message):
+        if message.topic != "free":
+            once_outside(message, request)
+
+    ledger = Consumer(name="pay", handler=pay, mode=Mode.SEEN, outage_on=ConnectionError)
+    messages = [message := received(), received(topic="free"), message]
+    assert [type(deliver(ledger, each)) for each in messages] == [Postpone, Ack, Postpone]
+
+
 def test_the_status_shows_the_outage_that_a_brokers_worker_reports(database):
     source = InMemorySource("orders")
     source.send(received(created_at=datetime(2001, 1, 1, tzinfo=UTC)))
@@ -110,18 +128,26 @@ def test_an_outage_counts_no_attempt_with_the_local_publisher(database):
     assert list(OutboxMessage.objects.values_list("status", "attempts")) == [("pending", 0)]
 
 
-def celery_task(**options):
+def celery_task(error=ConnectionError, **options):
     app = Celery("project", broker="memory://", set_as_current=False)
 
     @app.task(base=ConsumerTask, name="ledger.book", shared=False, **options)
     def book(message):
-        raise ConnectionError
+        raise error from ConnectionError()
 
     return app.tasks["ledger.book"]
 
 
-def test_outage_on_takes_precedence_over_celerys_autoretry_for(database):
-    task = celery_task(outage_on=ConnectionError, autoretry_for=(Exception,), max_retries=0)
+def test_a_celery_task_has_limits_and_refuses_a_malformed_one():
+    limits = celery_task(max_concurrency=2, max_rate="5/s").for_deliveries.options_for(None).limits
+    assert (limits.max_concurrency, limits.max_rate) == (2, "5/s")
+    with pytest.raises(ImproperlyConfiguredOutbox, match="max_rate"):
+        celery_task(max_rate="fast")
+
+
+@pytest.mark.parametrize("error", [ConnectionError, CallRefused])
+def test_outage_on_takes_precedence_over_celerys_autoretry_for(database, error):
+    task = celery_task(error, outage_on=ConnectionError, autoretry_for=(Exception,), max_retries=0)
     disposition = deliver(task.for_deliveries, received())
     assert (type(disposition), disposition.cause) == (Postpone, Cause.SERVICE_DOWN)
 

@@ -62,6 +62,7 @@ def test_json_has_the_documented_keys(database):
         "relays_missing",
         "pauses",
         "calls_unresolved",
+        "limited",
         "outages",
         "dead_letters",
         "broker_down",

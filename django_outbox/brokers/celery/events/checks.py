@@ -203,7 +203,7 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
 
 
 def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
-    """Warn about consumer tasks whose options make every event fail."""
+    """Warn about consumer tasks whose options make every event fail, or have no effect."""
     for app in _apps():
         for name, task in sorted(_loaded_tasks(app).items()):
             # Another check covers the tasks that get deliveries.
@@ -214,6 +214,8 @@ def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
                     yield invalid_task(name, error.problem)
                 except (ImproperlyConfiguredOutbox, ValueError) as error:
                     yield invalid_task(name, str(error))
+                if task.max_concurrency or task.max_rate:
+                    yield limit_ignored(name)
 
 
 def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -364,4 +366,13 @@ def invalid_task(task: str, problem: str) -> checks.Warning:
         f"The consumer task {task!r} cannot handle any event, because an option is invalid: {problem}",
         hint="Correct the task's options. See docs/reference/celery.md.",
         id="django_outbox.W201",
+    )
+
+
+def limit_ignored(task: str) -> checks.Warning:
+    return checks.Warning(
+        f"The task {task!r} has max_concurrency or max_rate, which do not apply to events that"
+        " Celery's messages carry.",
+        hint=f"Remove the limit, or {_CURE}",
+        id="django_outbox.W231",
     )

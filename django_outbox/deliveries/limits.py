@@ -1,0 +1,275 @@
+"""Enforce ``max_concurrency``, ``max_rate`` and ``PostponeConsumer`` in the claims of all workers.
+
+The workers share one ``Quota`` row for each consumer or task. A limited claim locks it, and takes the
+deliveries for one call of the handler. It then stores in ``not_before`` when another claim may succeed.
+Surveys report the lane as not due until then, so waiting neither reads nor writes the backlog.
+
+All Django tasks share their lanes. So a claim that meets a limited task first moves that task's
+deliveries to lanes of their own. See docs/decisions/limits.md.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import datetime, timedelta
+from functools import partial
+from math import inf
+from time import monotonic, sleep
+from typing import Any, Final, TypeVar
+
+from django.db import Error as DatabaseError
+from django.db.models import QuerySet
+
+from django_outbox.consumers.limits import NO_LIMITS, SharedLimits
+from django_outbox.consumers.registry import Consumer
+from django_outbox.databases.claims import Lease
+from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
+from django_outbox.databases.errors import is_void_plan
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.messages import Message
+from django_outbox.models import Delivery, Quota
+
+T = TypeVar("T")
+
+#: A claim may come this long before its start, and then sleeps. That makes up for a late wake-up.
+EARLY = timedelta(seconds=0.06)
+#: How often the places are counted while all are taken, in case a worker has died.
+RECOUNT = timedelta(seconds=1)
+#: A claim is tried at least this often, so that a deployment with a higher rate takes effect.
+_RETHINK: Final = timedelta(seconds=30)
+#: A task has 201 priorities, so this is the distance between two values of ``Quota.lane_offset``.
+_PRIORITIES: Final = 201
+_LAST_OFFSET: Final = 160 * _PRIORITIES
+#: A rate counts as reached if two starts are at most this many intervals apart.
+_PUNCTUAL: Final = 1.25
+#: The weight of the latest call in ``Quota.seconds``.
+_WEIGHT: Final = 0.2
+
+
+def offset_of(lane: Lane) -> int:
+    """Return what a limited task has added to the lane's niceness, or 0 for any other lane."""
+    return round(lane.niceness / _PRIORITIES) * _PRIORITIES
+
+
+def is_limited(consumer: Consumer, lane: Lane) -> bool:
+    """Return whether the lane's deliveries must be claimed with ``Limiter.claim()``."""
+    return bool(consumer.options_for(None).limits or offset_of(lane))
+
+
+def limits_of(quota: Quota) -> SharedLimits:
+    """Return the limits that the latest claim has applied."""
+    return SharedLimits(quota.max_concurrency, quota.max_rate or None)
+
+
+def taken_places(quota: Quota) -> dict[str, list[int]]:
+    """Return those of the quota's places whose claim still has a lease."""
+    ids = [pk for each in quota.places.values() for pk in each]
+    rows = Delivery.objects.using(quota._state.db).filter(pk__in=ids)
+    leased = rows.filter(lease_expires_at__gt=DatabaseNow()).values_list("lease_token", flat=True)
+    tokens = {each.hex for each in leased if each}
+    return {token: own for token, own in quota.places.items() if token in tokens}
+
+
+class Limiter:
+    """Applies the limits to one claim. It makes no query unless something is limited or postponed."""
+
+    def __init__(self, store: DeliveryStore, consumer: Consumer, lane: Lane) -> None:
+        self._store, self._consumer, self._lane = store, consumer, lane
+        self._limits, self._token, self._starts_at = NO_LIMITS, "", 0.0
+        self._starts: tuple[datetime | None, datetime | None] = None, None
+        """``Quota.started_at`` before and after this claim."""
+        self.is_holding = False
+        """Whether a handler of this claim has raised ``PostponeConsumer``."""
+        self.is_refused = False
+        """Whether a limit has refused the claim, so that another survey tells when to try again."""
+        self.has_diverted = False
+        """Whether ``admit()`` has moved deliveries to other lanes, which only a full survey finds."""
+
+    def claim(self, rows: int, size: int, lease: Lease, *, may_wait: bool) -> list[ClaimedDelivery]:
+        """Lease the deliveries for one call of the handler, or none if a limit has been reached.
+
+        Unless the worker ``may_wait``, nothing is claimed ahead of its start.
+        """
+        early = EARLY if may_wait else timedelta(0)
+
+        def take(quota: Quota, now: datetime) -> list[ClaimedDelivery]:
+            self._limits, began = NO_LIMITS, monotonic()
+            is_too_early = early < self._next_start(quota, now) - now <= EARLY
+            if is_too_early or now < self._moment(quota.not_before):
+                self.is_refused = True
+                return []
+            quota.places = taken_places(quota)
+            # Only its message tells the limits of a task, so the claim comes before the decision.
+            if not (claimed := self._store.claim(self._lane, rows, size, lease)):
+                return []
+            limits = self._consumer.options_for(claimed[0].message).limits
+            quota.max_concurrency, quota.max_rate = limits.max_concurrency, limits.max_rate or ""
+            start = self._next_start(quota, now)
+            if _is_full(quota) or start > now + early:
+                self._store.release(claimed)
+                claimed = []
+            else:
+                self._starts_at = began + (start - now).total_seconds()
+                self._occupy(quota, claimed, start)
+            self._set_not_before(quota, now)
+            self.is_refused = not claimed and now < self._moment(quota.not_before)
+            return claimed
+
+        try:
+            return self._change(offset_of(self._lane), take)
+        except DatabaseError as error:
+            if not is_void_plan(error):
+                raise
+            return self._change(offset_of(self._lane), take)  # The store no longer prepares it.
+
+    def admit(self, gate: DeliveryGate, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
+        """Return the deliveries of an ordinary claim that no limit concerns, and give back the others."""
+        is_held = any(each.may_be_held for each in claimed)
+        if not self._consumer.has_outages_by_topic:
+            if is_held:
+                gate.release(claimed)
+                self.is_refused = True
+            return [] if is_held else claimed
+        held = set[str]()
+        if is_held:
+            held = {each.task for each in self._rows().filter(held_until__gt=DatabaseNow())}
+        examples = {each.message.topic: each.message for each in claimed if each.message}
+        for topic, message in examples.items():
+            task = self._task_of(message)
+            if task in held or self._consumer.options_for(message).limits:
+                own = [each for each in claimed if each.message and each.message.topic == topic]
+                gate.release(own)
+                moved = self._store.divert(self._lane.condition, topic, self._offset(task))
+                self.has_diverted |= moved > 0
+                claimed = [each for each in claimed if each not in own]
+        return claimed
+
+    @property
+    def seconds_to_start(self) -> float:
+        """The time for which ``wait()`` would sleep, which is at most ``EARLY``."""
+        return max(self._starts_at - monotonic(), 0.0)
+
+    def wait(self) -> None:
+        """Sleep until the handler may be called."""
+        if seconds := self.seconds_to_start:
+            sleep(seconds)
+
+    def finish(self) -> None:
+        """Free the claim's place, after its results were stored."""
+
+        def free(quota: Quota, now: datetime) -> None:
+            seconds = monotonic() - self._starts_at
+            quota.seconds += (seconds - quota.seconds) * (_WEIGHT if quota.seconds else 1)
+            self._free(quota, now)
+
+        if self._limits.max_concurrency:
+            self._change(offset_of(self._lane), free)
+
+    def give_back(self) -> None:
+        """Free the claim's place and its start, because a pause or an outage has left nothing to handle."""
+
+        def free(quota: Quota, now: datetime) -> None:
+            before, own = self._starts
+            if quota.started_at and self._moment(quota.started_at) == own:
+                quota.started_at = before
+            self._free(quota, now)
+
+        if self._limits:
+            self._change(offset_of(self._lane), free)
+
+    def hold(self, message: Message, delay: timedelta) -> None:
+        """Let no worker claim for the message's consumer or task during ``delay``."""
+
+        def extend(quota: Quota, now: datetime) -> None:
+            if quota.held_until is None or self._moment(quota.held_until) < now + delay:
+                quota.held_until = quota.not_before = self._stored(now + delay)
+
+        if not self.is_holding:  # Each message of a batch has the same result.
+            self._change(self._offset(self._task_of(message)), extend)
+            self.is_holding = True
+
+    def _occupy(self, quota: Quota, claimed: list[ClaimedDelivery], start: datetime) -> None:
+        self._limits, self._token = limits_of(quota), claimed[0].token.hex
+        self._starts = quota.started_at, start
+        gap = (start - self._moment(quota.started_at)).total_seconds() if quota.started_at else inf
+        if gap < self._limits.interval * _PUNCTUAL:
+            quota.reached_at = self._stored(start)
+        quota.started_at = self._stored(start)
+        if quota.max_concurrency:
+            quota.places = {**quota.places, self._token: [each.id for each in claimed]}
+
+    def _free(self, quota: Quota, now: datetime) -> None:
+        quota.places = {token: ids for token, ids in quota.places.items() if token != self._token}
+        self._set_not_before(quota, now)
+
+    def _next_start(self, quota: Quota, now: datetime) -> datetime:
+        if quota.started_at is None:
+            return now
+        interval = timedelta(seconds=limits_of(quota).interval)
+        return max(self._moment(quota.started_at) + interval, now)
+
+    def _set_not_before(self, quota: Quota, now: datetime) -> None:
+        times = [min(self._next_start(quota, now) - EARLY, now + _RETHINK)]
+        if _is_full(quota):
+            times.append(now + RECOUNT)
+            quota.reached_at = self._stored(now)
+        if quota.held_until:
+            times.append(self._moment(quota.held_until))
+        quota.not_before = self._stored(max(times))
+
+    def _task_of(self, message: Message) -> str:
+        if not self._consumer.has_outages_by_topic:
+            return ""
+        payload = message.payload
+        return str(payload.get("task"))[:255] if isinstance(payload, dict) else message.topic
+
+    def _offset(self, task: str) -> int:
+        """Return the ``lane_offset`` of the task, after giving it one if it has none."""
+        while task:
+            offsets: dict[str, int] = dict(self._rows().values_list("task", "lane_offset"))
+            last = max(offsets.values(), default=0)
+            if task in offsets or last >= _LAST_OFFSET:
+                return offsets.get(task, last)
+            self._store.database.retrying(partial(self._create, task, last + _PRIORITIES))
+        return 0
+
+    def _create(self, task: str, offset: int) -> None:
+        row = Quota(destination_id=self._lane.destination_id, task=task, lane_offset=offset)
+        with self._store.database.transaction():
+            self._store.database.insert_missing([row])
+
+    def _change(self, offset: int, change: Callable[[Quota, datetime], T]) -> T:
+        """Lock the quota's row, call ``change`` with it and the database's time, and save it."""
+        database = self._store.database
+
+        def locked() -> T:
+            with self._store.claiming():
+                quota = self._rows().select_for_update().get(lane_offset=offset)
+                before, now = dict(vars(quota)), read_clock(database.alias)
+                result = change(quota, now)
+                changed = [name for name, value in before.items() if getattr(quota, name) != value]
+                quota.save(using=database.alias, update_fields=changed)
+                return result
+
+        try:
+            return database.retrying(locked)
+        except Quota.DoesNotExist:
+            # A task's row is missing only if a rollback has dropped the table since the diversion.
+            database.retrying(partial(self._create, str(offset or ""), offset))
+            return database.retrying(locked)
+
+    def _rows(self) -> QuerySet[Quota]:
+        rows = Quota.objects.using(self._store.database.alias)
+        return rows.filter(destination_id=self._lane.destination_id)
+
+    def _moment(self, stored: datetime) -> datetime:
+        return as_moment(stored, self._store.database.connection)
+
+    def _stored(self, time: datetime) -> Any:
+        return as_parameter(time, self._store.database.connection)
+
+
+def _is_full(quota: Quota) -> bool:
+    return quota.max_concurrency is not None and len(quota.places) >= quota.max_concurrency
