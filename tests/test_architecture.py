@@ -120,7 +120,7 @@ def test_encryption_can_be_used_alone() -> None:
         for name, path in modules().items()
         if belongs_to(name, {"encryption"})
         for imported in imported_from_here(path)
-        if not belongs_to(imported, {"encryption", "migrating"})
+        if not belongs_to(imported, {"encryption", "migrating", "libraries"})
     }
     assert strangers == set()
 
@@ -220,7 +220,11 @@ def test_every_logger_of_the_package_escapes_its_records() -> None:
         for name, path in modules().items()
         for argument in plain.findall(path.read_text(encoding="utf-8"))
     }
-    assert found == {"django_outbox.encryption", "django_outbox.publishers.base"}
+    assert found == {
+        "django_outbox.encryption",
+        "django_outbox.libraries",
+        "django_outbox.publishers.base",
+    }
 
 
 SQL = re.compile(r"\b(SELECT|UPDATE|INSERT INTO|DELETE FROM|ALTER TABLE) ")

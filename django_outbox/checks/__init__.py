@@ -30,6 +30,7 @@ _ALWAYS: Final = (
 )
 _WITH_VALID_SETTINGS: Final = (
     "checks.settings.check_publishers",
+    "checks.libraries.check_private_names",
     "checks.settings.check_lease",
     "checks.settings.check_archive",
     "checks.settings.check_routes",

@@ -24,6 +24,12 @@ from django.db.models import Expression, QuerySet
 from django.db.models.base import ModelState
 from django.db.models.sql import Query
 
+from django_outbox.libraries.guards import needs, skip
+from django_outbox.libraries.names import (
+    KEPT_CONNECTIONS,
+    WATCHED_CONNECTIONS,
+)
+
 # The state of a connection. None of these functions connects, as the public get_autocommit() would.
 
 
@@ -113,6 +119,7 @@ def socket_of(driver: Any) -> int:
     return int(owner.fileno()) if hasattr(owner, "fileno") else -1
 
 
+@needs(KEPT_CONNECTIONS, otherwise=lambda _: True)
 def had_errors(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the connection has raised an error that may mean that it is broken."""
     return connection.errors_occurred
@@ -126,12 +133,14 @@ def ignore_max_age(connection: BaseDatabaseWrapper) -> None:
 # Watching a connection.
 
 
+@needs(WATCHED_CONNECTIONS, otherwise=skip)
 def wrap_method(connection: BaseDatabaseWrapper, name: str, wrapper: Callable[..., Any]) -> None:
     """Make a method of this one connection call ``wrapper(method, *arguments)`` instead."""
     method = getattr(connection, name)
     setattr(connection, name, lambda *arguments: wrapper(method, *arguments))
 
 
+@needs(WATCHED_CONNECTIONS, otherwise=skip)
 def wrap_round_trips(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> None:
     """Make each call that waits for the server go through ``wrapper(call, *arguments)``.
 

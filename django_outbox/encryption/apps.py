@@ -29,7 +29,7 @@ class EncryptionConfig(AppConfig):
     def ready(self) -> None:
         """Register the checks, lookups and hooks, and record key fingerprints after ``migrate``."""
         # Imported here: models are not ready when Django reads this module.
-        from django_outbox.encryption import checks, debug, patches, rotation
+        from django_outbox.encryption import checks, compat, debug, patches, rotation
         from django_outbox.encryption.conversion import checks as conversion_checks
         from django_outbox.encryption.decryptors import checks as decryptor_checks
         from django_outbox.encryption.erasure import addresses, fixtures
@@ -55,6 +55,7 @@ class EncryptionConfig(AppConfig):
         register(subject_checks.check_journal, Tags.database)
         register(package_checks.check_audit_trails, Tags.security)
         register(query_caches.check_query_caches, Tags.security)
+        register(compat.check_private_names, Tags.compatibility)
         rotation.source_finders.add(subject_rotation.sources)
         debug.install()
         patches.install_used()

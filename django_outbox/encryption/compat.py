@@ -9,13 +9,14 @@ APIs are not enough.
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from functools import wraps
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 from typing import Any
 
 from django.apps import apps
+from django.core.checks import CheckMessage
 from django.core.exceptions import FieldError
 from django.db import connections, transaction
 from django.db.models import Case, Field, Model, Q, UniqueConstraint, Value, When
@@ -25,6 +26,21 @@ from django.db.models.options import Options
 from django.db.models.sql import Query
 from django.utils.functional import cached_property
 
+from django_outbox.libraries.guards import needs, patching, skip
+from django_outbox.libraries.names import (
+    ENCRYPTION,
+    PLAINTEXT_CHECKS,
+    UNIQUE_INDEXES,
+)
+
+
+def check_private_names(**kwargs: Any) -> list[CheckMessage]:
+    """Report the private names that this app needs, but that the installed libraries lack."""
+    from django_outbox.libraries.missing import check_features
+
+    return check_features(ENCRYPTION)
+
+
 # Extending methods of other libraries.
 
 #: The (class, method name) of every method that ``wrap`` has patched.
@@ -32,6 +48,7 @@ wrapped: set[tuple[type, str]] = set()
 _applied: set[tuple[type, str, str]] = set()
 
 
+@patching(ENCRYPTION)
 def wrap(owner: type, name: str, wrapper: Callable[..., Any]) -> None:
     """Patch a method of a class so that it calls ``wrapper(original, self, ...)`` instead.
 
@@ -56,6 +73,7 @@ def when_imported(name: str, callback: Callable[[Any], None]) -> None:
 
     Django REST framework is slow to import, and processes such as the relay never need it.
     """
+    callback = patching(ENCRYPTION)(callback)
     if name in sys.modules:
         callback(sys.modules[name])
     else:
@@ -106,6 +124,7 @@ class _NotifyingLoader:
 # Models and fields.
 
 
+@needs(UNIQUE_INDEXES, otherwise=skip)
 def report_unique_fields(names_of: Callable[[type[Model]], list[str]]) -> None:
     """Make Django treat certain fields as unique, although their columns have no constraint.
 
@@ -118,7 +137,7 @@ def report_unique_fields(names_of: Callable[[type[Model]], list[str]]) -> None:
     name = "total_unique_constraints"
     if (Options, name) in wrapped:
         return
-    original = vars(Options)[name].func
+    original = getattr(Options, name).func
 
     def with_unique_fields(meta: Any) -> list[UniqueConstraint]:
         added = (UniqueConstraint(fields=[each], name=each) for each in names_of(meta.model))
@@ -163,17 +182,18 @@ def declared_validators(field: Field[Any, Any]) -> list[Any]:
     return list(vars(field)["_validators"])
 
 
+@needs(UNIQUE_INDEXES, otherwise=lambda _: set())
 def shared_fields(formset: Any) -> set[str]:
     """Return the fields that a formset fills in itself, such as the foreign key of an inline."""
     return set(formset.unique_fields)
 
 
-def registered_admins() -> Iterator[Any]:
-    """Yield the ``ModelAdmin`` instances of every admin site."""
+@needs(PLAINTEXT_CHECKS, otherwise=list)
+def registered_admins() -> list[Any]:
+    """Return the ``ModelAdmin`` instances of every admin site."""
     from django.contrib.admin.sites import all_sites  # The admin is optional.
 
-    for site in all_sites:
-        yield from site._registry.values()
+    return [admin for site in all_sites for admin in site._registry.values()]
 
 
 # Migrations.
@@ -252,6 +272,7 @@ def on_commit_first(callback: Callable[[], object], using: str) -> None:
         callbacks.insert(0, callbacks.pop())
 
 
+@needs(PLAINTEXT_CHECKS, otherwise=lambda _: ())
 def versioned_fields(model: type[Model]) -> tuple[str, ...]:
     """Return the names of the model's fields that django-reversion stores in each version."""
     from reversion import revisions  # The package is optional.
@@ -259,6 +280,7 @@ def versioned_fields(model: type[Model]) -> tuple[str, ...]:
     return tuple(revisions._get_options(model).fields) if revisions.is_registered(model) else ()
 
 
+@needs(PLAINTEXT_CHECKS, otherwise=lambda _: False)
 def is_cached_by_cacheops(model: type[Model]) -> bool:
     """Return whether django-cacheops stores the model's rows without a call of ``cache()``."""
     from cacheops.conf import model_profile  # The package is optional.
@@ -267,6 +289,7 @@ def is_cached_by_cacheops(model: type[Model]) -> bool:
     return bool(profile and (profile["ops"] & {"get", "fetch"} or profile.get("cache_on_save")))
 
 
+@needs(PLAINTEXT_CHECKS, otherwise=lambda _: False)
 def is_cached_by_cachalot(model: type[Model]) -> bool:
     """Return whether django-cachalot stores the model's rows."""
     from cachalot.utils import is_cachable  # The package is optional.

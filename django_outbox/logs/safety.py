@@ -38,7 +38,11 @@ def install() -> None:
 
     These belong to modules that must not import this one, and to a project's own transports.
     """
-    for name in ("django_outbox.encryption", "django_outbox.publishers.base"):
+    for name in (
+        "django_outbox.encryption",
+        "django_outbox.libraries",
+        "django_outbox.publishers.base",
+    ):
         get_logger(name)
     for logger in package_loggers():
         logger.addFilter(_escape_record)

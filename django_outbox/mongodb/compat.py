@@ -21,6 +21,9 @@ from django_mongodb_backend.compiler import SQLInsertCompiler, SQLUpdateCompiler
 from django_mongodb_backend.introspection import DatabaseIntrospection
 from django_mongodb_backend.schema import DatabaseSchemaEditor
 
+from django_outbox.libraries.guards import needs
+from django_outbox.libraries.names import MONGODB
+
 # Methods that are wrapped.
 
 
@@ -50,6 +53,7 @@ originals: dict[Method, Callable[..., Any]] = {}
 
 
 @cache
+@needs(MONGODB)
 def wrap(method: Method, wrapper: Callable[..., Any]) -> None:
     """Patch a backend method to call ``wrapper(self, wrapped, *args, **kwargs)`` instead.
 

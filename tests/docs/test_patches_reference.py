@@ -96,3 +96,64 @@ def test_the_app_for_mongodb():
 
     wrapped = {f"{owner.__name__}.{name}" for owner, name, _ in (each.value for each in Method)}
     assert wrapped == LISTED["django_outbox.mongodb"]
+
+
+WORKER = """
+from celery import Celery, Task
+from django_outbox.consumers.celery import ConsumerTask
+from django_outbox.contrib.celery import add_periodic_tasks, send_through_outbox
+from tests.support.patched import patched, patched_objects
+
+app = Celery("shop", broker="memory://", backend="redis+socket:///{folder}/unused.sock")
+add_periodic_tasks(app)
+send_through_outbox(app)
+
+
+@app.task(base=Task, lazy=False)
+def plain(): ...
+
+
+@app.task(base=ConsumerTask, topics=["a"])
+def consumer(message): ...
+
+
+def report():
+    worker = app.WorkController(pool_cls="solo")
+    objects = {{"app": app, "worker": worker, "consumer": worker.consumer, "task": plain}}
+    objects |= {{"backend.result_consumer": app.backend.result_consumer}}
+    steps = [step.partition(":")[2] for each in app.steps.values() for step in each]
+    print("patched:", *patched(), *patched_objects(**objects), *steps)
+"""
+EVERYTHING = set().union(*LISTED.values())
+
+
+def test_a_celery_worker(tmp_path):
+    with small_project(tmp_path, "sqlite") as project:
+        outbox = {"CELERY": {"APP": "shop:app"}}
+        apps = [*DJANGO, "django_outbox"]
+        project.write("settings.py", f"{SETTINGS}INSTALLED_APPS = {apps}\nOUTBOX = {outbox}")
+        project.write("shop.py", WORKER.format(folder=tmp_path))
+        [line] = re.findall("patched:(.*)", project.run("import shop; shop.report()"))
+    sections = ["django_outbox", "In a worker", "With OutboxCelery"]
+    assert set(line.split()) == set().union(*(LISTED[each] for each in sections))
+
+
+def changes_in(file):
+    """Yield the changes in a module's source that only a message, a call or an option would show."""
+    source = file.read_text("utf-8")
+    owners = "sys|threading|logging"
+    if "celery" in file.parts:
+        owners += "|app|conf|consumer|worker|message|task"
+    targets = re.findall(rf"\b(?:{owners})\.[a-z_]+(?=(?:\[.*\])? [+|]?= )", source)
+    yield from (each for each in targets if ".outbox_" not in each)
+    wrapped = re.findall(r'wrap_method\(connection, "(\w+)"', source)
+    yield from (f"connection.{name}" for name in wrapped)
+    if "signal.signal(" in source:
+        yield from set(re.findall(r"\bSIG[A-Z]+\d?\b", source)) - {"SIGKILL"}
+
+
+def test_changes_at_run_time():
+    files = (DOCS.parent / "django_outbox").rglob("*.py")
+    found = {each for file in files for each in changes_in(file)}
+    assert found >= {"message.reject", "sys.excepthook", "SIGURG", "connection.connect"}
+    assert found - EVERYTHING == set()

@@ -4,6 +4,7 @@ import inspect
 import logging
 import sys
 from contextlib import suppress
+from functools import partial
 from importlib import import_module
 
 HOSTS = ("django", "rest_framework", "django_filters", "django_mongodb_backend", "celery", "kombu")
@@ -63,3 +64,14 @@ def patched():
         "connection.execute_wrappers": connection.execute_wrappers,
     }
     yield from (name for name, value in others.items() if holds_ours(value))
+
+
+def patched_objects(**objects):
+    """Yield the attributes of these objects that hold something of ours, and the classes we have swapped."""
+    for label, each in objects.items():
+        if any(map(is_ours, type(each).__mro__)):
+            yield f"{label}.__class__"
+            continue
+        for name, value in vars(each).items():
+            if holds_ours(value.func if type(value) is partial else value) and "outbox" not in name:
+                yield f"{label}.{name}"

@@ -1,7 +1,8 @@
 """Every use of an undocumented part of Celery, kombu or py-amqp.
 
 Each use has a canary test in a file named test_celery_compat.py, which fails when the library changes.
-This module can be imported before Django has its settings.
+``libraries/names.py`` lists the names. Import them inside the function that needs them, so that a
+missing one affects only its feature. This module can be imported before Django has its settings.
 """
 
 from __future__ import annotations
@@ -15,14 +16,37 @@ from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any
 
-from amqp.basic_message import Message as AMQPMessage
-from amqp.serialization import dumps
-from billiard import common
 from celery import Task, _state, current_app, signals, states
-from celery.fixups.django import DjangoFixup
-from celery.utils import log
-from celery.worker import state
 from kombu.transport import virtual
+
+from django_outbox.libraries.guards import needs, skip
+from django_outbox.libraries.names import (
+    ANNOTATIONS,
+    BUSY_WORKERS,
+    CELERY,
+    DJANGO,
+    LATE_SUBSCRIPTION,
+    MESSAGE_GUARD,
+    QUEUE_LENGTHS,
+    RATE_LIMITS,
+    RECONNECTING,
+    REDIS_AND_SQS,
+    STORED_CALLS,
+    TASK_DISCOVERY,
+    WORKER_REPORTS,
+    WORKER_STATE,
+)
+
+_importing = threading.local()
+
+
+@signals.celeryd_after_setup.connect
+def _log_missing_names(**kwargs: Any) -> None:
+    """Log the missing names when a worker starts, because Celery does not show the checks' results."""
+    from django_outbox.libraries.missing import log_features
+
+    log_features((*CELERY, *DJANGO))
+
 
 # The app.
 
@@ -33,6 +57,7 @@ def forget_cached_classes(app: Any) -> None:
         app.__dict__.pop(name, None)
 
 
+@needs(STORED_CALLS)
 def for_every_task(app: Any, callback: Callable[[Any], None]) -> None:
     """Call ``callback`` with every task of the app, including those that are registered later.
 
@@ -57,12 +82,36 @@ class _NotifyingRegistry(dict[str, Any]):
 
 def import_task_modules(app: Any) -> None:
     """Import the app's task modules as a worker does, but without setting Django up and checking it again."""
+    _importer_of(app)()
+
+
+@needs(TASK_DISCOVERY, otherwise=lambda app: partial(_import_with_checks, app))
+def _importer_of(app: Any) -> Callable[[], None]:
+    from celery.fixups.django import DjangoFixup
+
     signal: Any = signals.import_modules
-    for receiver in signal._live_receivers(app):
-        if not isinstance(getattr(receiver, "__self__", None), DjangoFixup):
-            receiver(signal=signal, sender=app)
-    for module in app.loader.default_modules:
-        app.loader.import_task_module(module)
+    receivers = signal._live_receivers(app)
+    import_module = app.loader.import_task_module
+    # Only test that it exists. Reading it would cache it before the receivers have run.
+    inspect.getattr_static(app.loader, "default_modules")
+
+    def import_all() -> None:
+        for receiver in receivers:
+            if not isinstance(getattr(receiver, "__self__", None), DjangoFixup):
+                receiver(signal=signal, sender=app)
+        for module in app.loader.default_modules:
+            import_module(module)
+
+    return import_all
+
+
+def _import_with_checks(app: Any) -> None:
+    if not getattr(_importing, "is_on", False):  # The checks import the task modules too.
+        _importing.is_on = True
+        try:
+            app.loader.import_default_modules()
+        finally:
+            _importing.is_on = False
 
 
 # Tasks.
@@ -72,13 +121,21 @@ def import_task_modules(app: Any) -> None:
 def as_current(task: Any, request: Any) -> Iterator[None]:
     """Make ``task`` the current task during the block, and ``request`` its request."""
     untyped: Any = _state
-    untyped.push_current_task(task)
+    untyped._task_stack.push(task)
     task.request_stack.push(request)
     try:
         yield
     finally:
         task.pop_request()
-        untyped.pop_current_task()
+        untyped._task_stack.pop()
+
+
+@needs(ANNOTATIONS, otherwise=lambda: lambda *_: ())
+def annotation_resolver() -> Callable[[Any, Any], Any]:
+    """Return the function that yields those of an app's annotations that apply to a task."""
+    from celery.app.annotations import resolve_all
+
+    return resolve_all
 
 
 def is_overridden(task_class: Any, name: str) -> bool:
@@ -106,12 +163,14 @@ def attach_connection(producer: Any, connection: Any) -> None:
 
 def amqp_properties() -> Iterator[tuple[str, int, Callable[[Any], bytes]]]:
     """Yield the name, flag and encoder of each AMQP message property, in wire order."""
+    from amqp.basic_message import Message as AMQPMessage
+    from amqp.serialization import dumps
+
+    def encode(kind: str, value: Any) -> bytes:
+        return dumps(kind, (value,))
+
     for position, (name, kind) in enumerate(AMQPMessage.PROPERTIES):
-        yield name, 1 << (15 - position), partial(_encode, kind)
-
-
-def _encode(kind: str, value: Any) -> bytes:
-    return dumps(kind, (value,))
+        yield name, 1 << (15 - position), partial(encode, kind)
 
 
 def visibility_timeout(connection: Any) -> float:
@@ -128,6 +187,7 @@ def visibility_timeout(connection: Any) -> float:
     return next((each for each in candidates if isinstance(each, int | float) and each), 0)
 
 
+@needs(REDIS_AND_SQS)
 def redis_client(channel: Any) -> tuple[Any, str]:
     """Return a Redis client that uses the channel's connections, and the prefix of the app's keys.
 
@@ -146,6 +206,7 @@ def queue_length(connection: Any, queue: str) -> int:
         return int(channel.queue_declare(queue, passive=True).message_count)
 
 
+@needs(QUEUE_LENGTHS)
 def messages_ahead(connection: Any, queue: str, priority: int | None) -> int:
     """Return how many waiting messages a worker is known to take before a new one of this priority."""
     driver = connection.transport.driver_type
@@ -168,20 +229,29 @@ def replace_retry_cause(retry: Any, text: str) -> None:
 # The worker.
 
 
+@needs(WORKER_STATE, otherwise=lambda: False)
 def is_pool_process() -> bool:
     """Return whether this process is a child of the prefork pool."""
+    from celery.utils import log
+
     untyped: Any = log
     return untyped.current_process_index() is not None
 
 
+@needs(WORKER_STATE, otherwise=lambda: False)
 def is_terminating() -> bool:
     """Return whether the worker was told to shut down without waiting for its tasks."""
+    from celery.worker import state
+
     untyped: Any = state
     return bool(untyped.should_terminate)
 
 
+@needs(WORKER_STATE, otherwise=lambda: False)
 def has_exit_signal() -> bool:
     """Return whether a signal has told this process of the prefork pool to exit."""
+    from billiard import common
+
     untyped: Any = common
     return bool(untyped._should_have_exited[0])
 
@@ -192,6 +262,7 @@ def is_from_cold_shutdown(error: BaseException) -> bool:
     return any(frame.f_code.co_name == "on_cold_shutdown" for frame, _ in frames)
 
 
+@needs(MESSAGE_GUARD, otherwise=skip)
 def guard_consumer(
     consumer: Any,
     on_message: Callable[[Callable[[Any], Any], Any], Any],
@@ -209,16 +280,31 @@ def guard_consumer(
     consumer.on_decode_error = on_decode_error
 
 
+@needs(RECONNECTING, otherwise=skip)
 def reconnect_on_channel_errors(consumer: Any) -> None:
     """Make a Celery worker reconnect to the broker after a channel error instead of exiting."""
     consumer.connection_errors += consumer.channel_errors
 
 
+@needs(RECONNECTING, otherwise=lambda _: ())
+def connection_errors(consumer: Any) -> tuple[type[Exception], ...]:
+    """Return the errors after which the worker reconnects to the broker."""
+    return tuple(consumer.connection_errors)
+
+
+@needs(WORKER_STATE, otherwise=skip)
+def copy_prefetch_multiplier(consumer: Any) -> None:
+    """Copy the worker's ``--prefetch-multiplier`` into the app's settings, which Celery does not do."""
+    consumer.app.conf.worker_prefetch_multiplier = consumer.prefetch_multiplier
+
+
+@needs(RATE_LIMITS, otherwise=lambda *_: False)
 def has_rate_limit(consumer: Any, name: str) -> bool:
     """Return whether the worker limits the rate of the task."""
     return not consumer.disable_rate_limits and consumer.task_buckets.get(name) is not None
 
 
+@needs(RATE_LIMITS, otherwise=skip)
 def drop_rate_limited(consumer: Any, name: str, called: str) -> None:
     """Forget the calls of the task ``called`` that wait in the token bucket of the task ``name``."""
     waiting = consumer.task_buckets[name].contents
@@ -226,6 +312,7 @@ def drop_rate_limited(consumer: Any, name: str, called: str) -> None:
         waiting.remove(entry)
 
 
+@needs(MESSAGE_GUARD, otherwise=lambda consumer, name: name in consumer.app.tasks)
 def knows_task(consumer: Any, name: str) -> bool:
     """Return whether the worker can run the task."""
     return name in consumer.strategies
@@ -243,6 +330,7 @@ class IgnoresStoredSuccess:
         return False
 
 
+@needs(BUSY_WORKERS, otherwise=lambda: ([], 0))
 def running_and_waiting() -> tuple[list[Any], int]:
     """Return the worker's running tasks, and the number of tasks waiting for a free process."""
     from celery.worker import state
@@ -254,6 +342,7 @@ def running_and_waiting() -> tuple[list[Any], int]:
             return running, max(len(state.reserved_requests) - len(running), 0)
 
 
+@needs(BUSY_WORKERS, otherwise=list)
 def prefetched() -> list[Any]:
     """Return the worker's requests that wait for a free process."""
     from celery.worker import state
@@ -266,6 +355,7 @@ def prefetched() -> list[Any]:
 # Brokers that kombu emulates, such as Redis and SQS.
 
 
+@needs(REDIS_AND_SQS)
 def reaches_no_queue(channel: Any, exchange: str, routing_key: str) -> bool:
     """Return whether kombu would silently drop a message, because no queue is bound to its key.
 
@@ -283,12 +373,14 @@ def reaches_no_queue(channel: Any, exchange: str, routing_key: str) -> bool:
         return True
 
 
+@needs(REDIS_AND_SQS)
 def forget_declarations(connection: Any) -> None:
     """Make kombu write the bindings to Redis again when their queues are next declared."""
     connection.declared_entities.clear()
     connection.transport.state.clear()
 
 
+@needs(REDIS_AND_SQS)
 def sentinel_master(connection: Any) -> str | None:
     """Ask Sentinel for the master's address, and close idle connections to a former master.
 
@@ -308,6 +400,7 @@ def sentinel_master(connection: Any) -> str | None:
 # Results.
 
 
+@needs(LATE_SUBSCRIPTION, otherwise=skip)
 def for_every_backend(app: Any, callback: Callable[[Any], None]) -> None:
     """Call ``callback`` with each result backend that the app creates, which is one for each thread."""
     create = app._get_backend
@@ -379,6 +472,7 @@ class _SubscribesLate:
 # Waiting and unacknowledged messages.
 
 
+@needs(QUEUE_LENGTHS)
 def redis_queue_length(channel: Any, queue: str) -> int:
     """Return the length of a queue on Redis, with all its priorities.
 
@@ -396,6 +490,7 @@ def unacknowledged_on_redis(channel: Any, before: float, most: int) -> Iterator[
             yield json.loads(entry)[0]
 
 
+@needs(WORKER_REPORTS, otherwise=lambda consumer: set(consumer.app.amqp.queues))
 def consumed_queues(consumer: Any) -> set[str]:
     """Return the names of the queues that a connected worker is reading now."""
     while True:
@@ -403,6 +498,7 @@ def consumed_queues(consumer: Any) -> set[str]:
             return {each.name for each in getattr(consumer.task_consumer, "queues", ())}
 
 
+@needs(WORKER_REPORTS, otherwise=lambda _: {})
 def held_messages(consumer: Any) -> dict[str, Any]:
     """Return the unacknowledged messages of a worker on Redis by delivery tag, or {} on other brokers."""
     channel = getattr(consumer.task_consumer, "channel", None)
@@ -415,6 +511,7 @@ def held_messages(consumer: Any) -> dict[str, Any]:
             return {tag: message for tag, message in held if not message.acknowledged}
 
 
+@needs(QUEUE_LENGTHS, otherwise=lambda: current_app)
 def current_app_itself() -> Any:
     """Return this thread's current app. The proxy ``current_app`` is another app in another thread."""
     untyped: Any = current_app

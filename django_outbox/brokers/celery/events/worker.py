@@ -54,7 +54,7 @@ class LoseNoMessage(bootsteps.Step):
             partial(_on_message, consumer, keeps=keeps),
             partial(_on_decode_error, consumer, keeps=keeps),
         )
-        driver = consumer.conninfo.transport.driver_type
+        driver = consumer.app.connection_for_read().transport.driver_type
         if (
             outbox_settings().consumers.dead_letters_in == "table"
             and not keeps
@@ -66,8 +66,7 @@ class LoseNoMessage(bootsteps.Step):
                 driver,
                 extra={"event": "dead_letters_unsupported", "transport": driver},
             )
-        # Consumer tasks read this setting, but Celery does not copy --prefetch-multiplier into it.
-        consumer.app.conf.worker_prefetch_multiplier = consumer.prefetch_multiplier
+        compat.copy_prefetch_multiplier(consumer)  # Consumer tasks read the setting.
         if driver == "redis":
             # A full or read-only Redis causes a channel error, which would otherwise stop the
             # worker.
@@ -121,7 +120,7 @@ def _follow_renaming(consumer: Any, message: Any) -> None:
 
 def _is_lost_connection(error: Exception, consumer: Any) -> bool:
     # On Redis, kombu treats KeyError as a connection error. Here it means that a header is missing.
-    return isinstance(error, consumer.connection_errors) and not isinstance(error, KeyError)
+    return isinstance(error, compat.connection_errors(consumer)) and not isinstance(error, KeyError)
 
 
 def _task_and_fault(message: Any) -> tuple[str, str]:
@@ -175,7 +174,7 @@ def _reject(consumer: Any, message: Any, task: str, fault: str) -> None:
     )
     # The advice for a malformed message is to discard it, but a changed setting would let this one run.
     explain_rejection(message, fault, "" if fault == _NOT_ACCEPTED else Cause.MALFORMED)
-    message.reject_log_error(logger, consumer.connection_errors)
+    message.reject_log_error(logger, compat.connection_errors(consumer))
 
 
 class ConsumerRequest(compat.IgnoresStoredSuccess, Request):

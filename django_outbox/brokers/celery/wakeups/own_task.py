@@ -8,8 +8,8 @@ from __future__ import annotations
 from typing import Any, Final
 
 from celery import Task
-from celery.app.annotations import resolve_all
 
+from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
 from django_outbox.observers import untraced
@@ -55,8 +55,7 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
         for annotation in app.annotations:
             if isinstance(annotation, dict):
                 options |= annotation.get(cls.name, {})
-        matching: Any = resolve_all(app.annotations, cls)
-        for annotation in matching:
+        for annotation in compat.annotation_resolver()(app.annotations, cls):
             options |= {name: annotation[name] for name in _INHERITED if name in annotation}
         for name, value in options.items():
             if name.startswith("@"):

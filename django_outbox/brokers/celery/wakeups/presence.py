@@ -35,6 +35,8 @@ from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.libraries.guards import needs, skip
+from django_outbox.libraries.names import WORKER_REPORTS
 from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.ticker import Ticker
 
@@ -86,6 +88,7 @@ class _JobActivity(Activity):
         self._queues = {job: queue_of(worker.app, job) for job in _jobs()}
         self._busy_from: float | None = None
 
+    @needs(WORKER_REPORTS, otherwise=lambda self: self._queues)
     def served(self) -> dict[Job, str]:
         """Return the jobs whose wake-ups reach this worker, each with its queue."""
         read = self._worker.app.amqp.queues.consume_from
@@ -230,6 +233,7 @@ class ResumesJobs(bootsteps.StartStopStep):
         consumer.controller.outbox_jobs.set_connected(False)
 
 
+@needs(WORKER_REPORTS, otherwise=skip)
 def _warn_of_weak_limits(worker: Any, jobs: dict[Job, str]) -> None:
     """Log the consumers with a time limit that this kind of pool cannot enforce."""
     pool = worker.pool_cls.__module__.rpartition(".")[2]

@@ -1,0 +1,32 @@
+"""Check that the libraries in use have the private names that this package needs."""
+
+from __future__ import annotations
+
+import sys
+from typing import Any
+
+from django.apps import apps
+from django.core.checks import CheckMessage
+
+from django_outbox.conf import celery_app_path, outbox_settings
+from django_outbox.libraries import names
+from django_outbox.libraries.missing import check_features
+from django_outbox.messages.routing import CELERY_TASKS
+from django_outbox.startup.parts import uses_topology
+
+
+def check_private_names(**kwargs: Any) -> list[CheckMessage]:
+    """Report the missing names of the parts that the project uses."""
+    publishers = outbox_settings().publishers
+    backends = " ".join(each.backend.lower() for each in publishers.values())
+    has_tasks = "django_outbox.brokers.celery.compat" in sys.modules
+    features = list(names.DJANGO)
+    if celery_app_path() or has_tasks or "celery" in backends:
+        features += names.CELERY
+    if CELERY_TASKS in publishers:
+        features += names.CELERY_CALLS
+    if uses_topology() or "rabbitmq" in backends:
+        features += names.PIKA
+    if apps.is_installed("django_outbox.mongodb"):
+        features.append(names.MONGODB)
+    return check_features(features)

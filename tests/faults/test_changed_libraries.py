@@ -1,0 +1,43 @@
+"""A real Celery worker keeps handling events when a library has renamed private names."""
+
+from importlib.metadata import version
+from pathlib import Path
+
+import pytest
+
+from django_outbox.models import Delivery
+from tests.support.children import python_path
+from tests.support.renamed import rename
+from tests.support.woken import woken
+from tests.support.workers import workers
+
+__all__ = ["woken", "workers"]
+
+OTHERS = """
+    contents active_requests reserved_requests task_consumer pool_cls num_processes consume_from
+    _delivered _q_for_pri create_task_handler strategies current_process_index should_terminate
+    _live_receivers resolve_all query_router channel_errors _should_have_exited
+"""
+
+
+@pytest.mark.parametrize(
+    ("packages", "names", "database"),
+    [
+        pytest.param("celery", "task_buckets", "postgresql", id="task_buckets"),
+        pytest.param("celery kombu billiard", OTHERS, "postgresql", id="celery"),
+        pytest.param("django pymysql", "_commit errors_occurred close_at _sock", "mysql", id="db"),
+    ],
+    indirect=["database"],
+)
+def test_events_are_handled_and_each_name_is_logged(woken, tmp_path, packages, names):
+    rename(tmp_path, packages, names)
+    worker = woken.worker(PYTHONPATH=python_path(tmp_path, Path(__file__).parents[2]))
+    ids = []
+    for topic in ("order.changed", "limited.changed", "invoice.issued"):
+        ids += woken.send(topic, {})
+        assert woken.handled(len(ids)) == ids
+    assert {each.attempts for each in Delivery.objects.all()} == {1}
+    for package in packages.split():
+        assert f"{package} {version(package)} has no {package}." in worker.text
+    errors = "".join(line for line in worker.text.splitlines() if "ERROR/" in line)
+    assert [name for name in names.split() if f".{name}, " not in errors] == []
