@@ -9,12 +9,14 @@ from __future__ import annotations
 
 import argparse
 import os
+import subprocess
+import sys
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import django
 
-from tests.support.small_project import SETTINGS, SmallProject, small_project
+from tests.support.small_project import RUN, SETTINGS, SmallProject, small_project
 
 MODELS = """
 from django.db import models
@@ -50,6 +52,12 @@ if connection.vendor == "postgresql":
     with connection.cursor() as cursor:
         cursor.execute("SELECT pg_size_pretty(pg_table_size('crm_customer'))")
         print(", table", cursor.fetchone()[0], end="")
+        cursor.execute("SELECT pg_stat_force_next_flush()")
+        cursor.execute(
+            "SELECT seq_tup_read + idx_tup_fetch, n_tup_upd FROM pg_stat_user_tables"
+            " WHERE relname = 'crm_customer'"
+        )
+        print(", rows read and updated so far", cursor.fetchone(), end="")
 """
 STEPS = [
     ("look up", "WRITE_PLAINTEXT", 'Customer.objects.get(email="noor7@example.com")'),
@@ -80,7 +88,11 @@ def main() -> None:
             project.run("$ makemigrations crm", "$ migrate", FILL.format(rows=rows))
             for name, phase, step in STEPS:
                 enter(project, phase)
-                print(f"{rows:,} rows, {name}:", project.run(MEASURE.format(step=step)), flush=True)
+                print(f"{rows:,} rows, {name}:", end=" ", flush=True)
+                # project.run() has a timeout that suits only tests.
+                command = [sys.executable, "-c", RUN, MEASURE.format(step=step)]
+                subprocess.run(command, cwd=directory, env=project.env, check=True)
+                print()
 
 
 if __name__ == "__main__":
