@@ -106,13 +106,13 @@ def test_the_entries_survive_a_schedule_that_is_assigned_later(shop):
     assert entries[RELAY]["options"] == {}  # With expires, a long queue would discard every call.
 
 
-def test_beat_slows_down_behind_a_long_queue_but_never_stops(shop, monkeypatch):
+def test_beat_slows_down_behind_an_unread_queue_but_never_stops(shop, monkeypatch):
     periodic._slow_down_behind_long_queues(SimpleNamespace(app=shop.app))
     now = 0
     monkeypatch.setattr(periodic, "monotonic", lambda: now)
     with shop.app.producer_or_acquire() as producer:
-        for _ in range(400):
-            shop.app.send_task("other", producer=producer)
-        for now in range(0, 60, 5):  # noqa: B007 - the clock reads it
+        for now in range(0, 3600, 5):  # noqa: B007 - the clock reads it
             shop.app.tasks[RELAY].apply_async(producer=producer)
-    assert [each.headers["task"] for each in shop.take()].count(RELAY) == 3
+        assert 30 <= len(shop.take()) <= 45
+        shop.app.tasks[RELAY].apply_async(producer=producer)  # The queue has now been read.
+    assert [each.headers["task"] for each in shop.take()].count(RELAY) == 1
