@@ -9,6 +9,9 @@ from dataclasses import dataclass
 
 import kombu
 
+from tests.support.ports import listens
+from tests.support.threads import wait_until
+
 #: How each fault of a connection begins and ends, given its ``TcpProxy``.
 _NETWORK = {
     "cut": (lambda proxy: proxy.cut(), lambda proxy: None),
@@ -106,8 +109,8 @@ def _fits(kind, options):
         return False
     if kind == "consumer.child":
         return bool(options.processes)
-    if kind == "celery.database.silent":  # Celery's processes have only its own time limits.
-        return False
+    if kind == "celery.database.silent":  # Other Celery tasks have only Celery's time limits.
+        return options.woken
     return all(present.get(part, True) for part in kind.split("."))
 
 
@@ -184,6 +187,8 @@ class Injector:
                     time.sleep(fault.lasts)
             case "crash":
                 node.kill()
+                # Otherwise start() takes the ports of the dying process for those of the new one.
+                wait_until(lambda: not listens(node.port), "the node has ended")
                 node.start()
             case "purge":
                 with kombu.Connection(f"amqp://127.0.0.1:{node.port}") as connection:
