@@ -600,7 +600,8 @@ CACHES = {{"default": {{"BACKEND": "django.core.cache.backends.redis.RedisCache"
         printed = run(project, READ_AND_ERASE, *MIGRATE)
         assert printed.splitlines()[-3:] == [
             f"plaintext: {has_plaintext} {has_plaintext}",
-            "key: True True",
+            # Our own tables are never cached, but django-cachalot stores a key with the project's row.
+            "key: True True" if app == "cachalot" else "key: False False",
             f"returned: {has_plaintext}",
         ]
         assert "crm.Customer: (django_outbox_encryption.W11" in printed
