@@ -19,6 +19,7 @@ from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.fan_out import TASK_CONSUMER as TASK_CONSUMER
 from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import LaneFinder
@@ -30,8 +31,6 @@ from django_outbox.messages.policies import listening_interval
 from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.runtime.liveness import Progress
 
-#: The name of the consumer that runs Django tasks.
-TASK_CONSUMER: Final = "django-tasks"
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
 SLICE: Final = 0.2
 #: The maximum number of deliveries in one claim, unless the consumer takes larger batches.

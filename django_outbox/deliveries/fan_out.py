@@ -15,11 +15,15 @@ from typing import Final
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
+from django_outbox.deliveries.limits import offset_for, task_name
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.routing import DJANGO_TASKS, OnDead, Ordering, niceness_of
+from django_outbox.models import Destination, DestinationKind
 
+#: The name of the consumer that runs Django tasks.
+TASK_CONSUMER: Final = "django-tasks"
 _TASKS: Final = f"{DJANGO_TASKS}."
 #: The size of the column ``Delivery.queue``.
 _QUEUE_LENGTH: Final = 100
@@ -58,23 +62,33 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
     :param using: The database alias. The default is the result of ``fan_out_alias()``.
     """
     routes = outbox_settings().routes
+    alias = using or fan_out_alias()
+    offsets: dict[tuple[int, str], int] = {}
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
         # The aggregate of a task is its lock, to which the route's options do not apply.
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
         key = ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None
+        queue, niceness, limited = _lane_of(message)
         columns = (
             message.id,
             message.topic,
             len(message.body),
-            *_lane_of(message),
+            queue,
+            niceness,
             key,
             is_ordered and route is not None and route.on_dead is OnDead.BLOCK,
         )
-        rows += [NewDelivery(each, *columns) for each in destination_ids]
+        for each in destination_ids:
+            row = NewDelivery(each, *columns)
+            if limited:
+                if (each, limited) not in offsets:
+                    offsets[each, limited] = _offset_at(alias, each, limited)
+                row = row._replace(niceness=niceness + offsets[each, limited])
+            rows.append(row)
     if rows:
-        store_for(using or fan_out_alias()).insert(rows)
+        store_for(alias).insert(rows)
 
 
 def ordering_key(aggregate_type: str, aggregate_id: str) -> int:
@@ -92,15 +106,24 @@ def stored_queue(name: str) -> str:
     return fitted(name, _QUEUE_LENGTH)
 
 
-def _lane_of(message: Message) -> tuple[str, int]:
-    """Return the queue name and the negated priority of a Django task message.
+def _offset_at(alias: str, destination_id: int, task: str) -> int:
+    """Return what a limited task adds to its niceness, which is 0 unless this destination runs it."""
+    runner = Destination.objects.using(alias).filter(
+        pk=destination_id, kind=DestinationKind.CONSUMER, name=TASK_CONSUMER
+    )
+    return offset_for(store_for(alias), destination_id, task) if runner.exists() else 0
 
-    For any other message, return an empty string and 0.
+
+def _lane_of(message: Message) -> tuple[str, int, str]:
+    """Return the queue and the negated priority of a Django task, and its name if it has a limit.
+
+    For any other message, return empty strings and 0.
     """
     if not message.topic.startswith(_TASKS):
-        return "", 0
+        return "", 0, ""
     call = json.loads(message.body)
     queue = call.get("queue_name") if isinstance(call, dict) else None
     if not isinstance(queue, str):
-        return "", niceness_of(call)
-    return stored_queue(queue), niceness_of(call)
+        return "", niceness_of(call), ""
+    is_limited = "max_rate" in call or "max_concurrency" in call
+    return stored_queue(queue), niceness_of(call), task_name(call) if is_limited else ""

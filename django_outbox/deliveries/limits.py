@@ -4,15 +4,15 @@ The workers share one ``Quota`` row for each consumer or task. A limited claim l
 deliveries for one call of the handler. It then stores in ``not_before`` when another claim may succeed.
 Surveys report the lane as not due until then, so waiting neither reads nor writes the backlog.
 
-All Django tasks share their lanes. So a claim that meets a limited task first moves that task's
-deliveries to lanes of their own. See docs/decisions/limits.md.
+Django tasks share their lanes, so the fan-out gives a limited task lanes of its own. If the limit or the
+postponement came later, the claim that meets its deliveries *diverts* them there.
+See docs/decisions/limits.md.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import datetime, timedelta
-from functools import partial
 from math import inf
 from time import monotonic, sleep
 from typing import Any, Final, TypeVar
@@ -51,6 +51,32 @@ _WEIGHT: Final = 0.2
 def offset_of(lane: Lane) -> int:
     """Return what a limited task has added to the lane's niceness, or 0 for any other lane."""
     return round(lane.niceness / _PRIORITIES) * _PRIORITIES
+
+
+def task_name(call: Any) -> str:
+    """Return the value of ``Quota.task`` for the payload of a Django task."""
+    return str(call.get("task") if isinstance(call, dict) else None)[:255]
+
+
+def offset_for(store: DeliveryStore, destination_id: int, task: str) -> int:
+    """Return the ``lane_offset`` of the task, after giving it one if it has none."""
+    rows = Quota.objects.using(store.database.alias).filter(destination_id=destination_id)
+    tried = 0
+    while True:
+        offsets: dict[str, int] = dict(rows.values_list("task", "lane_offset"))
+        last = max([tried, *offsets.values()])
+        if task in offsets or last >= _LAST_OFFSET:
+            return offsets.get(task, last)
+        tried = last + _PRIORITIES
+        _create(store, Quota(destination_id=destination_id, task=task, lane_offset=tried))
+
+
+def _create(store: DeliveryStore, quota: Quota) -> None:
+    def insert() -> None:
+        with store.database.transaction():
+            store.database.insert_missing([quota])
+
+    store.database.retrying(insert)
 
 
 def is_limited(consumer: Consumer, lane: Lane) -> bool:
@@ -220,25 +246,10 @@ class Limiter:
         quota.not_before = self._stored(max(times))
 
     def _task_of(self, message: Message) -> str:
-        if not self._consumer.has_outages_by_topic:
-            return ""
-        payload = message.payload
-        return str(payload.get("task"))[:255] if isinstance(payload, dict) else message.topic
+        return task_name(message.payload) if self._consumer.has_outages_by_topic else ""
 
     def _offset(self, task: str) -> int:
-        """Return the ``lane_offset`` of the task, after giving it one if it has none."""
-        while task:
-            offsets: dict[str, int] = dict(self._rows().values_list("task", "lane_offset"))
-            last = max(offsets.values(), default=0)
-            if task in offsets or last >= _LAST_OFFSET:
-                return offsets.get(task, last)
-            self._store.database.retrying(partial(self._create, task, last + _PRIORITIES))
-        return 0
-
-    def _create(self, task: str, offset: int) -> None:
-        row = Quota(destination_id=self._lane.destination_id, task=task, lane_offset=offset)
-        with self._store.database.transaction():
-            self._store.database.insert_missing([row])
+        return offset_for(self._store, self._lane.destination_id, task) if task else 0
 
     def _change(self, offset: int, change: Callable[[Quota, datetime], T]) -> T:
         """Lock the quota's row, call ``change`` with it and the database's time, and save it."""
@@ -256,8 +267,9 @@ class Limiter:
         try:
             return database.retrying(locked)
         except Quota.DoesNotExist:
-            # A task's row is missing only if a rollback has dropped the table since the diversion.
-            database.retrying(partial(self._create, str(offset or ""), offset))
+            # A task's row is missing only if a rollback has dropped the table.
+            own = {"destination_id": self._lane.destination_id, "lane_offset": offset}
+            _create(self._store, Quota(**own, task=str(offset or "")))
             return database.retrying(locked)
 
     def _rows(self) -> QuerySet[Quota]:

@@ -45,8 +45,8 @@ WITH copies AS (
     SELECT gen_random_uuid(), topic, payload, size, status, published_at
     FROM django_outbox_outboxmessage, generate_series(2, %s) RETURNING message_id
 )
-INSERT INTO django_outbox_delivery (destination_id, message_id, topic, size, queue)
-SELECT destination_id, copies.message_id, topic, size, queue FROM django_outbox_delivery, copies
+INSERT INTO django_outbox_delivery (destination_id, message_id, topic, size, queue, niceness)
+SELECT destination_id, copies.message_id, topic, size, queue, niceness FROM django_outbox_delivery, copies
 """
 
 

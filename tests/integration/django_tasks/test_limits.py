@@ -85,3 +85,17 @@ def test_waiting_tasks_continue_after_a_rollback_has_dropped_their_quota():
     Quota.objects.all().delete()
     consume()
     assert calls == ["a", "b"]
+
+
+def test_a_backlog_of_limited_tasks_is_never_in_the_way_of_other_tasks():
+    export.enqueue("a"), render.enqueue("b"), sync.enqueue("c"), publish()
+    assert len(set(Delivery.objects.values_list("niceness"))) == 3
+
+
+@on_every_database
+def test_a_new_limit_in_the_settings_applies_to_waiting_tasks(settings):
+    sync.enqueue("a"), sync.enqueue("b"), render.enqueue("other"), publish()
+    options = {"TASK_OPTIONS": {sync.module_path: {"max_rate": "1/m"}}}
+    settings.TASKS = {"default": {**settings.TASKS["default"], "OPTIONS": options}}
+    consume()
+    assert sorted(calls) == ["a", "other"]
