@@ -26,10 +26,18 @@ def options(parser, prefix=""):
 
 
 def with_current_options(page):
+    """Describe each option once. A later command with the same option links to the first."""
+    first_with = {}
+
     def listed(found):
         name = found[2]
         parser = load_command_class(get_commands()[name], name).create_parser("manage.py", name)
-        lines = "".join(f"- `{option}`: {meaning}\n" for option, meaning in options(parser))
+        by_text = {}
+        for option, meaning in options(parser):
+            first = first_with.setdefault((option.split()[-1], meaning), name)
+            text = meaning if first == name else f"See [{first}](#{first})."
+            by_text.setdefault(text, []).append(f"`{option}`")
+        lines = "".join(f"- {', '.join(names)}: {text}\n" for text, names in by_text.items())
         return f"{found[1]}\n{lines}\n{found[3]}"
 
     return GENERATED.sub(listed, page)
