@@ -8,8 +8,8 @@ from tests.support.pages import DOCS
 
 BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n)?(.*?)^```", re.M | re.S)
 SETS_UP = re.compile(r"^ *(OUTBOX \|?=|INSTALLED_APPS \+=)", re.M)
-#: This guide creates two new projects.
-OTHER_PROJECTS = "share-events.md"
+#: These guides start from new projects, and say so.
+OTHER_PROJECTS = {"celery-project.md", "share-events.md"}
 
 
 def settings_in(page):
@@ -21,7 +21,7 @@ def settings_in(page):
     [
         pytest.param(code, id=page.stem)
         for page in sorted(DOCS.glob("howto/*.md"))
-        if page.name != OTHER_PROJECTS
+        if page.name not in OTHER_PROJECTS
         for code in settings_in(page)
     ],
 )
