@@ -1,5 +1,6 @@
 """A cold shutdown counts no attempt, although a hard time limit ends the process in the same way."""
 
+import os
 import signal
 
 import pytest
@@ -40,6 +41,27 @@ def test_the_workers_hard_time_limit_still_counts(woken):
         lambda: woken.tick() or woken.diary.entries("handling")[1:], "it is repeated", every=1
     )
     assert woken.diary.entries("handling")[1]["attempt"] == 2
+
+
+def test_a_signal_for_only_the_pool_process_counts(woken):
+    woken.worker("--time-limit", "300")
+    woken.send("invoice.issued", {"do": "sleep", "seconds": 60})
+    woken.diary.wait_for("handling")
+    os.kill(woken.diary.entries("handling")[0]["pid"], signal.SIGTERM)
+    wait_until(
+        lambda: woken.tick() or woken.diary.entries("handling")[1:], "it is repeated", every=1
+    )
+    assert woken.diary.entries("handling")[1]["attempt"] == 2
+
+
+def test_a_signal_for_all_processes_counts_no_attempt(woken):
+    worker = woken.worker("--time-limit", "300")
+    woken.send("invoice.issued", {"do": "sleep", "seconds": 60})
+    woken.diary.wait_for("handling")
+    os.kill(woken.diary.entries("handling")[0]["pid"], signal.SIGTERM)
+    worker.signal(signal.SIGTERM)
+    worker.wait()
+    assert Delivery.objects.get().attempts == 0, worker.text
 
 
 def test_the_threads_pool_lets_the_attempt_finish(woken):

@@ -1,13 +1,19 @@
 """Tell a cold shutdown from a handler's own failure, so that a deployment counts no attempt.
 
-The prefork pool ends a process with the same signal at a shutdown and at a task's hard time limit.
-Only the time that the task has run tells them apart.
+A pool process gets the same signal at a shutdown, at a hard time limit, and from a tool that watches its
+memory. If the others did not count, the message would be repeated forever. So the worker's main process
+tells its children when it is being stopped.
 """
 
 from __future__ import annotations
 
+import signal
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
 from math import inf
-from time import monotonic
+from mmap import mmap
+from time import monotonic, sleep
 from typing import Any, Final
 
 from celery import signals
@@ -18,12 +24,33 @@ from django_outbox.runtime.limits import process
 
 #: The pool's timer for a time limit may have started this many seconds before the task.
 _HEAD_START: Final = 1.0
+#: If all processes are signalled together, the main process may notice this many seconds later.
+_LAG: Final = 0.5
 
 
 class _Shutdown:
     def __init__(self, default_limit: float | None) -> None:
         self._default_limit = default_limit
         self._deadline = inf
+        self._stopping = mmap(-1, 1)  # Forked processes share this byte.
+
+    def watch_signals(self, **kwargs: Any) -> None:
+        """Wrap Celery's signal handlers, which end the tasks before ``worker_shutting_down``."""
+        for name in ("SIGINT", "SIGQUIT", "SIGTERM"):
+            number = getattr(signal, name, None)
+            if number and callable(handler := signal.getsignal(number)):
+                with suppress(ValueError):  # The worker is embedded in a thread.
+                    signal.signal(number, partial(self._on_signal, handler))
+
+    def _on_signal(self, handler: Callable[..., object], *args: Any) -> None:
+        self._stopping[0] = 1
+        handler(*args)
+
+    def _is_stopping(self) -> bool:
+        until = monotonic() + _LAG
+        while not self._stopping[0] and monotonic() < until:
+            sleep(0.01)
+        return bool(self._stopping[0])
 
     def note_start(self, sender: Any, **kwargs: Any) -> None:
         if not sender.request.is_eager:
@@ -33,12 +60,15 @@ class _Shutdown:
 
     def has_raised(self, error: BaseException) -> bool:
         if isinstance(error, SystemExit) and compat.has_exit_signal():
-            return monotonic() < self._deadline
-        return class_name(error) == "greenlet.GreenletExit" or compat.is_from_cold_shutdown(error)
+            return monotonic() < self._deadline and self._is_stopping()
+        if class_name(error) == "greenlet.GreenletExit":
+            return bool(self._stopping[0])
+        return compat.is_from_cold_shutdown(error)
 
 
 def recognise_shutdowns(worker: Any) -> None:
     """Make this worker's processes postpone a message whose handler is ended by a shutdown."""
     shutdown = _Shutdown(worker.time_limit)
     signals.task_prerun.connect(shutdown.note_start)
+    signals.worker_ready.connect(shutdown.watch_signals)
     process.is_shutdown = shutdown.has_raised
