@@ -390,7 +390,9 @@ class Outbox:
 
 
 def _is_allowed(alias: str) -> bool:
-    """Return False if the running test case has not listed this database in ``databases``."""
+    """Return False if the running test has not listed this database, or has no test copy of it."""
+    if _is_test_database(outbox_alias()) and not _is_test_database(alias):
+        return False
     try:
         connections[alias].cursor().close()
     except DatabaseOperationForbidden:

@@ -80,3 +80,13 @@ def test_an_outbox_that_the_test_may_not_use_is_left_out(outbox_settings):
     outbox_settings(DATABASES=["default", OTHER])
     enqueue("for.another.service", {})
     assert len(Outbox().drain()) == len(Outbox().messages) == 1
+
+
+def test_an_outbox_without_a_test_database_is_left_alone(both, monkeypatch):
+    enqueue("order.placed", {}, using=OTHER)
+    with monkeypatch.context() as patch:
+        patch.setitem(connections["default"].settings_dict, "NAME", "test_shop")
+        patch.setitem(connections[OTHER].settings_dict, "NAME", "production")
+        assert both.drain() == []
+        both.clear()
+    assert [each.status for each in both.messages] == ["pending"]
