@@ -55,7 +55,9 @@ def _warn(consumer: str, task: str) -> None:
         return
     _warned.add((task, *place))
     details = consumer, task, *place
-    logger.warning(_TEXT, *details, extra={"event": "task_called_early", "consumer": consumer})
+    # Without the path, a handler's second place would be suppressed as a repetition of its first.
+    extra = {"event": "task_called_early", "consumer": consumer, "path": f"{place[0]}:{place[1]}"}
+    logger.warning(_TEXT, *details, extra=extra)
     if not is_worker_or_beat():  # Test runners hide the log of a test that passes.
         warning = RuntimeWarning(_TEXT % details)
         try:

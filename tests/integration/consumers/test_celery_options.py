@@ -1,5 +1,6 @@
 """Celery's options and methods in a consumer task, and its calls of other tasks."""
 
+import warnings
 from datetime import timedelta
 from typing import Optional
 
@@ -14,6 +15,7 @@ from django_outbox.brokers.celery.events import task_message
 from django_outbox.consumers import process_once
 from django_outbox.contrib.celery import OutboxCelery
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import OutboxMessage
 from tests.support.celery_shop import shop
 from tests.support.deliveries import book, booked, send, states
@@ -52,6 +54,26 @@ def test_each_place_that_calls_a_task_before_the_commit_is_reported_once(
     assert [each.filename for each in caught] == [__file__] * 2
     assert len(warned(caplog)) == 2
     assert len(shop.take(mail.name)) == (0 if is_eager else 4)
+
+
+def test_a_worker_logs_each_place_of_one_handler(shop, mail, caplog):
+    @shop.task()
+    def ledger(message):
+        mail.delay()
+        mail.delay()
+
+    caplog.set_level("INFO", "django_outbox")
+    with counting_repeats():
+        with pytest.warns(RuntimeWarning):
+            ledger(received())
+        assert len(warned(caplog)) == 2
+
+
+def test_an_early_call_succeeds_if_warnings_are_errors(shop, mail):
+    ledger = shop.task()(lambda message: mail.delay())
+    with warnings.catch_warnings(record=True, action="error") as shown:
+        assert ledger(received()) == "handled"
+    assert (len(shown), len(shop.take(mail.name))) == (1, 1)
 
 
 @pytest.mark.parametrize(
