@@ -289,6 +289,20 @@ def deliveries():
             assert not Delivery.objects.exists()
 
 
+def decryption():
+    for name in NAMES:
+        with tenant(name):
+            Note.objects.create(text=name)
+    listed = {**settings.OUTBOX_ENCRYPTION, "WRITE_PLAINTEXT": ["shop.note.text"]}
+    with override_settings(OUTBOX_ENCRYPTION=listed):
+        run("outbox_decrypt", "shop")
+        for name in NAMES:
+            with tenant(name), connections[Note.objects.db].cursor() as cursor:
+                cursor.execute("SELECT text FROM shop_note")
+                assert list(cursor.fetchall()) == [(name,)]
+            assert take_notes(name) == [name]
+
+
 def rotation():
     for name in NAMES:
         with tenant(name):

@@ -45,7 +45,7 @@ def test_a_schema_for_each_tenant(schemas, outbox_in):
         *steps,
         *scenarios("create_schemas", "events", "tasks", "pruning", "deliveries"),
         *scenarios("database_transport", "audit_log", "story", "history"),
-        *scenarios("rotation", "wrong_key"),
+        *scenarios("decryption", "rotation", "wrong_key"),
         *scenarios("dropped_schema", "schema_without_tenant"),
     )
 
@@ -69,7 +69,7 @@ def test_a_database_for_each_tenant(databases):
         *commands("Commands"),
         *scenarios("events", "tasks", "one_worker", "requests", "pruning", "deliveries"),
         *scenarios("database_transport", "audit_log", "story", "history"),
-        *scenarios("rotation", "wrong_key", "unreachable_tenant"),
+        *scenarios("decryption", "rotation", "wrong_key", "unreachable_tenant"),
     )
 
 
