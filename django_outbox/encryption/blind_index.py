@@ -24,11 +24,11 @@ from django.db import models
 from django.db.models import Case, ExpressionWrapper, F, Lookup, Q, Transform, Value, When
 from django.db.models.expressions import Col
 from django.db.models.functions import StrIndex, Substr
-from django.db.models.lookups import Exact, GreaterThan, IsNull, Regex
+from django.db.models.lookups import Exact, GreaterThan, In, IsNull, Regex
 from django.db.models.query_utils import DeferredAttribute
 from django.utils.translation import gettext as _
 
-from django_outbox.encryption import crypto, patches, untagged
+from django_outbox.encryption import crypto, empty_tag, patches, untagged
 from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring
 from django_outbox.encryption.conversion.spellings import stored_spellings
 from django_outbox.encryption.databases import without_like_index
@@ -440,8 +440,9 @@ class BlindExact(Lookup):
         sql = f"{name} IN ({_placeholders(tags)})"
         params = [*name_params, *tags]
         if self._would_match_empty(index):
-            empty, empty_params = compiler.compile(self._is_empty())
-            sql, params = f"({sql} AND NOT ({empty}))", [*params, *empty_params]
+            for condition in self._false_matches(index, connection.alias):
+                other, other_params = compiler.compile(condition)
+                sql, params = f"({sql} AND NOT ({other}))", [*params, *other_params]
         if not (index.is_named or allows_plaintext(index.source.seal_context)):
             return sql, params
         # The tag is NULL if a value is plaintext or lacks the part. The negated condition must be
@@ -467,8 +468,9 @@ class BlindExact(Lookup):
             else:  # MongoDB's unique index is partial, and serves only queries that name the type.
                 either.append({name: {"$in": texts, "$type": "string"}})
         if self._would_match_empty(index):
-            is_set = {"$not": [self._is_empty().as_mql(compiler, connection, as_expr=True)]}
-            either[0] = {"$and": [either[0], is_set if as_expr else {"$expr": is_set}]}
+            for condition in self._false_matches(index, connection.alias):
+                is_meant = {"$not": [condition.as_mql(compiler, connection, as_expr=True)]}
+                either[0] = {"$and": [either[0], is_meant if as_expr else {"$expr": is_meant}]}
         return {"$or": either}
 
     def _would_match_empty(self, index: Any) -> bool:
@@ -482,9 +484,14 @@ class BlindExact(Lookup):
         texts = list(map(index.source.index_text, self.values()))
         return all(map(str.strip, texts)) and not all(map(index.part_of, texts))
 
-    def _is_empty(self) -> Any:
-        """Return a condition for the encrypted empty text, which the token's length reveals."""
-        return Regex(ExpressionWrapper(self.lhs, models.TextField()), crypto.EMPTY_PATTERN)
+    def _false_matches(self, index: Any, using: str) -> Iterator[Any]:
+        """Yield conditions for the other values that have the tag of the empty text."""
+        __traceback_hide__ = True
+        stored = ExpressionWrapper(self.lhs, models.TextField())
+        yield Regex(stored, crypto.EMPTY_PATTERN)
+        texts = list(map(index.source.index_text, self.values()))
+        if tokens := empty_tag.false_matches(index, texts, using):
+            yield In(stored, tokens)
 
     def _search_terms(self, using: str) -> tuple[Any, list[str], list[str]]:
         """Return the blind index, its tags and the plaintext values to search for.
@@ -523,9 +530,10 @@ class BlindExact(Lookup):
         tags = list(chain.from_iterable(map(index.tags, texts, repeat(using))))
         if not allows_plaintext(field.seal_context):
             return index, tags, []
+        is_meant = partial(empty_tag.is_meant, index, texts)
         texts = sorted({*texts, *stored_spellings(index, texts, tags, using)})
         if self._would_match_empty(index):
-            texts = list(filter(str.strip, texts))
+            texts = list(filter(is_meant, texts))
         # Do not search for valid ciphertext as if it were plaintext, because that would find the
         # row that the ciphertext was copied from.
         return index, tags, list(compress(texts, map(field.is_clear, texts, repeat(using))))

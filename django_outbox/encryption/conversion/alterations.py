@@ -8,7 +8,7 @@ SQLite shows what will happen in production.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from math import inf
 from typing import Any
 
@@ -26,6 +26,10 @@ from django_outbox.encryption.rotation import next_batch
 from django_outbox.encryption.scanning.locations import all_rows
 
 _GUIDE = "docs/howto/encrypt-a-column.md"
+_SECOND_COLUMN = (
+    "Add a new field, copy the values in Python, and remove the old field."
+    f" See {_GUIDE}#use-a-second-column."
+)
 _LIMITED_TEXT = ("CharField", "SlugField", "FileField", "FilePathField")
 #: A subclass of a text field may have another column type, such as an enum.
 _TEXT_TYPE = re.compile(r"\b((var)?char|(long|ci)?text|string)\b", re.IGNORECASE)
@@ -39,12 +43,16 @@ def capacity(field: Any) -> float:
     return inf if kind == "TextField" else 0
 
 
-def damage(model: Any, old: Any, new: Any, using: str) -> str | None:
-    """Return why the field ``old`` must not become ``new``, and what to do instead, or None."""
+def damage(model: Any, old: Any, new: Any, using: str, dropped: Collection[str] = ()) -> str | None:
+    """Return why the field ``old`` must not become ``new``, and what to do instead, or None.
+
+    ``dropped`` names the model's fields that will be gone by then.
+    """
     __traceback_hide__ = True
     rows = all_rows(model, using)
     if isinstance(old, EncryptedField) and isinstance(new, EncryptedField):
-        return _unreadable(rows, old, new)
+        indexes = [each for each in old.blind_indexes.values() if each.name not in dropped]
+        return _unusable(rows, old, new, indexes)
     # A plain field can hold ciphertext too, if it was encrypted earlier.
     limit = capacity(new)
     if limit >= capacity(old) or not _TEXT_TYPE.search(old.db_type(connections[using]) or ""):
@@ -75,14 +83,23 @@ def exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
     )
 
 
-def _unreadable(rows: Any, old: EncryptedField, new: EncryptedField) -> str | None:
+def _unusable(rows: Any, old: Any, new: Any, indexes: list[Any]) -> str | None:
+    """Return why ``new`` could not read a value, or could not find it by its stored tags."""
     __traceback_hide__ = True
-    if type(old).from_plaintext is type(new).from_plaintext:
+    places_differ = getattr(old, "decimal_places", None) != getattr(new, "decimal_places", None)
+    if type(old).from_plaintext is type(new).from_plaintext and not (indexes and places_differ):
         return None
     name, kind = _name(rows.model, old), type(new).__name__
     for pk, raw in _encrypted(rows, old):
         try:
-            new.from_plaintext(old.decrypt(raw, keyring(), rows.db))
+            plaintext = old.decrypt(raw, keyring(), rows.db)
+            value = new.from_plaintext(plaintext)
+            for index in indexes:
+                if index.part_of(plaintext.decode()) != index.part_of(new.index_text(value)):
+                    return (
+                        f"{name} has a value that lookups would no longer find (pk {one_line(pk)}),"
+                        f" because {index.name} has a hash of its old format. {_SECOND_COLUMN}"
+                    )
         except SubjectErased:
             continue
         except EncryptionError as error:
@@ -93,8 +110,7 @@ def _unreadable(rows: Any, old: EncryptedField, new: EncryptedField) -> str | No
         except ValueError:
             return (
                 f"{name} holds ciphertext that {kind} could not read (pk {one_line(pk)}), because"
-                " the database cannot convert encrypted values. Add a new field, copy the values"
-                f" in Python, and remove the old field. See {_GUIDE}#use-a-second-column."
+                f" the database cannot convert encrypted values. {_SECOND_COLUMN}"
             )
     return None
 

@@ -92,7 +92,12 @@ class Guard:
             if old is None or not capacity(old) or not self._has_rows(old.model):
                 continue
             new = self._restored_field(each) if self.backwards else each.operation.field
-            if new is not None and (problem := damage(old.model, old, new, self.using)):
+            dropped = [
+                field.name
+                for field in old.model._meta.local_fields
+                if any(_adds_or_drops(step, (each.column[0], field.name)) for step in each.earlier)
+            ]
+            if new is not None and (problem := damage(old.model, old, new, self.using, dropped)):
                 raise self._refusal(each.migration, outcome, problem)
 
     def _refusal(self, migration: Migration, outcome: str, problem: str) -> AlterationRefused:

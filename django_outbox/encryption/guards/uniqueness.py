@@ -25,7 +25,13 @@ from django.utils.translation import gettext
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.conf import INDEX, allows_plaintext, keyring, settings_problems
+from django_outbox.encryption.conf import (
+    INDEX,
+    allows_plaintext,
+    keyring,
+    settings_problems,
+    writes_plaintext,
+)
 from django_outbox.encryption.masking import SentMask, StoredValue
 from django_outbox.encryption.subjects import Erased
 from django_outbox.encryption.subjects.fields import Owned
@@ -95,9 +101,25 @@ class UniqueRule:
             both_null = Q(IsNull(expression, True), IsNull(own, True)) if nulls_collide else Q()
             rows = rows.filter(Q(Exact(expression, own)) | both_null)
         pk = getattr(instance, self.model._meta.pk.attname)
-        if pk is not None:
-            rows = rows.exclude(pk=pk)
-        return rows.exists() and row.meets(self.condition)
+        others = rows if pk is None else rows.exclude(pk=pk)
+        if not (others.exists() and row.meets(self.condition)):
+            return False
+        return pk is None or not self._may_stay_duplicate(row, rows.filter(pk=pk), others)
+
+    def _may_stay_duplicate(self, row: _Row, own: Any, others: Any) -> bool:
+        """Return whether the row only keeps its values, and the unique index will accept them.
+
+        A plain column can hold values that differ only in what the normalisers ignore.
+        """
+        __traceback_hide__ = True
+        contexts = [field.seal_context for field in self.encrypted]
+        if not any(map(allows_plaintext, contexts)):
+            return False
+        stored = own.values_list(*(field.name for field in self.encrypted))
+        if tuple(map(row.value, self.encrypted)) not in stored:
+            return False
+        tagged = others.filter(**{f"{index.name}__isnull": False for index in self.indexes})
+        return any(map(writes_plaintext, contexts)) or not tagged.exists()
 
     def error(self, field: Any) -> ValidationError:
         """Return the validation error for a duplicate in this field. It never quotes the value."""

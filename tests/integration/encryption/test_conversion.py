@@ -84,6 +84,26 @@ def test_a_duplicate_of_either_form_is_refused(rings, setting):
             Customer.objects.create(tax_id=taken)
 
 
+@pytest.mark.parametrize("setting", ["WRITE_PLAINTEXT", "ALLOW_PLAINTEXT"])
+def test_a_row_that_was_a_duplicate_in_plaintext_can_be_saved_unchanged(rings, setting):
+    for text in ("12-3", "1-23", "4"):
+        put_stored(Customer.objects.create(), "tax_id", text)
+    rings(**{setting: COLUMNS})
+    first, second, third = Customer.objects.order_by("pk")
+    for name in ("Ada", "Grace"):
+        first.name = name
+        first.full_clean()
+        first.save()
+    assert Customer.objects.get(name="Grace").tax_id == "12-3"
+    for row in (first, third):
+        row.tax_id = second.tax_id
+        with pytest.raises(IntegrityError), transaction.atomic():
+            row.save()
+    if setting == "ALLOW_PLAINTEXT":  # The first row now has the tag.
+        with pytest.raises(ValidationError):
+            second.full_clean()
+
+
 def test_a_lookup_finds_a_value_that_is_decrypted_between_its_two_queries(rings, monkeypatch):
     row, spellings = Customer.objects.create(tax_id="12-3"), blind_index.stored_spellings
     rings(WRITE_PLAINTEXT=COLUMNS)
@@ -110,6 +130,17 @@ def test_a_text_without_digits_does_not_find_a_blank_number(rings, listed):
         Customer(tax_id="n/a").full_clean()
     rows.filter(pk=blank.pk).update(tax_id="n/a")
     assert rows.get(tax_id="n/a") == blank
+
+
+@pytest.mark.parametrize("listed", [[], COLUMNS])
+@pytest.mark.parametrize("value", [" \t ", "n/a"])
+def test_a_text_without_digits_does_not_find_another_such_text(rings, listed, value):
+    rings(WRITE_PLAINTEXT=listed)
+    rows = Customer.objects
+    row, other = rows.create(tax_id=value), rows.create(tax_id="1")
+    assert rows.get(tax_id__in=["undefined", "tbd", "1"]) == other
+    assert rows.exclude(tax_id="undefined").count() == 2
+    assert rows.get(tax_id=value.upper()) == row
 
 
 @pytest.mark.parametrize(

@@ -10,6 +10,7 @@ from django_outbox.encryption import (
     EncryptedCharField,
     EncryptedDateField,
     EncryptedDateTimeField,
+    EncryptedDecimalField,
     EncryptedIntegerField,
 )
 from django_outbox.encryption.conversion.migration_guard import AlterationRefused
@@ -90,6 +91,35 @@ def test_a_change_of_the_encrypted_type_is_refused_only_if_a_value_would_be_unre
         cards(1).create(value="123")
         migrate(2)
         assert cards(2).get().value == 123
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value"),
+    [
+        (EncryptedDateField(), EncryptedDateTimeField(), "1990-05-17"),
+        (ENCRYPTED, EncryptedIntegerField(), "007"),
+        (*(EncryptedDecimalField(max_digits=6, decimal_places=n) for n in (2, 3)), "1.5"),
+    ],
+)
+def test_a_change_that_hides_values_from_their_blind_index_is_refused(old, new, value):
+    with history(create(old), ENCRYPT[-1:], alter(new)):
+        migrate(2)
+        row = cards(2).create(value=value)
+        with pytest.raises(AlterationRefused, match="no longer find"):
+            migrate(3)
+        assert cards(2).get(value=value).pk == row.pk
+
+
+@pytest.mark.parametrize(
+    ("value", "before"), [("7", []), ("007", [migrations.RemoveField("Card", "index")])]
+)
+def test_an_indexed_type_can_change_if_the_tags_stay_right_or_the_index_goes(value, before):
+    change = [*before, *alter(EncryptedIntegerField(null=True))]
+    with history(create(ENCRYPTED), ENCRYPT[-1:], change):
+        migrate(2)
+        cards(2).create(value=value)
+        migrate(3)
+        assert cards(3).get().value == 7
 
 
 def test_a_rollback_that_replaces_the_ciphertext_itself_is_judged_by_its_result():
