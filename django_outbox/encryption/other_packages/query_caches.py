@@ -8,13 +8,10 @@ from typing import Any
 from django.apps import apps
 from django.conf import settings
 from django.core.checks import CheckMessage
-from django.db.models import Model
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.checks import finding
-from django_outbox.encryption.erasure import declared_kinds
 from django_outbox.encryption.fields import EncryptedField
-from django_outbox.encryption.models import SubjectKey
 
 _THEN = "Then clear the cache. See docs/howto/other-packages.md."
 
@@ -34,9 +31,7 @@ def _check_cacheops() -> Iterator[CheckMessage]:
         meta = model._meta
         advice = f'Add "{meta.label_lower}": None to CACHEOPS.'
         names = [each.name for each in meta.concrete_fields if isinstance(each, EncryptedField)]
-        if _holds_keys(model):
-            yield _cached_keys("django-cacheops", model, advice)
-        elif names:
+        if names:
             text = (
                 f"django-cacheops stores these fields of {meta.label} in Redis in plaintext, and"
                 f" still returns them after an erasure: {', '.join(names)}."
@@ -52,21 +47,14 @@ def _check_cachalot() -> Iterator[CheckMessage]:
     # It caches rows before they are decrypted. But a value is selected with its person's key.
     for model in filter(compat.is_cached_by_cachalot, apps.get_models()):
         fields = [each for each in model._meta.concrete_fields if isinstance(each, EncryptedField)]
-        if _holds_keys(model) or any(each.subject and each.model is model for each in fields):
+        if any(each.subject and each.model is model for each in fields):
             advice = (
                 f'Add "{model._meta.db_table}" to CACHALOT_UNCACHABLE_TABLES, which must also'
                 ' contain "django_migrations".'
             )
-            yield _cached_keys("django-cachalot", model, advice)
-
-
-def _holds_keys(model: type[Model]) -> bool:
-    return issubclass(model, SubjectKey) and bool(declared_kinds())
-
-
-def _cached_keys(package: str, model: type[Model], advice: str) -> CheckMessage:
-    text = (
-        f"{package} stores the keys of persons with the rows of {model._meta.label}. A copy that"
-        " stays in the cache or in its snapshots can decrypt an erased person's values."
-    )
-    return finding("W111", text, f"{advice} {_THEN}", model)
+            text = (
+                f"django-cachalot stores the keys of persons with the rows of {model._meta.label}."
+                " A copy that stays in the cache or in its snapshots can decrypt an erased person's"
+                " values."
+            )
+            yield finding("W111", text, f"{advice} {_THEN}", model)
