@@ -7,6 +7,7 @@ import pytest
 from celery import Celery, Task, signals
 from django.core import checks
 
+from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.wakeups import periodic
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from tests.support import celery_shop
@@ -116,3 +117,29 @@ def test_beat_slows_down_behind_an_unread_queue_but_never_stops(shop, monkeypatc
         assert 30 <= len(shop.take()) <= 45
         shop.app.tasks[RELAY].apply_async(producer=producer)  # The queue has now been read.
     assert [each.headers["task"] for each in shop.take()].count(RELAY) == 1
+
+
+@pytest.mark.parametrize("chosen_by", ["task", "entry", "routing key"])
+def test_beat_measures_the_queue_that_gets_its_ticks(shop, monkeypatch, chosen_by):
+    task, options, measured = shop.app.tasks[RELAY], {}, set()
+    if chosen_by == "task":  # As task_annotations or the project's task class do.
+        monkeypatch.setattr(task, "queue", "outbox", raising=False)
+    elif chosen_by == "entry":
+        options = {"queue": "outbox"}
+    else:
+        shop.app.amqp.queues.add("outbox", exchange="shop", routing_key="ticks")
+        options = {"exchange": "shop", "routing_key": "ticks"}
+    monkeypatch.setattr(task, "apply_async", lambda **options: None)
+    monkeypatch.setattr(compat, "messages_ahead", lambda _, queue, __: measured.add(queue) or 0)
+    periodic._slow_down_behind_long_queues(SimpleNamespace(app=shop.app))
+    with shop.app.producer_or_acquire() as producer:
+        for _ in range(10):
+            task.apply_async(producer=producer, **options)
+    assert measured == {"outbox"}
+
+
+@pytest.mark.parametrize("name", [RELAY, "django_outbox.tasks.prune"])
+def test_a_router_that_reads_arguments_does_not_stop_the_calls_of_beat(shop, name):
+    shop.app.amqp.router.routes = [lambda name, args, kwargs, *_, **__: kwargs["region"]]
+    shop.app.tasks[name].apply_async(kwargs={"max_seconds": 4})
+    assert [each.headers["task"] for each in shop.take()] == [name]

@@ -12,6 +12,7 @@ from celery import Task
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
+from django_outbox.conf import celery_app_path
 from django_outbox.observers import untraced
 
 #: The options that decide whether a call reaches a worker, and for how long it may run there.
@@ -64,7 +65,11 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
                 setattr(cls, name, value)
 
     def apply_async(self, *args: Any, **options: Any) -> Any:
-        """Send a call without starting a trace, because beat sends one every few seconds."""
+        """Route a call like a wake-up. Start no trace, because beat sends one every few seconds."""
+        from django_outbox.brokers.celery.wakeups.routes import router_of
+
+        if celery_app_path():
+            options.setdefault("router", router_of(self.app))
         with untraced():
             return super().apply_async(*args, **options)
 

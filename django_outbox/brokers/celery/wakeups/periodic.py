@@ -89,15 +89,15 @@ def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
 
     The calls have no expiry time, because in a queue that is always long, all of them would expire.
     """
+    from django_outbox.brokers.celery.wakeups.routes import destination_of
+
     task = sender.app.tasks[RELAY_TASK]
     send, pacing = task.apply_async, Pacing()
 
     def apply_async(*args: Any, producer: Any = None, **options: Any) -> Any:
         def measure() -> int:
             with suppress(Exception):  # Beat reports an outage when it sends the call.
-                routed = task.app.amqp.router.route(dict(options), RELAY_TASK)
-                priority = routed.get("priority", task.priority)
-                return compat.messages_ahead(producer.connection, routed["queue"].name, priority)
+                return compat.messages_ahead(producer.connection, *destination_of(task, options))
             return 0
 
         if not pacing.allows(monotonic(), measure):

@@ -58,9 +58,8 @@ def routing_of(app: Any, job: Job) -> Routing:
     conf, task = app.conf, task_of(job)
     options = _own_options(app, job) if task is None else _options_of(task)
     name = job.own_route if task is None else task.name
-    # A router adds the queues that it meets, and before Celery 5.7 a worker without -Q reads them all.
-    queues = app.amqp.Queues(dict(app.amqp.queues))
-    router: Any = _TolerantRouter(app.amqp.router.routes, queues, app=app)
+    router = router_of(app)
+    queues = router.queues
     options = dict(router.route(options, name, (), job.address, task))
     options.setdefault("priority", conf.task_default_priority)
     queue = _queue_name(queues, options)
@@ -98,6 +97,20 @@ def queue_names(consumer: str = "") -> list[str]:
         return sorted({queue_of(project_app(), job) for job in jobs} - {""})
     except Exception:  # The app cannot be imported.
         return []
+
+
+def destination_of(task: Any, options: Mapping[str, Any]) -> tuple[str, int | None]:
+    """Return the queue and the priority of a call to one of our tasks with these options."""
+    router = router_of(task.app)
+    routed = router.route({**_options_of(task), **options}, task.name, (), {}, task)
+    return _queue_name(router.queues, routed), routed.get("priority")
+
+
+def router_of(app: Any) -> Any:
+    """Return a router that follows the app's routes, but skips those that fail."""
+    # A router adds the queues that it meets, and before Celery 5.7 a worker without -Q reads them all.
+    queues = app.amqp.Queues(dict(app.amqp.queues))
+    return _TolerantRouter(app.amqp.router.routes, queues, app=app)
 
 
 class _TolerantRouter(Router):
