@@ -125,9 +125,13 @@ def had_errors(connection: BaseDatabaseWrapper) -> bool:
     return connection.errors_occurred
 
 
-def ignore_max_age(connection: BaseDatabaseWrapper) -> None:
-    """Keep the open connection from being closed because of ``CONN_MAX_AGE``."""
-    connection.close_at = None
+def close_if_unusable(connection: BaseDatabaseWrapper) -> None:
+    """Call ``close_if_unusable_or_obsolete()``, but ignore ``CONN_MAX_AGE`` this once."""
+    close_at, connection.close_at = getattr(connection, "close_at", None), None
+    try:
+        connection.close_if_unusable_or_obsolete()
+    finally:
+        connection.close_at = close_at  # Celery 5.5 needs it to close the connection after a task.
 
 
 # Watching a connection.

@@ -29,7 +29,7 @@ def temporary_connection(alias: str) -> Iterator[None]:
             yield
         return
     was_open = connection.connection is not None
-    connection.close_if_unusable_or_obsolete()
+    refresh(connection)
     try:
         yield
     finally:
@@ -140,8 +140,9 @@ def refresh(connection: BaseDatabaseWrapper) -> None:
     if compat.in_atomic_block(connection):
         return
     if connection.settings_dict["CONN_MAX_AGE"] == 0:
-        compat.ignore_max_age(connection)
-    connection.close_if_unusable_or_obsolete()
+        compat.close_if_unusable(connection)
+    else:
+        connection.close_if_unusable_or_obsolete()
 
 
 def refresh_all() -> None:

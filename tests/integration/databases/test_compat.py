@@ -91,8 +91,7 @@ def test_a_connection_knows_its_autocommit_mode_errors_and_age(connect):
     assert other.connection is None
     other.settings_dict["CONN_MAX_AGE"] = 0
     other.ensure_connection()
-    compat.ignore_max_age(other)
-    other.close_if_unusable_or_obsolete()
+    compat.close_if_unusable(other)
     assert other.connection is not None, changed("close_at")
     other.run_on_commit.append(None)
     assert compat.commit_callbacks(other) == 1, changed("run_on_commit")

@@ -4,7 +4,7 @@ import pytest
 from django.db import connection, connections
 
 from django_outbox.databases import keeping
-from django_outbox.databases.connecting import own_connection
+from django_outbox.databases.connecting import own_connection, refresh, temporary_connection
 from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
 from django_outbox.databases.watchdog import is_watched
 from tests.support.databases import on_postgresql_and_mysql
@@ -85,3 +85,14 @@ def test_a_connection_that_the_project_reuses_stays_open():
     with borrowed_connection("default", 60):
         assert session() == before
     assert session() == before
+
+
+def test_a_connection_that_is_not_kept_ends_with_the_task(monkeypatch):
+    monkeypatch.setitem(connection.settings_dict, "CONN_MAX_AGE", 0)
+    with borrowed_connection("default"):
+        used = session()
+        refresh(connections["default"])  # A pass does this between its handlers.
+        with temporary_connection("default"):
+            assert session() == used
+    connection.close_if_unusable_or_obsolete()  # Celery 5.5 calls this instead of close().
+    assert session() != used
