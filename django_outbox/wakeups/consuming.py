@@ -25,7 +25,8 @@ from django_outbox.transports import Worker
 from django_outbox.wakeups.waking import Waker
 
 #: Another process is woken if due deliveries would otherwise wait for more than this many seconds.
-_WORTH_HELP: Final = 0.05
+#: It may need half of that time to connect.
+_WORTH_HELP: Final = 0.08
 #: How often, and for how many seconds, a process tries to release its deliveries after an outage.
 _RELEASE_INTERVAL: Final = 0.5
 _LONGEST_OUTAGE: Final = 3600.0
