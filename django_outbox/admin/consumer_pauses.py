@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from django.contrib import messages
 from django.core.exceptions import BadRequest, PermissionDenied
@@ -13,13 +13,8 @@ from django.utils.translation import gettext as _
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import is_name
 from django_outbox.admin.links import Links
-from django_outbox.admin.pause_pages import (
-    OptionalReasonForm,
-    PauseTermsForm,
-    create_pause,
-    end_pause,
-    with_scope,
-)
+from django_outbox.admin.pause_pages import PauseTermsForm, ResumeForm, create_pause, end_pause
+from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.steps import KINDS
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.exceptions import PauseRefused
@@ -67,11 +62,11 @@ def selected_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> Http
             request, _("Select at least one row."), links.page("consumers")
         )
     back = links.consumer(*selected[0]) if len(selected) == 1 else links.page("consumers")
-    form_class = PauseTermsForm if name == "pause" else OptionalReasonForm
+    form_class = PauseTermsForm if name == "pause" else ResumeForm
     form = form_class(request.POST if "confirmed" in request.POST else None)
     if form.is_valid():
         apply = _pause_selected if name == "pause" else _resume_selected
-        apply(admin, request, selected, form.cleaned_data)
+        apply(admin, request, selected, form)
         return HttpResponseRedirect(back)
     context = {
         "title": _("Pause") if name == "pause" else _("Resume"),
@@ -87,9 +82,10 @@ def _pause_selected(
     admin: MessagesAdmin,
     request: HttpRequest,
     selected: list[tuple[str, str]],
-    terms: dict[str, Any],
+    form: ScopedForm,
 ) -> None:
     done: dict[str, Pause] = {}
+    terms, accepted = form.cleaned_data, list[tuple[str, str]]()
     for kind, name in selected:
         targets = [(kind, name)]
         if kind == TASK:
@@ -97,12 +93,15 @@ def _pause_selected(
         try:
             for target in targets:
                 done.setdefault(f"{kind}:{name}", create_pause(request, *target, terms))
+                accepted.append(target)
         except PauseRefused as error:
             admin.message_user(request, str(error), messages.ERROR)
     if done:
         names = ", ".join(each.partition(":")[2] for each in done)
-        text = with_scope(_("Paused: %s.") % names, "outbox_pause")
-        admin.message_user(request, text, messages.SUCCESS)
+        admin.message_user(request, _("Paused: %s.") % names, messages.SUCCESS)
+        form.repeat_elsewhere(
+            request, lambda: [create_pause(request, *each, terms) for each in accepted]
+        )
     # The warnings about ignored pauses depend only on the kind, and take a while to collect.
     for stored in {each.kind: each for each in done.values()}.values():
         for warning in pause_warnings(stored):
@@ -113,17 +112,22 @@ def _resume_selected(
     admin: MessagesAdmin,
     request: HttpRequest,
     selected: list[tuple[str, str]],
-    terms: dict[str, Any],
+    form: ScopedForm,
 ) -> None:
-    active, done, others = active_pauses(), list[str](), list[str]()
-    for kind, name in selected:
-        own = own_pauses(kind, name, active)
-        for stored in own:
-            end_pause(request, stored, terms["reason"])
-        (done if own else others).append(name)
-    if done:
-        text = with_scope(_("Resumed: %s.") % ", ".join(done), "outbox_resume")
-        admin.message_user(request, text, messages.SUCCESS)
-    if others:
+    def resume() -> list[tuple[str, str]]:
+        active, ended = active_pauses(), []
+        for each in selected:
+            for stored in own_pauses(*each, active):
+                end_pause(request, stored, form.cleaned_data["reason"])
+                ended.append(each)
+        resumed.update(ended)
+        return ended
+
+    resumed = set[tuple[str, str]]()
+    resume()
+    form.repeat_elsewhere(request, resume)
+    if done := [name for kind, name in selected if (kind, name) in resumed]:
+        admin.message_user(request, _("Resumed: %s.") % ", ".join(done), messages.SUCCESS)
+    if others := [name for kind, name in selected if (kind, name) not in resumed]:
         text = _("These have no pause of their own, so nothing was changed for them: %s.")
         admin.message_user(request, text % ", ".join(others), messages.WARNING)

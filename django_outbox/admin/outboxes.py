@@ -7,8 +7,8 @@ session. Row ids repeat between databases, so a form must post to the database t
 from __future__ import annotations
 
 import re
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from functools import partial, wraps
 from typing import TYPE_CHECKING, Any, Final
@@ -33,7 +33,7 @@ if TYPE_CHECKING:
     from django.contrib.admin import ModelAdmin
 
 _WEBHOOKS: Final = "django_outbox_webhooks"
-#: Whether the running view was called through a URL that names a database.
+#: Whether the running view works on a database that its URL or its form has named.
 _is_named: ContextVar[bool] = ContextVar("django_outbox_admin_is_named", default=False)
 
 
@@ -44,6 +44,13 @@ def as_operator() -> AbstractContextManager[object]:
     that tenant active, but the user is not stored there.
     """
     return not_serving() if _is_named.get() else nullcontext()
+
+
+@contextmanager
+def operating(alias: str) -> Iterator[None]:
+    """Work on this listed outbox during the block, as its pages do."""
+    with serving(alias), set_to(_is_named, True):
+        yield
 
 
 def patterns_for_outboxes(admin: ModelAdmin[Any], patterns: list[URLPattern]) -> list[Any]:
@@ -89,7 +96,7 @@ def _in_outbox(admin: ModelAdmin[Any], view: Callable[..., Any]) -> Callable[...
             raise Http404(f"The routers exclude {admin.opts.app_label} from {outbox!r}.")
         request.user.get_all_permissions()  # A router may look for them in the other database later.
         try:
-            with serving(outbox), set_to(_is_named, True):
+            with operating(outbox):
                 response: HttpResponse = view(request, *args, **kwargs)
                 if isinstance(response, SimpleTemplateResponse):
                     response.render()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 from django import forms
@@ -13,10 +14,9 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.links import Links
+from django_outbox.admin.pause_scope import ScopedForm
 from django_outbox.admin.pauses import PauseAdmin
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.databases import outbox_alias
-from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.exceptions import PauseRefused
 from django_outbox.models import Pause, PauseKind
 from django_outbox.operations.audit import Actor
@@ -44,7 +44,11 @@ class OptionalReasonForm(forms.Form):
     reason = _reason_field(required=False)
 
 
-class PauseTermsForm(forms.Form):
+class ResumeForm(ScopedForm, OptionalReasonForm):
+    """The form that confirms the end of a pause."""
+
+
+class PauseTermsForm(ScopedForm):
     """The form that asks why to pause, and for how long."""
 
     reason = _reason_field(required=True)
@@ -93,13 +97,14 @@ def pause_page(site: PauseAdmin, request: HttpRequest) -> HttpResponse:
     form = PauseForm(request.POST if request.method == "POST" else None, initial=request.GET.dict())
     if form.is_valid():
         given = form.cleaned_data
+        create = partial(create_pause, request, given["kind"], given["name"], given)
         try:
-            stored = create_pause(request, given["kind"], given["name"], given)
+            stored = create()
         except PauseRefused as error:
             form.add_error("name", forms.ValidationError(str(error), code=error.code))
         else:
-            text = with_scope(_("'%s' is paused.") % stored.name, "outbox_pause")
-            site.message_user(request, text, messages.SUCCESS)
+            site.message_user(request, _("'%s' is paused.") % stored.name, messages.SUCCESS)
+            form.repeat_elsewhere(request, create)
             for warning in pause_warnings(stored):
                 site.message_user(request, warning, messages.WARNING)
             return HttpResponseRedirect(site.list_address())
@@ -114,24 +119,15 @@ def resume_page(site: PauseAdmin, request: HttpRequest, pk: int) -> HttpResponse
     stored = next((each for each in active_pauses() if each.pk == pk), None)
     if stored is None:
         return site.redirect_with_message(request, _("This pause has ended or was replaced."))
-    form = OptionalReasonForm(request.POST if request.method == "POST" else None)
+    form = ResumeForm(request.POST if request.method == "POST" else None)
     if form.is_valid():
-        end_pause(request, stored, form.cleaned_data["reason"])
-        text = with_scope(_("'%s' is resumed.") % stored.name, "outbox_resume")
-        return site.redirect_with_message(request, text, level=messages.SUCCESS)
+        end = partial(end_pause, request, stored, form.cleaned_data["reason"])
+        end()
+        site.message_user(request, _("'%s' is resumed.") % stored.name, messages.SUCCESS)
+        form.repeat_elsewhere(request, end)
+        return HttpResponseRedirect(site.list_address())
     context = {"title": _("Resume"), "subtitle": stored.name, "form": form, "pause": stored}
     return site.respond(request, "form.html", context)
-
-
-def with_scope(text: str, command: str) -> str:
-    """Add to the confirmation of a pause or its end which outboxes were not changed, if there are any."""
-    alias = outbox_alias()
-    others = ", ".join(repr(each) for each in listed_aliases() if each != alias)
-    scope = _(
-        "This applies only to the database %(alias)r, and not to %(others)s. Repeat it there, or"
-        " run manage.py %(command)s, which covers all databases."
-    ) % {"alias": alias, "others": others, "command": command}
-    return f"{text} {scope}" if others else text
 
 
 def create_pause(request: HttpRequest, kind: str, name: str, terms: dict[str, Any]) -> Pause:
@@ -143,8 +139,9 @@ def create_pause(request: HttpRequest, kind: str, name: str, terms: dict[str, An
     return stored
 
 
-def end_pause(request: HttpRequest, stored: Pause, reason: str) -> None:
-    """End the pause in the user's name."""
+def end_pause(request: HttpRequest, stored: Pause, reason: str) -> bool:
+    """End the pause of this target in the user's name, and return whether the outbox had one."""
     target: dict[str, Any] = {stored.kind: stored.name}
-    audit_selection(request, str(stored), _("Resumed"), reason)
-    resume(**target, by=Actor.of_request(request), reason=reason)
+    if has_ended := resume(**target, by=Actor.of_request(request), reason=reason):
+        audit_selection(request, str(stored), _("Resumed"), reason)
+    return has_ended

@@ -13,7 +13,7 @@ from django.urls import path
 from django_outbox import admin
 from django_outbox.admin import search
 from django_outbox.databases import outbox_alias
-from django_outbox.models import OutboxMessage, Status
+from django_outbox.models import OutboxMessage, Pause, Status
 from django_outbox.producer import uuid7
 from django_outbox.webhooks.outgoing.admin import EndpointAdmin
 from django_outbox.webhooks.outgoing.models import Endpoint
@@ -137,10 +137,51 @@ def test_a_database_without_webhook_tables_has_no_webhook_pages(settings, client
     assert f"{ENDPOINTS}in/{OTHER}/" not in client.get(f"{THERE}dashboard/").text
 
 
+TASK = {"selected": "task:shop.tasks.charge", "confirmed": "1", "reason": "a bug"}
+TOPIC = {"kind": "topic", "name": "order.#", "reason": "a bug"}
+EVERYWHERE = {"everywhere": "on"}
+PAUSES = "/admin/django_outbox/pause/"
+
+
+def paused():
+    return [each for each in ("default", OTHER) if Pause.objects.using(each).active().exists()]
+
+
+def told(page, level):
+    return " ".join(each.message for each in page.context["messages"] if each.level_tag == level)
+
+
 def test_a_pause_says_which_databases_it_leaves_running(client):
-    form = {"selected": "task:shop.tasks.charge", "confirmed": "1", "reason": "a bug"}
-    for action in ("pause", "resume"):
-        page = client.post(f"{THERE}selected/{action}/", form, follow=True)
-        told = next(iter(page.context["messages"])).message
-        assert f"'{OTHER}', and not to 'default'" in told
-        assert f"outbox_{action}" in told
+    for action, expected in [("pause", [OTHER]), ("resume", [])]:
+        page = client.post(f"{THERE}selected/{action}/", TASK, follow=True)
+        assert f"'{OTHER}', and not to 'default'" in told(page, "warning")
+        assert paused() == expected
+
+
+def test_the_selected_rows_are_paused_and_resumed_in_all_databases_by_default(client):
+    for action, expected in [("pause", ["default", OTHER]), ("resume", [])]:
+        address = f"{THERE}selected/{action}/"
+        page = client.post(address, {"selected": TASK["selected"]})
+        assert re.search('name="everywhere"[^>]* checked', page.text)
+        client.post(address, TASK | EVERYWHERE)
+        assert paused() == expected
+
+
+@pytest.mark.parametrize("has_tenants", [False, True])
+def test_a_topic_is_paused_on_one_tab_and_resumed_on_another(client, request, has_tenants):
+    if has_tenants:
+        request.getfixturevalue("tenants")
+    client.post(f"{PAUSES}new/", TOPIC | EVERYWHERE)
+    assert paused() == ["default", OTHER]
+    client.post(f"{PAUSES}in/{OTHER}/{Pause.objects.using(OTHER).get().pk}/resume/", EVERYWHERE)
+    assert (paused(), LogEntry.objects.count()) == ([], 4)
+
+
+def test_a_pause_names_the_database_in_which_it_has_failed(client):
+    def refuse(*arguments):
+        raise OperationalError
+
+    with connections[OTHER].execute_wrapper(refuse):
+        client.post(f"{PAUSES}new/", TOPIC | EVERYWHERE)
+    assert f"failed in the database '{OTHER}'" in told(client.get(PAUSES), "error")
+    assert Pause.objects.active().exists()
