@@ -295,8 +295,9 @@ def test_good_messages_are_handled_within_a_few_probes_although_many_others_alwa
     assert sorted(booked()) == list(healthy)
 
 
-def test_the_status_says_that_unresolved_external_calls_need_no_action_during_an_outage():
-    @consumer("order.#", name="ledger", mode="seen", outage_on=ConnectionError)
+@pytest.mark.parametrize("outage_on", [ConnectionError, TimeoutError])
+def test_the_status_says_that_an_unresolved_call_needs_no_action_while_it_waits(outage_on):
+    @consumer("order.#", name="ledger", mode="seen", outage_on=outage_on, max_attempts=50)
     def pay(message):
         def call(key):
             raise ConnectionRefusedError

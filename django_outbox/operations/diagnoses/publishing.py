@@ -263,18 +263,12 @@ def calls_unresolved(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         count.number,
     )
     advice = _(
-        "The call may have taken effect. Check the other system, and record the outcome in the admin"
-        " or with outbox_calls. Requeue or replay the message only if the call is still wanted, because"
-        " that makes the call if it has not been made. If it is no longer wanted but took effect, undo it."
+        "If a call has a look_up function and its message still waits, you need not do anything, because"
+        " a later attempt resolves it. Any other call may have taken effect. Check the other system, and"
+        " record the outcome in the admin or with outbox_calls. Requeue or replay the message only if the"
+        " call is still wanted, because that makes the call if it has not been made. If it is no longer"
+        " wanted but took effect, undo it."
     )
-    if stats.outages:
-        advice = (
-            _(
-                "If a call has a look_up function and its message waits for a service, you need not do"
-                " anything, because it is resolved when the service is back. For other calls: %s"
-            )
-            % advice
-        )
     yield Diagnosis(
         "calls_unresolved",
         Level.ERROR if oldest > limits.age else Level.WARNING,
