@@ -44,6 +44,11 @@ _PRIORITIES: Final = 201
 _LAST_OFFSET: Final = 160 * _PRIORITIES
 #: A rate counts as reached if two starts are at most this many intervals apart.
 _PUNCTUAL: Final = 1.25
+#: For this long after a ``PostponeConsumer``, the interval grows by ``_CAUTION``. A 429 within the
+#: rate shows that the requests arrive less evenly than the usual margin allows.
+_CAUTIOUS_FOR: Final = timedelta(minutes=5)
+#: A share of the interval, or of a second if the interval is longer.
+_CAUTION: Final = 0.1
 #: The weight of the latest call in ``Quota.seconds``.
 _WEIGHT: Final = 0.2
 
@@ -220,7 +225,7 @@ class Limiter:
         self._limits, self._token = limits_of(quota), claimed[0].token.hex
         self._starts = quota.started_at, start
         gap = (start - self._moment(quota.started_at)).total_seconds() if quota.started_at else inf
-        if gap < self._limits.interval * _PUNCTUAL:
+        if gap < self._interval(quota, start) * _PUNCTUAL:
             quota.reached_at = self._stored(start)
         quota.started_at = self._stored(start)
         if quota.max_concurrency:
@@ -233,8 +238,14 @@ class Limiter:
     def _next_start(self, quota: Quota, now: datetime) -> datetime:
         if quota.started_at is None:
             return now
-        interval = timedelta(seconds=limits_of(quota).interval)
+        interval = timedelta(seconds=self._interval(quota, now))
         return max(self._moment(quota.started_at) + interval, now)
+
+    def _interval(self, quota: Quota, now: datetime) -> float:
+        interval = limits_of(quota).interval
+        if quota.held_until and now < self._moment(quota.held_until) + _CAUTIOUS_FOR:
+            interval += _CAUTION * min(interval, 1)
+        return interval
 
     def _set_not_before(self, quota: Quota, now: datetime) -> None:
         times = [min(self._next_start(quota, now) - EARLY, now + _RETHINK)]

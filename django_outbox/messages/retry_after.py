@@ -13,7 +13,7 @@ def read_retry_after(header: str, now: float, most: timedelta) -> float:
     """
     header = header.strip()
     try:
-        if header.isascii() and header.isdigit():
+        if header.isascii() and header.replace(".", "", 1).isdigit():  # Some send "2.0".
             wait = float(header)
         else:
             date = parsedate_to_datetime(header)

@@ -174,6 +174,17 @@ def test_a_claim_that_skips_the_survey_obeys_a_429():
     assert Delivery.objects.due().filter(attempts=0, started_at=None).count() == 2
 
 
+@pytest.mark.parametrize(("minutes", "interval"), [(3, 0.231), (8, 0.21)])
+def test_starts_are_further_apart_for_a_while_after_a_429(minutes, interval):
+    banned(["an earlier call"], max_rate="5/s")
+    send(0)
+    consume()
+    pass_minutes(minutes)
+    assert claim()
+    quota = Quota.objects.get()
+    assert quota.not_before + limits.EARLY - quota.started_at == timedelta(seconds=interval)
+
+
 def test_the_advised_command_ends_a_postponement():
     banned([])
     send(*range(4))

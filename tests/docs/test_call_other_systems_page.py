@@ -29,8 +29,11 @@ __all__ = ["redis_server"]
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/call-other-systems.md").read_text()
 RECIPE, AS_TASK, REFUND = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
-#: The requests that the server allows in any second. The page has 5, which takes four times as long.
-QUOTA = int(os.environ.get("TEST_QUOTA", "20"))
+#: The requests that the server allows in any second. The page's rate would take over a minute.
+QUOTA = 20
+#: A request that arrives in some second has either started in it, or held one of the recipe's three
+#: places when it began. So no delay can make this rate exceed the quota, as the reference says.
+RATE = QUOTA - 3
 EVENTS = 300
 #: The totals of the orders at which something happens.
 KILLS, BANS, HANGS, UNPAYABLE = 60, 150, 1001, 2000
@@ -128,7 +131,7 @@ def service(request, database, tmp_path):
     """The payment service, and two workers that run the page's code with shorter times."""
     project, is_celery = SmallProject(tmp_path, "sqlite://"), request.param == "celery"
     project.env |= {"C_FORCE_ROOT": "1", "no_proxy": "127.0.0.1"}
-    code = RECIPE.replace('"5/s"', f'"{QUOTA}/s"').replace("timeout=10", "timeout=3")
+    code = RECIPE.replace('"5/s"', f'"{RATE}/s"').replace("timeout=10", "timeout=3")
     code = code.replace("look_up=find_payment", "look_up=find_payment, lease=timedelta(seconds=5)")
     outbox = {"PUBLISHERS": {"default": {"BACKEND": DATABASE_PUBLISHER}}}
     line = "django outbox_consume --relay --concurrency 2 --skip-checks"

@@ -124,6 +124,7 @@ def test_no_url_or_header_raises(text):
     ("header", "seconds"),
     [
         (" 120 ", 120),
+        ("60.5", 60.5),
         ("9" * 5000, 3600),
         ("Thu, 01 Jan 2026 00:02:00 GMT", 120),
         ("Thu Jan  1 00:02:00 2026", 120),
