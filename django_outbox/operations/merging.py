@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import nullcontext
 from dataclasses import replace
+from itertools import product
 from typing import Any
 from uuid import UUID
 
@@ -29,8 +30,10 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import OutboxError
+from django_outbox.messages.routing import overlap
 from django_outbox.models import (
     AggregateCursor,
+    CallState,
     DestinationKind,
     ExternalCall,
     OutboxMessage,
@@ -49,7 +52,7 @@ class MergeRefused(OutboxError):
 
 
 def check_merge(source: Stored, target: Stored) -> None:
-    """Raise ``MergeRefused`` unless the code declares only the target, and neither consumer can run."""
+    """Raise ``MergeRefused`` unless the target has replaced the source in the code, and neither can run."""
     gone, kept, alias = source.destination.name, target.destination.name, source.deliveries.db
     if {source.destination.kind, target.destination.kind} != {DestinationKind.CONSUMER}:
         raise MergeRefused("Only consumers can be merged.")
@@ -57,6 +60,13 @@ def check_merge(source: Stored, target: Stored) -> None:
         raise MergeRefused(
             f"The code must declare {kept!r} and not {gone!r}. Swap the names, or run this command with"
             " the code that stays deployed."
+        )
+    # An interrupted merge may have left the source without patterns.
+    pairs = list(product(source.destination.patterns, target.destination.patterns))
+    if pairs and not any(overlap(*pair) for pair in pairs):
+        raise MergeRefused(
+            f"{gone!r} and {kept!r} have no topic in common. Check the names, or add the topics of"
+            f" {gone!r} to {kept!r} and run migrate."
         )
     pauses = Pause.objects.using(alias).active().filter(kind=PauseKind.CONSUMER, name=kept)
     for process in consumer_processes(alias):
@@ -142,11 +152,18 @@ def _move_inbox(name: str, consumer: Consumer) -> None:
                 continue
             rows = model.objects.using(alias)
             theirs, own = rows.filter(consumer=gone), rows.filter(consumer=kept)
-            if model is AggregateCursor:
-                higher = theirs.filter(sequence__gt=OuterRef("sequence"))
-                for ids in id_chunks(own.filter(_is_in(higher, *key))):
-                    rows.filter(id__in=ids).delete()
+            for ids in id_chunks(_outdated(own, theirs, key)):
+                rows.filter(id__in=ids).delete()
             _update(theirs.exclude(_is_in(own, *key)), consumer=kept)
+
+
+def _outdated(own: QuerySet[Any], theirs: QuerySet[Any], key: tuple[str, ...]) -> QuerySet[Any]:
+    """Return the consumer's rows that would allow an effect which the other name's rows prevent."""
+    if own.model is AggregateCursor:
+        return own.filter(_is_in(theirs.filter(sequence__gt=OuterRef("sequence")), *key))
+    if own.model is ExternalCall:
+        return own.filter(_is_in(theirs, *key), state=CallState.FAILED)
+    return own.none()
 
 
 def _is_in(rows: QuerySet[Any], *key: str) -> Exists:

@@ -13,7 +13,7 @@ from django_outbox.consumers import consumer, once_outside, process_once
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption.tenancy import configured
-from django_outbox.exceptions import RejectMessage
+from django_outbox.exceptions import CallRefused, RejectMessage
 from django_outbox.models import ConsumerProcess, Delivery, Destination, ProcessedMessage
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
@@ -155,6 +155,38 @@ def test_a_merge_keeps_dead_letters_their_requests_and_their_reactions():
         run("outbox_requeue", "--consumer", NEW, "--topic", "order.placed")
         consume()
     assert (len(requests), len(reactions)) == (1, 2)
+
+
+@on_every_database
+def test_a_merge_repeats_no_request_that_only_the_remaining_name_was_refused():
+    requests = []
+
+    def request(key):
+        requests.append(key)
+        if len(requests) == 2:
+            raise CallRefused("busy")
+
+    def pay(message):
+        once_outside(message, request)
+        raise RejectMessage("no account")
+
+    options = {"handler": pay, "mode": "seen", "retry": [60]}
+    deploy(NEW, **options)
+    with release(OLD, **options):
+        send(1)
+        consume()
+    with release(NEW, **options):
+        consume()
+        merge()
+        make_due()
+        consume()
+    assert (states(NEW), len(requests)) == ([("dead", 2)], 2)
+
+
+def test_a_merge_into_an_unrelated_consumer_is_refused():
+    deploy(OLD)
+    with release(NEW, topic="refund.*"), pytest.raises(CommandError, match="no topic in common"):
+        merge()
 
 
 def test_a_merge_moves_the_inbox_of_each_tenant(settings):
