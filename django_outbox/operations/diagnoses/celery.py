@@ -120,7 +120,10 @@ def why_no_relay(stats: Stats) -> tuple[str, str]:
     if not (readers := _readers(stats)):
         return _("No Celery worker is running the relay."), advice_without_worker(stats)
     if cause := cause_if_busy(stats):
-        return cause, _advice_if_busy(readers)
+        advice = _advice_if_busy(readers)
+        if min(each.busy_for for each in readers) < _FIRST_TICK.total_seconds():
+            advice += " " + _("A worker was idle recently, so also check that celery beat runs.")
+        return cause, advice
     return _("Celery beat is not calling the relay task."), _advice_without_beat()
 
 

@@ -52,6 +52,12 @@ def test_all_front_ends_say_why_the_relay_task_does_not_run(busy, cause):
         assert cause in text
 
 
+@pytest.mark.parametrize(("seconds", "names_beat"), [(3, True), (200, False)])
+def test_workers_that_were_idle_recently_do_not_hide_a_missing_beat(seconds, names_beat):
+    worker(busy_for=seconds)
+    assert ("celery beat" in health()["no_relay"]) is names_beat
+
+
 @pytest.mark.parametrize("has_relay", [False, True])
 def test_the_consumer_that_occupies_the_workers_is_named(has_relay):
     RelayProcess.objects.create(
