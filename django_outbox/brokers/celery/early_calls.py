@@ -25,8 +25,12 @@ _PACKAGES: Final = frozenset({"celery", "django", "django_outbox", "sentry_sdk",
 _SENDING: Final = frozenset({"delay", "apply_async", "send_task"})
 _TEXT: Final = (
     "%s calls the task %s at %s:%d before its transaction has committed. The task runs even if the"
-    " attempt fails, and again for each retry. Use delay_on_commit() or transaction.on_commit(), or"
-    " enqueue an event."
+    " attempt fails, and again for each retry. %s"
+)
+_ADVICE: Final = "Use delay_on_commit() or transaction.on_commit(), or enqueue an event."
+_ADVICE_FOR_REPLACE: Final = (
+    "replace() also raises an exception, which rolls back any atomic() block of yours around it. Call"
+    " transaction.on_commit(signature.delay) and return instead."
 )
 #: The task, file and line of each call about which this process has warned.
 _warned: set[tuple[str, str, int]] = set()
@@ -50,11 +54,13 @@ def _on_start(sender: Any, **kwargs: Any) -> None:
 
 
 def _warn(consumer: str, task: str) -> None:
-    place = _place_of_call()
-    if place is None or (task, *place) in _warned:
+    if (call := _early_call()) is None:
+        return
+    place, advice = call
+    if (task, *place) in _warned:
         return
     _warned.add((task, *place))
-    details = consumer, task, *place
+    details = consumer, task, *place, advice
     # Without the path, a handler's second place would be suppressed as a repetition of its first.
     extra = {"event": "task_called_early", "consumer": consumer, "path": f"{place[0]}:{place[1]}"}
     logger.warning(_TEXT, *details, extra=extra)
@@ -66,13 +72,14 @@ def _warn(consumer: str, task: str) -> None:
             warnings.showwarning(warning, RuntimeWarning, *place)
 
 
-def _place_of_call() -> tuple[str, int] | None:
-    """Return the file and line of the project's call, or None for ``retry()`` and ``apply()``."""
+def _early_call() -> tuple[tuple[str, int], str] | None:
+    """Return the place of the project's call and the advice, or None for ``retry()`` and ``apply()``."""
     passed: set[str] = set()
     for frame, line in traceback.walk_stack(currentframe()):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package not in _PACKAGES and frame.f_code.co_name not in _SENDING:
             is_early = passed & _SENDING and "retry" not in passed
-            return (frame.f_code.co_filename, line) if is_early else None
+            advice = _ADVICE_FOR_REPLACE if "replace" in passed else _ADVICE
+            return ((frame.f_code.co_filename, line), advice) if is_early else None
         passed.add(frame.f_code.co_name)
     return None

@@ -102,7 +102,7 @@ def test_replace_commits_the_handlers_changes(shop, mail):
         book(message)
 
     send(1)
-    with pytest.warns(RuntimeWarning, match=mail.name):
+    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*rolls back any atomic"):
         shop.work()
     assert (states(), booked(), len(shop.take(mail.name))) == ([("done", 1)], [1], 1)
 
