@@ -116,10 +116,14 @@ _WORD = re.compile(
 #: Punctuation that is copied together with a word.
 _OPENING = "\"'(<[+#"
 _CLOSING = "\"')>].:;!?-"
+#: The beginning of a copied link to an address or a phone number.
+_LINK = re.compile("^<?(?:mailto|tel):")
 #: Japanese keyboards type the long vowel mark instead of a hyphen.
 _NUMBER_SEPARATORS = " \t-./()'_\u30fc"
 _NUMBER_GAP = f"(?:,|[{re.escape(_NUMBER_SEPARATORS)}]*+)"
-_NAME_GAP = r"[\s'-]*+"
+_NAME_GAP = r"(?:(?<=\b\w)\.)?[\s'-]*+"
+#: A full stop separates only initials, so that "ann.lee" stays a part of an address.
+_NAME_SEPARATORS = re.compile(r"(?:[\s'-]|(?<=\b\w)\.(?!\w\w))+")
 #: A longer word is only compared literally, because compiling its pattern would be slow.
 _LONGEST_PATTERN = 200
 
@@ -167,7 +171,7 @@ class Word:
 def _pattern(word: str) -> str:
     """Return a regular expression that finds a folded word, however it is punctuated."""
     __traceback_hide__ = True
-    core = word.strip().lstrip(_OPENING).rstrip(_CLOSING)
+    core = _LINK.sub("", word.strip()).lstrip(_OPENING).rstrip(_CLOSING)
     if not any(map(str.isalnum, core)) or len(core) > _LONGEST_PATTERN:
         return re.escape(word)
     # Punctuation at the end still says that the word ends there: "J." does not find "John".
@@ -190,7 +194,7 @@ def _rest_of_name(name: str) -> str:
     """Return the pattern for the characters of a name after the first one."""
     __traceback_hide__ = True
     pattern = ""
-    for before, character in pairwise(re.sub(r"[\s'-]+", " ", name)):
+    for before, character in pairwise(_NAME_SEPARATORS.sub(" ", name)):
         if character != " ":
             # Scripts without case, such as Japanese and Arabic, write names with or without spaces.
             gap = "['-]?" if before.islower() else _NAME_GAP

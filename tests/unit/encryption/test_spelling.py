@@ -69,6 +69,11 @@ FOUND = [
     ("123-45-6789", "456"),
     ("123456789", "123-"),
     ("a - b", "-"),
+    ("J. R. Smith", "J.R. Smith"),
+    ("J R Smith", "J.R. Smith"),
+    ("Jean J.-P. Roy", "J-P"),
+    ("ada@example.com", "mailto:ada@example.com"),
+    ("+49 30 1234", "tel:+49301234"),
 ]
 NOT_FOUND = [
     *(("Ada King", each) for each in ["\u200b", "\u0301", "-", "'", ".", "()", ".*", "a.a", "\0"]),
@@ -79,6 +84,9 @@ NOT_FOUND = [
     ("Ann Abel", "anna"),
     ("John", "Joe"),
     ("John", "J."),
+    ("J. Rogers", "J.R."),
+    ("alee@example.com", "a.lee"),
+    ("ada@example.com", "mailto:"),
     ("Annette", "Anne-"),
     ("Muller", "Mueller"),
     ("Петр", "Petr"),
