@@ -314,6 +314,9 @@ def _compares_tokens(field: EncryptedField, option: str) -> CheckMessage:
         " for equal values."
     )
     hint = "Use a BlindIndexField for uniqueness and lookups, and another field for ordering."
+    if option.startswith("db_index") and hasattr(field.model, "instance_type"):
+        # django-simple-history indexes its copy of a field that stays unique during a conversion.
+        hint = f'Pass no_db_index=["{field.name}"] to HistoricalRecords().'
     return finding("E020", text, hint, field)
 
 

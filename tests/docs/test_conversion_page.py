@@ -149,3 +149,30 @@ def test_no_value_is_lost_misread_or_duplicated_in_either_direction(
         plain("manage", "migrate crm 0001")
         serve(plain, plain)
         assert plain("forms") == [False]
+
+
+@pytest.mark.slow
+def test_history_table_is_converted_with_its_model(tmp_path):
+    def with_history(title, option=""):
+        head = "from simple_history.models import HistoricalRecords\n"
+        return f"{head}{example(title)}    history = HistoricalRecords({option})\n"
+
+    option = re.search(r"`HistoricalRecords\((.+?)\)`", PAGE)[1]
+    names = ["customer", "historicalcustomer"]
+    columns = [f"crm.{model}.{field}" for model in names for field in ["email", "note"]]
+    customers = "from crm.models import Customer\n"
+    migrate = ["$ makemigrations crm", "$ migrate -v0"]
+    apps = ["django.contrib.contenttypes", "django.contrib.auth", "crm"]
+    with small_project(tmp_path, "sqlite", *apps) as project:
+        project.write("crm/models.py", with_history("crm/models.py, in plaintext"))
+        project.run(*migrate, customers + "Customer.objects.create(email='ada@example.com')")
+
+        project.write("settings.py", f"{SETTINGS}OUTBOX_ENCRYPTION['ALLOW_PLAINTEXT'] = {columns}")
+        converting = "crm/models.py, during the conversion"
+        project.write("crm/models.py", with_history(converting))
+        assert option in project.run("$ check", fails=True)
+
+        project.write("crm/models.py", with_history(converting, option))
+        read = customers + "assert Customer.history.get().email == 'ada@example.com'"
+        output = project.run(*migrate, "$ outbox_reencrypt crm", read)
+        assert "crm.historicalcustomer.email (default): 1 re-encrypted, 0 left" in output
