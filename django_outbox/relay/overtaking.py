@@ -34,14 +34,15 @@ def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limi
     # Each half has its own index.
     halves = (Subquery(earlier.filter(each)[:1]) for each in (Q(attempts=0), Q(attempts__gt=0)))
     found = rows.filter(id__in=ids).annotate(earlier=Coalesce(*halves))
-    columns = ("id", "status", "available_at", "aggregate_id", "earlier")
+    columns = ("id", "status", "available_at", "aggregate_type", "aggregate_id", "earlier")
     with database.transaction() as cursor:
         database.walk_indexes(cursor)
         pending = [
             it for it in found.values_list(*columns, named=True) if it.status == Status.PENDING
         ]
-    waiting = {each.aggregate_id for each in pending if each.earlier}
-    if not (free := [each for each in pending if each.aggregate_id not in waiting]):
+    waiting = {(each.aggregate_type, each.aggregate_id) for each in pending if each.earlier}
+    free = [each for each in pending if (each.aggregate_type, each.aggregate_id) not in waiting]
+    if not free:
         return None
     since = as_moment(min(each.available_at for each in free), database.connection)
     return replace(limits, only=tuple(each.id for each in free), due_since=since)

@@ -3,9 +3,10 @@
 from itertools import count
 
 import pytest
+from django.core.management import call_command
 from django.db import connection, transaction
 
-from django_outbox import Event, enqueue_many
+from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer
 from django_outbox.databases.base import Database
 from django_outbox.deliveries import dispatch
@@ -104,11 +105,14 @@ def test_during_a_backlog_the_wake_ups_that_have_piled_up_take_only_one_slice(sh
 
 
 @on_every_database
+@pytest.mark.parametrize("has_pause", [False, True])
 def test_a_commit_overtakes_an_import_unless_the_import_has_its_aggregate(
-    shop, monkeypatch, settings
+    shop, monkeypatch, settings, has_pause
 ):
     settings.OUTBOX = {**shop.outbox, "BATCH_SIZE": 5}
     shop.task()(book)
+    if has_pause:
+        call_command("outbox_pause", "--topic", "stock.#", "--reason", "test")
     with transaction.atomic():
         enqueue_many(Event("order.imported", {"n": 0}) for _ in range(100))
     send(1, aggregate="imported")
@@ -117,9 +121,10 @@ def test_a_commit_overtakes_an_import_unless_the_import_has_its_aggregate(
         send(2, aggregate="imported")
         send(3, 4, aggregate="new")
         send(5)
+        enqueue("order.placed", {"n": 6}, aggregate=("customer", "imported"))
     # Each slice of the relay is over after one batch.
     monkeypatch.setattr(Relay, "publish_due", lambda self, seconds: self.run_once())
     monkeypatch.setattr(passes, "monotonic", count(step=10_000).__next__)
     for each in shop.take():
         shop.answer(each)
-    assert {each.payload["n"] for each in OutboxMessage.objects.published()} == {0, 3, 4, 5}
+    assert {each.payload["n"] for each in OutboxMessage.objects.published()} == {0, 3, 4, 5, 6}
