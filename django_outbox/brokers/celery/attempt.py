@@ -73,6 +73,13 @@ class CeleryAttempt(Attempt):
         self._outcome: Processed | BaseException = Processed.HANDLED
         self._uncommitted: Processed | None = None
         """The handler's outcome, if it has run inside a transaction of the task's class."""
+        self._around_handler = 0
+        """How many transactions were open when the handler was called."""
+
+    @property
+    def is_in_handlers_transaction(self) -> bool:
+        """Whether the handler is inside a transaction or savepoint that it has opened itself."""
+        return self.is_in_handler and open_transactions() > self._around_handler
 
     def apply(self, message: Message) -> Processed:
         """Call the task. If its class never calls ``run``, the message counts as handled."""
@@ -100,10 +107,13 @@ class CeleryAttempt(Attempt):
         """Run the handler in its transaction, in place of ``run``, with any arguments that the class added."""
         __traceback_hide__ = True
         consumer = self.consumer
-        if args or kwargs:
-            self.consumer = replace(
-                consumer, handler=lambda message: consumer.handler(message, *args, **kwargs)
-            )
+
+        def handler(message: Message) -> object:
+            __traceback_hide__ = True
+            self._around_handler = open_transactions()
+            return consumer.handler(message, *args, **kwargs)
+
+        self.consumer = replace(consumer, handler=handler)
         self.is_in_handler, self.ending = True, None
         try:
             # Celery's own __call__ has replaced the request's arguments, which a retry needs.

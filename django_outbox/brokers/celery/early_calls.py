@@ -28,10 +28,7 @@ _TEXT: Final = (
     " attempt fails, and again for each retry. %s"
 )
 _ADVICE: Final = "Use delay_on_commit() or transaction.on_commit(), or enqueue an event."
-_ADVICE_FOR_REPLACE: Final = (
-    "replace() also raises an exception, which rolls back any atomic() block of yours around it. Call"
-    " transaction.on_commit(signature.delay) and return instead."
-)
+_ADVICE_FOR_REPLACE: Final = "Instead of replace(), call transaction.on_commit(signature.delay)."
 #: The task, file and line of each call about which this process has warned.
 _warned: set[tuple[str, str, int]] = set()
 

@@ -347,9 +347,17 @@ class ConsumerMixin:
             raise
 
     def replace(self, sig: Any) -> Any:
-        """Send the signature and end the handler as Celery does, and commit the handler's changes."""
+        """Send the signature and end the handler as Celery does, and commit the handler's changes.
+
+        :raises RejectMessage: Inside the handler's own ``atomic()``. Nothing is sent.
+        """
         parent: Any = super()
         attempt = getattr(self.request, "outbox_attempt", None)
+        if attempt is not None and attempt.is_in_handlers_transaction:
+            raise RejectMessage(
+                "self.replace() would roll back the handler's own atomic() block, so nothing was"
+                " sent. Call it after the block."
+            )
         try:
             return parent.replace(sig)
         except Ignore as ending:

@@ -7,6 +7,7 @@ from typing import Optional
 import pytest
 from celery.contrib.django.task import DjangoTask
 from celery.exceptions import Ignore, Retry
+from django.db import transaction
 from pydantic import BaseModel
 
 from django_outbox import Message
@@ -14,9 +15,10 @@ from django_outbox.brokers.celery import early_calls
 from django_outbox.brokers.celery.events import task_message
 from django_outbox.consumers import process_once
 from django_outbox.contrib.celery import OutboxCelery
-from django_outbox.exceptions import MalformedMessage
+from django_outbox.exceptions import MalformedMessage, RejectMessage
 from django_outbox.logs.repeats import counting_repeats
-from django_outbox.models import OutboxMessage
+from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.testing import make_message
 from tests.support.celery_shop import shop
 from tests.support.deliveries import book, booked, send, states
 from tests.support.messages import received
@@ -97,14 +99,31 @@ def test_a_call_through_the_outbox_is_not_reported(shop, caplog):
 def test_replace_commits_the_handlers_changes(shop, mail):
     @shop.task(bind=True, autoretry_for=[Exception])
     def ledger(self, message):
-        book(message)
+        with transaction.atomic():
+            book(message)
         self.replace(mail.si())
         book(message)
 
     send(1)
-    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*rolls back any atomic"):
+    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*Instead of replace"):
         shop.work()
     assert (states(), booked(), len(shop.take(mail.name))) == ([("done", 1)], [1], 1)
+
+
+@pytest.mark.parametrize("mode", ["transactional", "seen"])
+def test_replace_is_refused_inside_the_handlers_own_transaction(shop, mail, mode):
+    @shop.task(bind=True, autoretry_for=[Exception], mode=mode)
+    def ledger(self, message):
+        with transaction.atomic():
+            book(message)
+            self.replace(mail.si())
+
+    send(1)
+    shop.work()
+    assert "Call it after the block" in Delivery.objects.get().last_error
+    with pytest.raises(RejectMessage, match="Call it after the block"):
+        ledger(make_message("order.placed", {"n": 2}))
+    assert (states(), booked(), len(shop.take(mail.name))) == ([("dead", 1)], [], 0)
 
 
 def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch, caplog):
