@@ -13,7 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
 from time import monotonic
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol, TypeAlias, cast
 
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -325,6 +325,12 @@ def process_once(
     :raises MalformedMessage: The message has no usable id, or its topic or aggregate is too long.
     :raises UnknownTenant: The message's tenant does not exist.
     """
+    if isinstance(cast("object", message), dict | list):
+        raise TypeError(
+            "process_once() takes one Message. See django_outbox.testing.make_message()."
+        )
+    if not isinstance(cast("object", consumer), Consumer | str):
+        raise TypeError("process_once() takes the consumer's name, not its function or task.")
     attempt = new_attempt(_resolve(consumer, handler), message)
     return own_context().run(attempt.process, is_direct=True)
 

@@ -145,6 +145,14 @@ def test_a_task_message_can_be_retried_and_replaced(shop, mail, monkeypatch, cap
     assert (booked(), len(shop.take(mail.name))) == ([1], 1)
 
 
+def test_process_once_explains_a_wrong_argument(shop):
+    ledger = shop.task("ledger")(book)
+    with pytest.raises(TypeError, match="the consumer's name"):
+        process_once(ledger, received())
+    with pytest.raises(TypeError, match="make_message"):
+        process_once("ledger", {"n": 1})
+
+
 class Order(BaseModel):
     n: int
 
