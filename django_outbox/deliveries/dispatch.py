@@ -121,10 +121,12 @@ class Claimer:
         store: DeliveryStore,
         consumers: Iterable[Consumer],
         task_queues: Collection[str] = (),
+        pauses: PauseWatch | None = None,
     ) -> None:
         """Prepare to claim deliveries for these consumers.
 
-        If ``task_queues`` is not empty, Django tasks are claimed only from those queues.
+        If ``task_queues`` is not empty, Django tasks are claimed only from those queues. ``pauses`` is
+        a cache that the claimer shares with other loops of its process.
         """
         self.store = store
         self.consumers = {each.name: each for each in consumers}
@@ -159,7 +161,7 @@ class Claimer:
         self._claim_lock = threading.Lock()
         self._progress = Progress()
         self._are_stored = False
-        self.pauses = PauseWatch(store.database.alias)
+        self.pauses = pauses or PauseWatch(store.database.alias)
         self.gate = DeliveryGate(store, self.pauses)
         self._lane_finder = LaneFinder(store, self._serves, listening_interval(self._longest, inf))
         self._topic_pauses: tuple[int, ...] = ()
@@ -373,9 +375,8 @@ class Claimer:
             if claim.is_full:
                 self.next_lanes = [lane] if claim.consumer.batch and not others else []
             elif not any(each.has_successor for each in claim.deliveries):
-                self.next_lanes = (
-                    others  # This lane is now empty, so a survey would find only those.
-                )
+                # This lane is now empty, so a survey would find only the others.
+                self.next_lanes = others
             return claim
         return None
 

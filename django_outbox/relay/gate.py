@@ -55,10 +55,10 @@ class PauseGate:
     pause ends.
     """
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, watch: PauseWatch | None = None) -> None:
         self._database = database
         self._messages = OutboxMessage.objects.using(database.alias)
-        self.watch = PauseWatch(database.alias)
+        self.watch = watch or PauseWatch(database.alias)
         self._is_fresh = True
         self._swept_for = Paused()
         self._due, self._parked = _Sweep(), _Sweep()

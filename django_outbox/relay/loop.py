@@ -35,6 +35,7 @@ from django_outbox.messages.batches import Batch, Claimed, Limits
 from django_outbox.messages.policies import UnroutablePolicy, retry_delay
 from django_outbox.messages.routing import EVERY_TOPIC, Ordering, TopicSelection
 from django_outbox.models import Delivery
+from django_outbox.pauses.state import PauseWatch
 from django_outbox.publishers.base import Publisher, creates_deliveries, own_retry_policies
 from django_outbox.publishers.registry import lease_problems
 from django_outbox.publishers.registry import publisher_for as registered_publisher
@@ -107,6 +108,7 @@ class Relay:
         runs_schedules: bool = True,
         is_task: bool = False,
         task_heartbeat: type[TaskHeartbeat] | None = None,
+        pauses: PauseWatch | None = None,
     ) -> None:
         """Create a relay and its publishers.
 
@@ -121,6 +123,7 @@ class Relay:
         :param runs_schedules: Whether ``run()`` and ``drain()`` enqueue recurring tasks and events.
         :param is_task: Whether this is one run of the relay task, which Celery beat repeats.
         :param task_heartbeat: The class that reports the relay if it runs in a Celery task.
+        :param pauses: A cache of the pauses that the relay shares with other loops of its process.
         :raises ImproperlyConfiguredOutbox: If a publisher cannot be created, or may take longer
             than the lease allows.
         """
@@ -140,7 +143,7 @@ class Relay:
         self._limits = replace(limits_of(self.settings, topics), by_priority=by_priority)
         self._batch_size = BatchSize(self._limits.rows, self._limits.lease.total_seconds())
         self._breakers = Breakers(routes, self._publishers, self.settings.breaker_cap)
-        self._gate = PauseGate(self.database)
+        self._gate = PauseGate(self.database, pauses)
         self._cursor = ClaimCursor()
         self._forwarder = Forwarder(
             self.database, self.settings, self._publishers, self._limits, self._name

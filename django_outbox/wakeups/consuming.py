@@ -66,7 +66,7 @@ class RouteWorker(ClaimObserver):
         """``job`` is the job of any of these consumers."""
         self._job, self._waker = job, waker
         self._claimer = Claimer(
-            store_for(job.database), consumers, [job.queue] if job.queue else []
+            store_for(job.database), consumers, [job.queue] if job.queue else [], waker.pauses
         )
         self._claimer.observer = self
         self._worker = Worker(DatabaseSource(self._claimer), consumers)
@@ -105,7 +105,8 @@ class RouteWorker(ClaimObserver):
             return
         paces, job = self._claimer.paces, None
         if claim.is_full:
-            job = self._due_job()
+            due = [it for it in self._claimer.lanes if it.due_in <= 0 and it != claim.lane]
+            job = self._waker.job_of(due[0]) if due else self._due_job()
         elif following:
             seconds = paces[claim.lane.name].seconds * len(claim.deliveries)
             if seconds + sum(paces[each.name].seconds for each in following[:-1]) > _WORTH_HELP:

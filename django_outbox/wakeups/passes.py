@@ -142,6 +142,7 @@ class Passes:
                 without_mail(self.settings),
                 runs_schedules=is_tick,
                 task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
+                pauses=self.waker.pauses,
             )
 
         with self._borrowed((self._relay, is_tick), create) as relay:

@@ -45,13 +45,13 @@ class Waker:
     def __init__(self, relay: Job) -> None:
         """``relay`` is the job of the outbox's relay."""
         self._relay = relay
-        self._pauses = PauseWatch(relay.database)
+        self.pauses = PauseWatch(relay.database)
         self._has_deliveries = uses_sql(connections[relay.database])
         self._are_stored = False
         self._routes: dict[tuple[Work, str, str], Route] = {}
         if self._has_deliveries:
             self._store = store_for(relay.database)
-            self._gate = DeliveryGate(self._store, self._pauses)
+            self._gate = DeliveryGate(self._store, self.pauses)
 
     def store_consumers(self) -> None:
         """Save this code's consumers once, so that relays create deliveries for them."""
@@ -104,7 +104,7 @@ class Waker:
         if not names or not self._has_deliveries:
             return {}
         with claiming():
-            wanted = set(names) - self._pauses.current().consumers
+            wanted = set(names) - self.pauses.current().consumers
             survey = self._store.survey(DestinationKind.CONSUMER.value, wanted)
             if self._store.unblock(dict.fromkeys(survey.to_unblock, 0)):
                 survey = self._store.survey(DestinationKind.CONSUMER.value, wanted)
@@ -134,7 +134,7 @@ class Waker:
         """Wake every job that has due work, except for the relay of events."""
         if self._has_deliveries:
             with claiming():
-                self._pauses.current()
+                self.pauses.current()
                 self._gate.catch_up()
         self.wake_consumers()
         self.wake_runners(is_tick=True)

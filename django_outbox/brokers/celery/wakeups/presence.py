@@ -54,11 +54,16 @@ _to_worker: socket.socket | None = None
 
 def report_attempts(outbox: Outbox, before: Sequence[Report], after: Sequence[Report]) -> None:
     """Send the consumers' attempts between these reports to the worker's heartbeat."""
+    rows = []
     for old, new in zip(before, after, strict=False):
         handled, failed = new.handled - old.handled, new.failed - old.failed
         if handled or failed:
             streak, error = min(new.streak, failed), new.error[:_ERROR_LENGTH]
-            _send([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
+            rows.append([outbox, new.consumer, failed - streak, handled, streak, new.cause, error])
+    # Each datagram wakes the main process, so the rows share one if they fit.
+    fits = len(json.dumps(rows)) <= DATAGRAM_BYTES // 4  # macOS allows no more by default.
+    for some in [rows] if rows and fits else [[each] for each in rows]:
+        _send(some)
 
 
 def report_running(call_id: str, consumer: str, seconds: float) -> None:
@@ -214,10 +219,10 @@ class ReportsJobs(bootsteps.StartStopStep):
                 if isinstance(counts, dict):
                     _note_running(counts)
                     continue
-                outbox, consumer, earlier, handled, streak, cause, error = counts
-                if activity := self._heartbeats.activities.get(Outbox(*outbox)):
-                    for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
-                        activity.count("", consumer, outcome, error)
+                for outbox, consumer, earlier, handled, streak, cause, error in counts:
+                    if activity := self._heartbeats.activities.get(Outbox(*outbox)):
+                        for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
+                            activity.count("", consumer, outcome, error)
 
 
 class ResumesJobs(bootsteps.StartStopStep):

@@ -9,7 +9,7 @@ from __future__ import annotations
 import atexit
 import os
 import threading
-from collections import defaultdict
+from collections import defaultdict, deque
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
@@ -35,8 +35,8 @@ logger = get_logger("django_outbox.contrib.celery")
 
 #: The most row ids that one wake-up names.
 MOST_IDS: Final = 50
-#: The minimum number of seconds between two wake-ups for commits. The commits in between share one.
-_SPACING: Final = 0.02
+#: Commits cause at most this many wake-ups in this many seconds. Further commits share the next one.
+_BURST, _BURST_SECONDS = 3, 0.08
 #: The seconds after which a wake-up that was not sent is tried again.
 _AGAIN_AFTER: Final = 0.25
 #: The seconds for which the thread waits for an answer of the broker.
@@ -98,7 +98,7 @@ class _Sender:
         self._failing: set[Job] = set()
         self._app: Any = None
         self._connection: Any = None
-        self.sent_at = -inf
+        self.sent_at = deque([-inf] * _BURST, maxlen=_BURST)
 
     def add(self, job: Job, new: _Pending) -> None:
         """Merge a wake-up with the job's pending one. This neither blocks nor raises."""
@@ -148,7 +148,7 @@ class _Sender:
                 first := min((it.send_at for it in pending.values()), default=ends)
             ) > monotonic():
                 self._changed.wait(first - monotonic())
-            self.sent_at = now = monotonic()
+            self.sent_at.append(now := monotonic())
             due = {job: pending.pop(job) for job, it in list(pending.items()) if it.send_at <= now}
             self._is_sending = self._is_running = bool(due)
             if due:
@@ -224,7 +224,7 @@ def wake_in_background(job: Job, after: float = 0.0) -> None:
 
 def wake_for_commit(job: Job, ids: Sequence[int]) -> None:
     """Wake the job for the messages with these row ids. Commits in quick succession share a wake-up."""
-    _sender.add(job, _Pending(monotonic(), _sender.sent_at + _SPACING, ids))
+    _sender.add(job, _Pending(monotonic(), _sender.sent_at[0] + _BURST_SECONDS, ids))
 
 
 def continue_in_background(job: Job) -> None:
