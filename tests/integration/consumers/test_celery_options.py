@@ -19,11 +19,12 @@ from django_outbox.exceptions import MalformedMessage, RejectMessage
 from django_outbox.logs.repeats import counting_repeats
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.testing import make_message
+from tests.support.celery_apps import no_app_stays
 from tests.support.celery_shop import shop
 from tests.support.deliveries import book, booked, send, states
 from tests.support.messages import received
 
-__all__ = ["shop"]
+__all__ = ["no_app_stays", "shop"]
 
 
 @pytest.fixture
@@ -89,6 +90,7 @@ def test_a_call_that_cannot_overtake_a_commit_is_not_reported(shop, mail, caplog
     assert (states(), warned(caplog)) == ([("done", 1)], [])
 
 
+@pytest.mark.usefixtures("no_app_stays")
 def test_a_call_through_the_outbox_is_not_reported(shop, caplog):
     early_calls.watch_calls()
     with OutboxCelery(broker="memory://", set_as_current=False, fixups=[]) as app:
