@@ -113,7 +113,7 @@ def as_released(project, text):
         .replace(SECOND_TASK, "")
         .replace("import add_periodic_tasks", "import add_consumer_queue, add_periodic_tasks")
         .replace("add_periodic_tasks(app)", RELEASED_SCHEDULE)
-        .replace(TOPICS, NAME)
+        .replace(f", {TOPICS}", "")
         .replace(migrate, migrate + "$ python manage.py outbox_topology\n" * project.is_on_rabbitmq)
     )
 
