@@ -172,6 +172,13 @@ class Consumer:
         for problem in _problems(self):
             raise InvalidConsumer(self.name, problem)
 
+    def with_handler(self, handler: Handler) -> Consumer:
+        """Return a copy with another handler. Unlike ``replace()``, it does not check the options again."""
+        other = object.__new__(type(self))
+        for name in self.__slots__:
+            object.__setattr__(other, name, handler if name == "handler" else getattr(self, name))
+        return other
+
     def call(self, argument: Any) -> None:
         """Call the handler with ``argument``, which is a message or, for a batch, a list of them.
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cache
 from time import monotonic
 from typing import Any, Final
 
@@ -69,8 +70,7 @@ def delete_pauses(alias: str, ids: Iterable[int]) -> None:
 
 def read_pauses(alias: str) -> Paused:
     """Return the topics, consumers and queues that are paused now in the database ``alias``."""
-    rows = Pause.objects.using(alias).with_is_active().order_by("id")
-    found = list(rows.values_list("id", "kind", "name", "topics", "is_active", named=True))
+    found = list(_all_pauses().using(alias))
     active = [each for each in found if each.is_active]
     return Paused(
         TopicSelection.only(pattern for each in active for pattern in each.topics.split()),
@@ -79,6 +79,13 @@ def read_pauses(alias: str) -> Paused:
         tuple(each.id for each in found if each.topics),
         tuple(each.id for each in found if each.topics and not each.is_active),
     )
+
+
+@cache
+def _all_pauses() -> QuerySet[Any, Any]:
+    """Return a queryset to copy, because building it takes longer than running it."""
+    rows = Pause.objects.with_is_active().order_by("id")
+    return rows.values_list("id", "kind", "name", "topics", "is_active", named=True)
 
 
 @contextmanager

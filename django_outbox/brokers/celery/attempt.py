@@ -113,7 +113,7 @@ class CeleryAttempt(Attempt):
             self._around_handler = open_transactions()
             return consumer.handler(message, *args, **kwargs)
 
-        self.consumer = replace(consumer, handler=handler)
+        self.consumer = consumer.with_handler(handler)
         self.is_in_handler, self.ending = True, None
         try:
             # Celery's own __call__ has replaced the request's arguments, which a retry needs.

@@ -67,7 +67,8 @@ def send_wake_up(
         "retry": False,
     }
     kwargs = WakeUp(job, time(), route, ids).kwargs
-    app.send_task(WAKE_UP_TASK, kwargs=kwargs, **options | fixed)
+    # Celery's own way to describe the arguments would take a fifth of the time of sending.
+    app.send_task(WAKE_UP_TASK, kwargs=kwargs, kwargsrepr=repr(kwargs), **options | fixed)
 
 
 @dataclass(slots=True)
