@@ -23,6 +23,7 @@ choose_program() {
   case $program in
     promise | calls) apps=(shop) DJANGO_SETTINGS_MODULE=settings ;;
     deliveries | recurring | locks) apps=(shop crm) ;;
+    quotas) apps=(shop crm courier) ;;
     *) apps=(shop crm clinic) ;;
   esac
 }
