@@ -22,6 +22,8 @@ from django_outbox.startup.parts import unloaded_celery_apps
 
 #: The packages whose task classes take a lock when a task is called.
 _LOCKING_PACKAGES: Final = ("celery_once", "celery_singleton")
+#: The keys of ``OUTBOX["CELERY"]`` that have an effect only on calls through the outbox.
+_FOR_CALLS: Final = frozenset({"OUTSIDE_TRANSACTION", "EXCLUDE", "SEAL"})
 
 
 def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -31,7 +33,7 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
     """
     app = outbox_app()
     if app is None:
-        if set(getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()) - {"APP"}:
+        if _FOR_CALLS.intersection(getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()):
             yield no_celery_app()
         else:
             yield from map(app_not_loaded, unloaded_celery_apps())

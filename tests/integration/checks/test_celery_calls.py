@@ -28,6 +28,12 @@ def test_settings_for_calls_without_an_app_are_reported(ids, outbox_settings):
     assert ids() == ["django_outbox.W040"]
 
 
+@pytest.mark.parametrize("given", [{"TICK": 60}, {"KEEP_CONNECTIONS": False}])
+def test_settings_for_the_workers_need_no_app_for_calls(ids, outbox_settings, given):
+    outbox_settings(CELERY=given)
+    assert "django_outbox.W040" not in ids()
+
+
 def test_an_app_that_needs_its_broker_at_the_call_is_reported(ids):
     app(result_backend="rpc://")
     assert ids() == ["django_outbox.W041"]
