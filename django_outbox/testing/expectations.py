@@ -86,8 +86,13 @@ def _is_task(named: object) -> bool:
 
 def _refuse(named: object) -> None:
     if hasattr(named, "apply_async") and isinstance(name := getattr(named, "name", None), str):
+        if topics := getattr(named, "topics", None):
+            raise TypeError(f"For a consumer task, pass one of its topics: {list(topics)!r}.")
         topic = fitting_topic(CELERY_TASKS, name)
-        raise TypeError(f"For a Celery task, pass the topic of its calls: {topic!r}.")
+        raise TypeError(
+            f"For a Celery task, pass the topic of its calls: {topic!r}. Only calls through"
+            " OutboxCelery are enqueued."
+        )
     if _class_of(named) is Event:
         raise TypeError("Instead of an Event, pass its topic, and its payload as payload=….")
     if isinstance(named, type):

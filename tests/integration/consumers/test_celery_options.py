@@ -203,3 +203,19 @@ def test_options_for_messages_and_results_do_not_disturb_an_event(shop):
 def test_a_direct_call_with_a_payload_names_the_helper(shop):
     with pytest.raises(MalformedMessage, match="make_message"):
         shop.task()(book)({"n": 1})
+
+
+@pytest.mark.parametrize(
+    ("args", "kwargs"),
+    [([], {}), ([], {"n": 1}), ([], {"message": received()}), ([1, 2], {}), ([Order(n=1)], {})],
+)
+def test_a_direct_call_with_other_arguments_names_the_helper(shop, args, kwargs):
+    with pytest.raises(MalformedMessage, match="make_message"):
+        shop.task()(book)(*args, **kwargs)
+
+
+def test_an_assertion_about_a_consumer_task_is_referred_to_its_topics(shop, outbox):
+    ledger = shop.task()(book)
+    with pytest.raises(TypeError) as refused:
+        outbox.assert_nothing_enqueued(ledger)
+    assert repr(ledger.topics[0]) in str(refused.value)

@@ -69,7 +69,7 @@ _OUTAGE_TIMEOUT: Final = 60.0
 #: Stands for the event if the task was called without a positional argument.
 NO_ARGUMENT: Final = object()
 _NEEDS_MESSAGE: Final = (
-    "is missing or invalid. To call a consumer task directly, pass it a Message:"
+    "To call a consumer task directly, pass a Message as its only positional argument:"
     " task(django_outbox.testing.make_message(topic, payload))."
 )
 
@@ -287,9 +287,9 @@ class TaskMessage:
     def _message(self, argument: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Message:
         from django_outbox.transports.wire import refuse_too_large
 
-        if argument is NO_ARGUMENT or args or kwargs:
-            raise MalformedMessage("task", "is not called with one argument, the event")
         try:
+            if argument is NO_ARGUMENT or args or kwargs:
+                raise MalformedMessage("task", "is not called with one argument, the event")
             message = from_celery(
                 argument,
                 headers=self._task.request.headers,
@@ -298,8 +298,8 @@ class TaskMessage:
                 attempt=attempt_number(self._task.request),
             )
         except MalformedMessage as error:
-            if error.part == "id" and self._task.request.called_directly:
-                raise MalformedMessage("id", _NEEDS_MESSAGE) from None
+            if self._task.request.called_directly:
+                error.args = (f"{error}. {_NEEDS_MESSAGE}",)
             raise
         refuse_too_large(message.body.encode())
         return message
