@@ -75,7 +75,7 @@ def _early_call() -> tuple[tuple[str, int], str] | None:
     for frame, line in traceback.walk_stack(currentframe()):
         package = str(frame.f_globals.get("__name__")).partition(".")[0]
         if package not in _PACKAGES and frame.f_code.co_name not in _SENDING:
-            is_early = passed & _SENDING and "retry" not in passed
+            is_early = passed & {*_SENDING, "replace"} and "retry" not in passed
             advice = _ADVICE_FOR_REPLACE if "replace" in passed else _ADVICE
             return ((frame.f_code.co_filename, line), advice) if is_early else None
         passed.add(frame.f_code.co_name)

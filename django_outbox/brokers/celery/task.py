@@ -359,12 +359,16 @@ class ConsumerMixin:
                 " sent. Call it after the block."
             )
         try:
-            return parent.replace(sig)
+            result = parent.replace(sig)
+            if self.request.is_eager and getattr(self.request, "outbox_is_event", False):
+                # Without a worker, Celery has run the replacement in place, and would let the handler go on.
+                raise Ignore("Replaced by new task")
         except Ignore as ending:
             if attempt is None or not attempt.is_in_handler:
                 raise
             attempt.is_ignored = True
             raise _Replaced(*ending.args) from None
+        return result
 
     def update_state(self, task_id: str | None = None, *args: Any, **kwargs: Any) -> None:
         """Store a state as Celery does, except for an event that no Celery message has carried.

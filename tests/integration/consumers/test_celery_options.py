@@ -214,6 +214,18 @@ def test_a_direct_call_with_other_arguments_names_the_helper(shop, args, kwargs)
         shop.task()(book)(*args, **kwargs)
 
 
+def test_replace_ends_the_handler_without_a_worker_too(shop, mail, outbox):
+    @shop.task(bind=True)
+    def ledger(self, message):
+        book(message)
+        raise self.replace(mail.si())
+
+    send(1)
+    with pytest.warns(RuntimeWarning, match=f"{mail.name}.*Instead of replace"):
+        outbox.drain()
+    assert (states(), booked()) == ([("done", 1)], [1])
+
+
 def test_an_assertion_about_a_consumer_task_is_referred_to_its_topics(shop, outbox):
     ledger = shop.task()(book)
     with pytest.raises(TypeError) as refused:
