@@ -182,6 +182,7 @@ LOCK_SECRET = "LOCK_SECRET"  # noqa: S105 - the option's name
 
 
 #: The modules that are imported from every installed app at start-up.
+#: The last one has a prefix, because discovering "schedules" would import unrelated modules.
 DISCOVERED = ("events", "consumers", "outbox_schedules")
 
 

@@ -348,6 +348,9 @@ def scope_of(tenant: str | None) -> str | None:
 
     It is the name, unless the tenant shares the outbox and a deleted tenant had the same name. That
     takes one query to find out. The result is stored in hashes, so it must never change.
+
+    The rows of hashed identifiers cannot be found by tenant, so a later tenant with the same name
+    needs other hashes.
     """
     is_sharing = tenant and sharing_tenant(apps.get_model("django_outbox", "OutboxMessage"))
     retirement = retirement_of(tenant) if is_sharing else None

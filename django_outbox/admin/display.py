@@ -25,6 +25,8 @@ def keeping_direction(view: Callable[..., Any]) -> Callable[..., Any]:
     """Wrap a view so that its page shows direction-changing characters as escapes such as ``\\u202e``.
 
     Otherwise an error, a reason or an aggregate id could reverse the text that follows it.
+
+    The rendered page is escaped, because that also covers the parts that Django renders.
     """
 
     @wraps(view)

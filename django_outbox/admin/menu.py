@@ -30,7 +30,10 @@ _PAGES: Final = (
 
 
 class _AppList:
-    """Wraps a site's ``get_app_list()``, and replaces the outbox's entries in its result."""
+    """Wraps a site's ``get_app_list()``, and replaces the outbox's entries in its result.
+
+    The site's own method is called first, so that custom sites and themes keep working.
+    """
 
     def __init__(self, site: AdminSite, original: Callable[..., list[_Entry]]) -> None:
         self.site, self.original = site, original

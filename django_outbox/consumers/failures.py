@@ -170,6 +170,9 @@ def _storable(row: StoredFailure, text: str, message: Message, alias: str) -> di
 
     If the project has a keyring, the text is encrypted, and the result is None if that fails.
     Without a keyring, the text is stored in plaintext only if ``SHOW_ERROR_DETAILS`` allows it.
+
+    If encrypting fails, plaintext is not stored instead, because an exception's text often quotes
+    personal data.
     """
     __traceback_hide__ = True
     if not text:

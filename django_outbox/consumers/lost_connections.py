@@ -2,6 +2,9 @@
 
 Normally it is an outage, and no attempt is counted. But a handler that lets its transaction idle
 until the server ends the session has failed, and so has one that loses the connection every time.
+
+The counts are stored in the table of failures, because it has a row for each consumer and message
+on every transport.
 """
 
 from __future__ import annotations

@@ -456,7 +456,10 @@ def is_registered(name: str) -> bool:
 
 
 def with_reactions(consumers: Iterable[Consumer]) -> list[Consumer]:
-    """Return the consumers, followed by those that run their ``on_give_up`` functions."""
+    """Return the consumers, followed by those that run their ``on_give_up`` functions.
+
+    A consumer for ``on_give_up`` is not in the registry, because it would then get events itself.
+    """
     by_name = {each.name: each for each in consumers}
     for reaction in [_reaction_of(each) for each in by_name.values() if each.on_give_up]:
         by_name.setdefault(reaction.name, reaction)

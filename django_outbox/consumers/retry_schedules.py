@@ -1,4 +1,8 @@
-"""Validate the retry schedule of a consumer: the list of delays between its attempts."""
+"""Validate the retry schedule of a consumer: the list of delays between its attempts.
+
+A schedule is a list and not a formula, because a list can express any delays and shows when the
+last attempt happens.
+"""
 
 from __future__ import annotations
 

@@ -158,6 +158,8 @@ def wrap_round_trips(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any
 
 #: By module, the functions in which MySQL's drivers block on their socket. Django calls some of
 #: mysqlclient's compiled methods directly.
+#: If a driver renames one of these functions, the watchdog waits instead of cutting the connection,
+#: and its tests fail.
 _MYSQL_IO = {
     "pymysql.connections": {"_read_bytes", "_write_bytes"},
     "MySQLdb.connections": {"query", "autocommit"},

@@ -35,6 +35,8 @@ def labelled_statements() -> Iterator[None]:
 
     ``cancel_statement()`` finds a statement by that comment. Behind a proxy such as RDS Proxy, the
     driver does not know the server's session, and its own request to cancel is not passed on.
+
+    Matching the statement's text instead could cancel another worker's query.
     """
     with ExitStack() as stack:
         for connection in connections.all():

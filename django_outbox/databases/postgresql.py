@@ -828,6 +828,7 @@ class PostgreSQL(Database):
         self._watched.add(connection.connection)
 
     def announce_locked_rows(self) -> None:
+        # Taking the relays' own lock instead would stop them until the transaction ends.
         key = lock_key(self._oid(), LOCKED_ROWS_LOCK)
         with self.connection.cursor() as cursor:
             cursor.execute(f"SELECT pg_advisory_xact_lock_shared({key})")

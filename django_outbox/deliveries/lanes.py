@@ -181,7 +181,11 @@ class LaneFinder:
         return [*with_work, *later]
 
     def _unblock_after(self, finished: list[tuple[Lane, int | None]], *, is_unheard: bool) -> None:
-        """Unblock the successors of these claims. ``is_unheard`` says that nothing will announce them."""
+        """Unblock the successors of these claims. ``is_unheard`` says that nothing will announce them.
+
+        Other workers' successors are left to the full survey, so that workers do not queue for the
+        lock on the consumer's row.
+        """
         first_ids: dict[int, int] = {}
         for lane, first in finished:
             self._rewind(lane)

@@ -4,6 +4,9 @@ The workers share one ``Quota`` row for each consumer or task. A limited claim l
 deliveries for one call of the handler. It then stores in ``not_before`` when another claim may succeed.
 Surveys report the lane as not due until then, so waiting neither reads nor writes the backlog.
 
+A rate is enforced from the time of the last start. With a bucket of tokens, a quiet time would save
+up a burst of calls.
+
 Django tasks share their lanes, so the fan-out gives a limited task lanes of its own. If the limit or the
 postponement came later, the claim that meets its deliveries *diverts* them there.
 See docs/decisions/limits.md.
@@ -33,7 +36,8 @@ from django_outbox.models import Delivery, Quota
 
 T = TypeVar("T")
 
-#: A claim may come this long before its start, and then sleeps. That makes up for a late wake-up.
+#: A claim may come this long before its start, and then sleeps. Otherwise the delay of every
+#: wake-up would be added to the interval.
 EARLY = timedelta(seconds=0.06)
 #: How often the places are counted while all are taken, in case a worker has died.
 RECOUNT = timedelta(seconds=1)

@@ -3,6 +3,9 @@
 All workers share one ``Outage`` row, and lock it for every change. While it says that the service is down,
 a claim keeps at most one delivery, the *probe*, and only when a probe is due. The others are postponed
 without being started. consumers/outages.py has the rules.
+
+Only the due times of the deliveries change, so surveys, wake-ups and older workers need not know
+about outages.
 """
 
 from __future__ import annotations
@@ -217,7 +220,11 @@ class Services:
 
 
 def _clear(seen: int, outage: Outage, _now: datetime) -> bool:
-    """Note the success of an attempt that began after ``seen`` failures. Return whether it ends a hold."""
+    """Note the success of an attempt that began after ``seen`` failures. Return whether it ends a hold.
+
+    Later failures are not cleared. Otherwise a slow request from before the outage would make the
+    failures of healthy messages count as attempts.
+    """
     was_down = is_down(outage)
     outage.cleared, outage.in_a_row, outage.since = max(outage.cleared, seen), 0, None
     outage.needs_request = False

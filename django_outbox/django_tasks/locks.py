@@ -2,6 +2,9 @@
 
 The database transport handles the deliveries of one aggregate one at a time, so a lock needs no
 state of its own. docs/decisions/django-tasks.md gives the reasons.
+
+The hash's secret cannot be rotated by also looking up older hashes, because such a search would
+miss tasks that are not committed yet.
 """
 
 from __future__ import annotations

@@ -1,4 +1,7 @@
-"""A signal for operators' actions on keys and personal data, so that they can be audited."""
+"""A signal for operators' actions on keys and personal data, so that they can be audited.
+
+The encryption app does not write the audit log itself, because it must work without the outbox app.
+"""
 
 from __future__ import annotations
 

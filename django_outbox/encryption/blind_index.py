@@ -109,6 +109,8 @@ class BlindIndexField(models.GeneratedField):
         self._given_part = part
         self.is_named = index_name is not None
         self.index_name = index_name or "default"
+        # The label includes this hash, so that tags of an earlier definition count as missing
+        # instead of being wrong.
         definition = sha256(format_pae("index", part or "", *self.normalisers)).hexdigest()[:8]
         #: The text under which a named index's tags are stored. It is empty for other indexes.
         self.label = f"{index_name}-{definition}" if self.is_named else ""
@@ -375,6 +377,8 @@ def _named_expression(source: str, label: str) -> Case:
     If the value has no tag with this label yet, the result is the start of its token. That includes
     the random nonce, so it does not violate a unique constraint. The result is NULL if the value is
     NULL, erased or plaintext, or lacks the part.
+
+    The tag follows the ciphertext, so the database has to search the whole value for the label.
     """
 
     def position(text: str) -> _StrIndex:
@@ -614,7 +618,11 @@ class _Unchanged(_Changed):
 
 
 class _NamedIndex(Transform):
-    """The step ``last4`` in ``tax_id__last4__in``, which tells the lookup which index to use."""
+    """The step ``last4`` in ``tax_id__last4__in``, which tells the lookup which index to use.
+
+    The lookup belongs to the encrypted field and not to the index's own column, because Django's
+    validation compares that column with stored tags.
+    """
 
     def __init__(self, column: Any, *, index_name: str) -> None:
         super().__init__(column)

@@ -73,6 +73,7 @@ def install() -> None:
 
 
 def _wrap_execute(connection: Any, **_: Any) -> None:
+    # The public execute_wrapper() cannot be used, because it lasts only for a with block.
     if _execute_with_masked_errors not in connection.execute_wrappers:
         # Insert it first, so that it is outermost and execute_wrapper(), which removes the last
         # wrapper on exit, does not remove it.

@@ -1,4 +1,8 @@
-"""``once_outside``, which keeps a crash or a redelivery from repeating an external request."""
+"""``once_outside``, which keeps a crash or a redelivery from repeating an external request.
+
+``once_outside()`` is a function and not a mode of the consumer, because a handler often makes
+several external requests.
+"""
 
 from __future__ import annotations
 

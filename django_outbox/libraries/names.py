@@ -1,4 +1,7 @@
-"""The undocumented names that this package uses in other libraries, by the feature that needs them."""
+"""The undocumented names that this package uses in other libraries, by the feature that needs them.
+
+The names are listed here and not in the ``compat`` modules, because those import their libraries.
+"""
 
 from __future__ import annotations
 

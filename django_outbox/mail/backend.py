@@ -159,7 +159,10 @@ def store_mail(
 
 
 def _is_for_admins(message: EmailMessage) -> bool:
-    """Return whether the message has the sender, recipients and subject that ``mail_admins()`` gives it."""
+    """Return whether the message has the sender, recipients and subject that ``mail_admins()`` gives it.
+
+    Recognising error reports in this way means that a project need not change ``LOGGING``.
+    """
     __traceback_hide__ = True
     admins = [each[1] if isinstance(each, list | tuple) else each for each in settings.ADMINS]
     return (

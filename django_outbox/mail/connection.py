@@ -79,7 +79,11 @@ class Connection:
             self._backend.close()
 
     def _record_refusals(self, client: Any) -> None:
-        """Keep the result of ``sendmail()``, which names the refused recipients. Django discards it."""
+        """Keep the result of ``sendmail()``, which names the refused recipients. Django discards it.
+
+        Sending one mail for each recipient would need no wrapper, but would transfer every
+        attachment repeatedly.
+        """
         sendmail: Callable[..., dict[str, Answer]] = client.sendmail
 
         def recording(*args: Any, **kwargs: Any) -> dict[str, Answer]:

@@ -50,6 +50,7 @@ OWN_PREFIX: Final = "x-outbox-"
 #: The names of the bucket headers. Each aggregate belongs to one bucket, and its messages carry
 #: that bucket's header with an arbitrary value. RabbitMQ chooses the partition by this name, so the
 #: names are part of the wire format and must never change.
+#: Routing by a header's value instead would need 64 bindings, which is slower.
 BUCKETS: Final = tuple(f"{OWN_PREFIX}bucket-{number}" for number in range(64))
 _OWN_PREFIXES: Final = (*(prefix.lower() for prefix in PREFIXES), OWN_PREFIX)
 

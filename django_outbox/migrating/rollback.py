@@ -28,6 +28,9 @@ def guard(plan: compat.Plan, apps: Apps, alias: str) -> None:
     """Check the whole plan before its first step, even if that step belongs to another app.
 
     Each of our steps then checks its own tables again, in case a process is still writing to them.
+
+    The check runs in the first step and not in the ``pre_migrate`` receiver, because the signal
+    does not say whether ``--fake`` was given, and a faked rollback destroys nothing.
     """
     reversed_ = [migration for migration, backwards in plan if backwards]
     allowed = {name.strip().lower() for name in os.environ.get(ALLOW, "").split(",")}

@@ -223,7 +223,11 @@ class _Writer:
         """The database alias and the id of the entry's row, by tenant."""
 
     def write(self, *, must: bool = False) -> None:
-        """Save the entry. If that fails, raise the error if ``must`` is set, or else log it."""
+        """Save the entry. If that fails, raise the error if ``must`` is set, or else log it.
+
+        A command continues without its entry, because it must work on a broker while the database
+        is down.
+        """
         try:
             hook = configured()
             for tenant in list(self.rows) or _tenants_with_log():

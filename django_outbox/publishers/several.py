@@ -86,6 +86,7 @@ def _common_receipt(receipts: Sequence[Receipt]) -> Receipt:
     is confirmed if all the other publishers have confirmed it. Otherwise the result is the first
     ``BROKER_DOWN`` receipt, or else the first other failure.
     """
+    # Most events for a broker have no local consumer, so one publisher that accepts them is enough.
     wanted = [each for each in receipts if not each.is_unroutable]
     if not wanted:
         return replace(receipts[0], reason="; ".join(each.reason for each in receipts))

@@ -49,6 +49,7 @@ PROBE_INTERVAL: Final = 10.0
 _PROBE_GRACE: Final = 1.0
 #: The features that this relay reports in its ``RelayProcess`` row and that older relays lack.
 #: ``RelayProcess.objects.without()`` finds the running relays that lack one.
+#: Comparing version numbers instead would not work for forks.
 FEATURES: Final = ("deliveries", "pauses")
 
 

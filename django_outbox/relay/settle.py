@@ -200,7 +200,8 @@ def begin_alone(database: Database, batch: Batch, suspect: Claimed) -> Batch | N
     """Record that a message that may have crashed a relay is about to be published on its own.
 
     A row is suspect if a relay died or lost its lease while it held the row. If the relay crashes
-    again now, the crash counts as an attempt of this row.
+    again now, the crash counts as an attempt of this row. Recording this for every message would
+    find the responsible one at the first crash, but would slow down all others.
 
     Return a batch that contains only this row, or None if the row's lease was lost.
     """

@@ -184,7 +184,8 @@ def flush() -> None:
     """Send the buffered output, log records, Sentry events and OpenTelemetry data, and end process pools.
 
     Call this before ``os._exit()``. It does not run the ``atexit`` functions, because a forked process
-    has inherited those of its parent. A step that hangs or fails does not hold up the others.
+    has inherited those of its parent, which may delete shared files. A step that hangs or fails does
+    not hold up the others.
     """
 
     def attempt(module: str, step: Callable[[Any], object]) -> None:

@@ -203,6 +203,9 @@ class Store:
         """Return whether an occurrence was missed because the code did not have this schedule.
 
         Otherwise, it was missed because no relay was running.
+
+        If the relays' heartbeats are inconclusive, the result is False, so that the latest missed
+        occurrence runs.
         """
         connection = self.database.connection
         since, until = as_datetime(missed) + REMOVED_AFTER, as_datetime(int(now))

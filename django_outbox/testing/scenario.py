@@ -20,6 +20,9 @@ TOPIC: Final = "conformance.tested"
 class Killed(KeyboardInterrupt):
     """An exception that simulates a killed process: the worker ends without acknowledging its
     message.
+
+    The source is then closed normally, which sends any premature acknowledgement that was still
+    buffered, so that the test notices it.
     """
 
 

@@ -2,6 +2,9 @@
 
 A transport subclasses ``Source``, which returns each message as an ``Incoming`` object. These
 objects are called *items* here. The protocols at the end of the module add optional features.
+
+Those features are not part of ``Source``, so that a simple transport need not know about them. A
+source settles one message at a time, so it raises exceptions, whereas a publisher returns receipts.
 """
 
 from __future__ import annotations

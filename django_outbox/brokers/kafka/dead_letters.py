@@ -6,6 +6,9 @@ with its partition and offset is appended to the same topic. Readers skip both r
 A dead letter that is moved into the database gets the same marker. The offset of the first
 remaining dead letter is then committed, so that readers need not start at the beginning. If that
 offset expires, the markers still prevent duplicates.
+
+Committing only an offset would not be enough, because Kafka deletes the offsets of an inactive
+group, and every old dead letter would then return. Older releases understand the marker too.
 """
 
 from __future__ import annotations

@@ -309,7 +309,11 @@ class KafkaSource(Source):
         self._is_pass = True
 
     def note_wait(self, item: Incoming, due_at: datetime, *, failures: int) -> None:
-        """Commit the record's own offset with its retry state, so the record stays unacknowledged."""
+        """Commit the record's own offset with its retry state, so the record stays unacknowledged.
+
+        A run with ``--once`` keeps no memory, so without this state a failing record would block
+        its partition forever.
+        """
         received: ReceivedRecord = item.handle
         partition, wait = received.partition, Wait(received.offset, failures, due_at)
         if self._client is not None and self._brokers is _Brokers.UP:

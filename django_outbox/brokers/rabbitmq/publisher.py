@@ -183,7 +183,10 @@ class ConfirmingPublisher:
             self._send_over(connection, batch, deadline)
 
     def _start_trial(self, trial: PendingConfirms) -> None:
-        """Send a trial on its own connection, because a queue that is down can block a channel."""
+        """Send a trial on its own connection, because a queue that is down can block a channel.
+
+        A channel that has called a frozen leader hangs even after another leader is elected.
+        """
         connection = self._connect(f"{self._alias} (trial)")
         connection.send(trial)
         connection.retire()

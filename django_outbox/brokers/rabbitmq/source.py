@@ -144,6 +144,7 @@ class RabbitMQSource(Source):
         self._has_reduced = False
         self._must_resubscribe = False
         self._silent_since = 0.0
+        # A worker binds its topics whenever it starts, because repeating a binding changes nothing.
         self._to_bind = [
             (queue.name, binding)
             for queue in {each.name: each for each in self.queues.values()}.values()

@@ -4,6 +4,9 @@ A publisher does not know the queues behind an exchange, so it groups messages b
 the exchange and the routing key. Such a queue either refuses messages or never confirms them. A *trial*
 is one message that is sent to find out whether its route works again. Times are monotonic seconds. See
 docs/decisions/rabbitmq.md.
+
+An unconfirmed trial waits in the node and arrives when the queue is back, so a long trial notices
+the recovery at once and makes few duplicates.
 """
 
 from __future__ import annotations

@@ -2,6 +2,8 @@
 
 Such code appends to a note, lower-cases an address or shortens a text. The result cannot be
 decrypted, so it counts as plaintext, and encrypting it would hide the damage.
+
+The commands report such a value. Reading it does not raise, because a real text may quote a token.
 """
 
 from __future__ import annotations

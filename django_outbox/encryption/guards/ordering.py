@@ -3,6 +3,8 @@
 ``order_by()`` raises ``FieldError`` for an encrypted field, which tells a developer about a mistake.
 If the name comes from a query string, that would be a server error that any client can cause. The
 admin, Django REST framework and django-filter therefore skip the field and apply the other terms.
+
+Those classes are patched, because a model field cannot declare that it is not sortable.
 """
 
 from __future__ import annotations

@@ -77,6 +77,8 @@ class EncryptedAttribute(DeferredAttribute):
 
     It records when code uses the placeholder of an unreadable value and then assigns a new value,
     so that saving can refuse a value that may have been computed from the placeholder.
+
+    The assignment itself does not raise, because views also assign values just to display them.
     """
 
     def __set__(self, instance: Model, value: Any) -> None:

@@ -360,6 +360,7 @@ def expression_to_save(field: Any, expression: Any) -> Any:
 # might be followed by ``delete()``. Apart from this check, they behave like Django's lookups.
 
 
+# The lookups are extended, because Django has no public way to inspect a subquery.
 class _OfClearValues:
     def get_prep_lookup(self) -> Any:
         """Prepare the right-hand side, or raise ``FieldError`` if it evaluates to ciphertext."""

@@ -1,4 +1,7 @@
-"""The interface of a key management service (KMS), and what the built-in adapters share."""
+"""The interface of a key management service (KMS), and what the built-in adapters share.
+
+The adapters use the vendors' clients, because those implement each cloud's authentication.
+"""
 
 from __future__ import annotations
 

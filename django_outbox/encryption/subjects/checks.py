@@ -136,6 +136,8 @@ def _check_journal(databases: Sequence[str]) -> list[CheckMessage]:
     except Error:
         return []  # The database is down or not migrated, which other checks report.
     found = []
+    # This is only a warning, because a write that races with an erasure leaves such a row too, and
+    # must not stop migrate.
     if entries and (count := _count_leftovers(filter(is_checked, tenants_to_check()))):
         text = (
             f"{count:,} erased persons have values or blind index tags in rows again, probably"

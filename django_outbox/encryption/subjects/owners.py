@@ -72,6 +72,8 @@ def adopt_conflicting_ids(
 
     ``unique`` is the upsert's ``unique_fields``. Return the instances that have no row, and the
     instances that have changed.
+
+    Refusing such an upsert would save the queries, but would break imports.
     """
     __traceback_hide__ = True
     meta = instances[0]._meta

@@ -98,7 +98,11 @@ class DeliveryList:
         return rows.order_by("-finished_at")
 
     def with_faults(self, deliveries: Sequence[Delivery]) -> list[tuple[Delivery, Fault]]:
-        """Return each of these deliveries with the fault of its last attempt."""
+        """Return each of these deliveries with the fault of its last attempt.
+
+        They are matched in Python instead of with a join, because the failures may be in another
+        database.
+        """
         failed = [each for each in deliveries if each.last_error]
         stored: dict[UUID, StoredFailure] = {}
         if failed and self.kind != "publisher":

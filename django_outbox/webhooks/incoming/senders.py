@@ -2,6 +2,9 @@
 project.
 
 Each entry is called a sender. This module also defines the route for their webhooks.
+
+Senders are configured in the settings and not in the URLs, because their routes come from the
+settings.
 """
 
 from __future__ import annotations

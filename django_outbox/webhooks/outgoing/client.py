@@ -82,6 +82,8 @@ class Client:
     """An HTTP client that sends signed webhooks to one endpoint and keeps its connections open.
 
     Create and use it inside the event loop.
+
+    Each endpoint has its own client and connection pool, so that it cannot exhaust another's.
     """
 
     def __init__(self, settings: WebhookSettings) -> None:

@@ -51,6 +51,7 @@ class Endpoint(models.Model):
     # Empty if the endpoint belongs to the tenant itself.
     owner = ExactCharField(_("owner"), max_length=255, blank=True)
     # The label of the owner's model, such as "shop.company". Empty for a plain id and for the tenant.
+    # It is not a prefix of ``owner``, because an id that a customer chooses could imitate a prefix.
     owner_model = ExactCharField(_("owner model"), max_length=255, blank=True)
     tenant = ExactCharField(_("tenant"), max_length=255, blank=True)
     description = models.CharField(_("description"), max_length=255, blank=True)

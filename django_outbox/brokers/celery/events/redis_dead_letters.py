@@ -3,6 +3,9 @@
 If ``DEAD_LETTERS_IN`` is ``"table"``, a worker appends a message to the Redis list ``QUEUE.dead``
 before it rejects the message. From there it is moved to the table like a dead letter of any other
 broker, so the database may be down when the message is rejected.
+
+The worker does this by wrapping the message's ``reject()``, because every kind of failure ends
+there.
 """
 
 from __future__ import annotations
@@ -181,6 +184,7 @@ class RedisDeadLetters:
         visit = Visit(total=client.llen(key))
         while visit.seen < visit.total and not is_stopped():
             left = visit.refused.total()  # They remain at the start of the list.
+            # Reading through kombu would remove an entry before its row is committed.
             entries = client.lrange(key, left, left + _STEP - 1)
             if not entries:
                 break
