@@ -3,11 +3,13 @@
 Each alteration is checked when it reaches the schema editor, whichever operation has asked for it.
 By then, earlier steps may have dropped a blind index for good, because MySQL cannot roll them back
 and other databases commit each migration. So the whole plan is also checked before its first step.
+An alteration that only changes the state never reaches the schema editor, and is checked before its
+migration.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -38,6 +40,8 @@ class _Alteration(NamedTuple):
     operation: Any
     earlier: list[Any]
     later: list[Any]
+    #: The operation of the migration, which may have the ``AlterField`` in its ``state_operations``.
+    outer: Any
 
     @property
     def column(self) -> _Column:
@@ -68,9 +72,14 @@ class Guard:
     def _run(self, migration: Migration, step: compat.Step, state: Any, editor: Any) -> Any:
         if migration is self.migrations[0]:
             self._check_ahead(self.migrations, self.apps, "Nothing was changed.")
-        elif not editor.connection.in_atomic_block and any(self._alterations([migration])):
-            current = migration.mutate_state(state) if self.backwards else state
-            self._check_ahead([migration], current.apps, "The run has stopped before it.")
+        alterations = list(self._alterations([migration]))
+        declared = [each for each in alterations if each.operation is not each.outer]
+        cannot_undo = migration is not self.migrations[0] and not editor.connection.in_atomic_block
+        if declared or (alterations and cannot_undo):
+            apps = (migration.mutate_state(state) if self.backwards else state).apps
+            self._check_ahead([migration], apps, "The run has stopped before it.")
+            for _, old, new in self._changes(declared, apps):
+                self._warn(old.model, old, new)
         with compat.before_alter_field(editor, partial(self._check_now, migration)):
             return step(state, editor)
 
@@ -81,24 +90,38 @@ class Guard:
             lock_before_altering(connections[self.using], model._meta.db_table)
         if problem := damage(model, old, new, self.using):
             raise self._refusal(migration, "The column was not changed.", problem)
+        self._warn(model, old, new)
+
+    def _warn(self, model: Any, old: Any, new: Any) -> None:
         if warning := exposure(model, old, new, self.using):
             self.stdout.write(f"\nWarning: {warning}\n")
 
     def _check_ahead(self, migrations: Sequence[Migration], apps: Any, outcome: str) -> None:
-        for each in self._alterations(migrations):
-            if (each.migration, each.column) in self.exempt:
-                continue
-            old = self._current_field(each, apps)
-            if old is None or not capacity(old) or not self._has_rows(old.model):
-                continue
-            new = self._restored_field(each) if self.backwards else each.operation.field
+        for each, old, new in self._changes(self._alterations(migrations), apps):
             dropped = [
                 field.name
                 for field in old.model._meta.local_fields
                 if any(_adds_or_drops(step, (each.column[0], field.name)) for step in each.earlier)
             ]
-            if new is not None and (problem := damage(old.model, old, new, self.using, dropped)):
+            if problem := damage(old.model, old, new, self.using, dropped):
                 raise self._refusal(each.migration, outcome, problem)
+
+    def _changes(
+        self, alterations: Iterable[_Alteration], apps: Any
+    ) -> Iterator[tuple[_Alteration, Any, Any]]:
+        """Yield each alteration that may affect ciphertext, with its old and its new field."""
+        for each in alterations:
+            if (each.migration, each.column) in self.exempt:
+                continue
+            old = self._current_field(each, apps)
+            # The state may be catching up with a plain column that SQL has already changed.
+            if each.operation is not each.outer and not isinstance(old, EncryptedField):
+                continue
+            if old is None or not capacity(old) or not self._has_rows(old.model):
+                continue
+            new = self._restored_field(each) if self.backwards else each.operation.field
+            if new is not None:
+                yield each, old, new
 
     def _refusal(self, migration: Migration, outcome: str, problem: str) -> AlterationRefused:
         verb = "Reversing" if self.backwards else "Applying"
@@ -123,9 +146,9 @@ class Guard:
             own = [each for each in migrations if each.app_label == app]
             steps = [(each, operation) for each in own for operation in each.operations[::order]]
             operations = [operation for _, operation in steps]
-            for n, (migration, operation) in enumerate(steps):
-                if isinstance(operation, ops.AlterField):
-                    yield _Alteration(migration, operation, operations[:n], operations[n + 1 :])
+            for n, (migration, outer) in enumerate(steps):
+                for each in _alter_fields(outer):
+                    yield _Alteration(migration, each, operations[:n], operations[n + 1 :], outer)
 
     def _current_field(self, alteration: _Alteration, apps: Any) -> Any:
         """Return the field that holds the values now, or None if earlier steps may replace them."""
@@ -168,7 +191,7 @@ class Guard:
         if key not in loader.graph.nodes:  # The run's target is a part of a squashed migration.
             loader = MigrationLoader(None, ignore_no_migrations=True, replace_migrations=False)
         state = loader.project_state(key, at_end=False)
-        for operation in migration.operations[: migration.operations.index(alteration.operation)]:
+        for operation in migration.operations[: migration.operations.index(alteration.outer)]:
             operation.state_forwards(migration.app_label, state)
         model_name, name = alteration.column
         return state.models[migration.app_label, model_name].fields.get(name)
@@ -176,6 +199,19 @@ class Guard:
     @cached_property
     def _loader(self) -> MigrationLoader:
         return MigrationLoader(connections[self.using], ignore_no_migrations=True)
+
+
+def _alter_fields(operation: Any) -> list[Any]:
+    """Return the operation if it is an ``AlterField``, or those that it declares beside its SQL."""
+    if isinstance(operation, ops.AlterField):
+        return [operation]
+    declared = getattr(operation, "state_operations", [])
+    # Python code may decrypt the values, and these operations change what the names refer to.
+    naming = ops.CreateModel | ops.RenameModel | ops.RenameField
+    is_sql = all(isinstance(op, ops.RunSQL) for op in getattr(operation, "database_operations", []))
+    if not is_sql or any(isinstance(op, naming) for op in declared):
+        return []
+    return [each for each in declared if isinstance(each, ops.AlterField)]
 
 
 def _adds_or_drops(operation: Any, column: _Column) -> bool:

@@ -80,6 +80,47 @@ def test_a_plain_field_that_keeps_ciphertext_gets_a_warning_and_cannot_be_shorte
         assert cards(1).get().value == "123"
 
 
+def in_the_state_only(field):
+    return [migrations.SeparateDatabaseAndState(state_operations=alter(field))]
+
+
+def beside_sql(field):
+    return [migrations.RunSQL("SELECT 1", "SELECT 1", state_operations=alter(field))]
+
+
+@pytest.mark.parametrize("declare", [in_the_state_only, beside_sql])
+def test_an_alteration_that_bypasses_the_schema_editor_is_inspected_too(declare):
+    code = [migrations.RunPython(lambda *args: None, lambda *args: None)]
+    with history(create(EncryptedDateTimeField()), code, declare(EncryptedDateField())):
+        migrate(1)
+        cards(1).create(value=datetime(2020, 1, 2, tzinfo=UTC))
+        with pytest.raises(AlterationRefused, match="EncryptedDateField"):
+            migrate(3)
+    with history(create(models.TextField(null=True)), declare(ENCRYPTED), declare(ENCRYPTED)):
+        migrate(3)
+        cards(3).create(value="123")
+        assert migrate(1).count(f"Warning: {CONTEXT}") == 1
+
+
+def test_sql_that_declares_a_shorter_field_is_not_reversed_over_ciphertext():
+    with history(create(ENCRYPTED), in_the_state_only(PLAIN), beside_sql(ENCRYPTED)):
+        migrate(3)
+        cards(3).create(value="123")
+        with pytest.raises(AlterationRefused, match="Nothing was changed"):
+            migrate(2)
+        assert cards(3).get().value == "123"
+
+
+def test_the_state_can_catch_up_with_a_plain_column_that_has_another_type():
+    number = models.IntegerField(null=True)
+    with history(create(number), in_the_state_only(PLAIN), in_the_state_only(number)):
+        migrate(1)
+        cards(1).create(value=1)
+        migrate(2)
+        migrate(3)
+        assert cards(3).get().value == 1
+
+
 def test_a_change_of_the_encrypted_type_is_refused_only_if_a_value_would_be_unreadable():
     with history(create(EncryptedDateTimeField()), alter(EncryptedDateField())):
         migrate(1)
