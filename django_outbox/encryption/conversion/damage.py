@@ -25,22 +25,36 @@ _REMAINS = re.compile(
 )
 #: Random text has at least this many different characters, unlike an example that somebody typed.
 _VARIETY = 4
+#: A token that a short column has cut off before it had that many random characters.
+_STUMP = re.compile(rf"{crypto.VERSION}\.{crypto.ALGORITHM}\.(?P<kid>[\w-]+)(?:\.[\w-]{{0,3}})?")
+#: An address such as jacob1.s.miller@example.com is no token, unless a part is too long for a name.
+_ADDRESS = re.compile(r"[^\s@|]+@[^\s@]+")
+_LONGEST_NAME = 30
 
 
 def refuse_damaged(text: str, using: str) -> None:
     """Raise ``DecryptionFailed`` if a stored text that counts as plaintext has a damaged token."""
     __traceback_hide__ = True
+    if _has_remains(text, using) and not _is_of_another_column(text):
+        raise DecryptionFailed(
+            "the value contains a damaged token, probably because code with a plain field has"
+            " edited the ciphertext. Repair or replace it. See"
+            " docs/howto/encrypt-a-column.md#repair-a-damaged-value."
+        )
+
+
+def _has_remains(text: str, using: str) -> bool:
+    __traceback_hide__ = True
+    if stump := _STUMP.fullmatch(text):
+        return any(kid.startswith(stump["kid"]) for _, kid in known_fingerprints(using))
     for found in _REMAINS.finditer(text):
         if len(set(found["body"] or found["tag"])) < _VARIETY:
             continue
-        if found["kid"] and found["kid"] not in {kid for _, kid in known_fingerprints(using)}:
+        if found["body"] and _ADDRESS.fullmatch(text) and len(found["body"]) < _LONGEST_NAME:
             continue
-        if not _is_of_another_column(text):
-            raise DecryptionFailed(
-                "the value contains a damaged token, probably because code with a plain field has"
-                " edited the ciphertext. Repair or replace it. See"
-                " docs/howto/encrypt-a-column.md#repair-a-damaged-value."
-            )
+        if not found["kid"] or found["kid"] in {kid for _, kid in known_fingerprints(using)}:
+            return True
+    return False
 
 
 def _is_of_another_column(text: str) -> bool:

@@ -158,6 +158,25 @@ def test_a_damaged_token_is_reported_and_left_alone(rings, name, setting):
     assert [stored(row, "surname") for row in rows] == texts
 
 
+@pytest.mark.parametrize("length", [8, 9, 11])
+def test_a_token_that_was_cut_off_near_its_start_is_reported(rings, length):
+    row = Customer.objects.create(notes="Latex.")
+    put_stored(row, "notes", stored(row, "notes")[:length])
+    rings(ALLOW_PLAINTEXT=COLUMNS)
+    with pytest.raises(CommandError, match="1 values are left"):
+        run("reencrypt")
+
+
+@pytest.mark.parametrize("text", ["jacob1.s.miller@example.com", "bob1.g.smith.jones@example.com"])
+def test_an_address_that_resembles_the_start_of_a_token_is_encrypted(rings, text):
+    row = Customer.objects.create()
+    put_stored(row, "notes", text)
+    rings(ALLOW_PLAINTEXT=COLUMNS)
+    run("reencrypt")
+    rings(ALLOW_PLAINTEXT=[])
+    assert Customer.objects.get().notes == text
+
+
 def test_text_after_a_token_is_reported_without_any_setting():
     row = Customer.objects.create(notes="Latex.")
     put_stored(row, "notes", stored(row, "notes") + " Called.")
