@@ -15,10 +15,10 @@ BETWEEN_VALUES = "\0"
 
 # Characters.
 
-#: Control characters but whitespace, and Unicode's default ignorable code points.
+#: Control characters but whitespace, the Braille blank, and Unicode's default ignorable code points.
 _INVISIBLE = re.compile(
     "[\x01-\x08\x0e-\x1b\x7f-\x84\x86-\x9f\xad\u034f\u061c\u115f\u1160\u17b4\u17b5\u180b-\u180f"
-    "\u200b-\u200f\u202a-\u202e\u2060-\u206f\u3164\ufe00-\ufe0f\ufeff\uffa0\ufff0-\ufffc"
+    "\u200b-\u200f\u202a-\u202e\u2060-\u206f\u2800\u3164\ufe00-\ufe0f\ufeff\uffa0\ufff0-\ufffc"
     "\U000e0000-\U000e0fff]"
 )
 #: The accents of Latin, Greek and Cyrillic letters, the optional vowels of Hebrew and Arabic, the
@@ -27,19 +27,19 @@ _ACCENTS = re.compile(
     "[\u0300-\u036f\u0591-\u05bd\u05bf\u05c1\u05c2\u05c7\u0640\u064b-\u065f\u0670\u093c]"
 )
 _QUOTES = '"\u201c\u201d\u201e\u201f\xab\xbb\uff02\u300c\u300d'
-_COMMAS = ",\u060c\u3001\uff0c\uff64"
+_COMMAS = ",\u060c\u066c\u3001\uff0c\uff64"
 #: Each plain spelling, and the variants of it that Unicode's decomposition does not cover.
 _VARIANTS = {
     "'": "`\xb4\u02b9\u02bb\u02bc\u02bd\u02be\u02bf\u05f3\u2018\u2019\u201a\u201b\u2032\ua78c",
     '"': _QUOTES + "\u05f4",
-    ",": _COMMAS + "\u066c",
+    ",": _COMMAS,
     "-": "\u2212\u2043\xb7\u30fb",  # minus, hyphen bullet and middle dots
     ".": "\u3002\u066b",
     "/": "\u2044\u2215",
     "ae": "æ",
     "d": "ð",
     "e": "əǝɛ",
-    "i": "\N{LATIN SMALL LETTER DOTLESS I}",
+    "i": "\N{LATIN SMALL LETTER DOTLESS I}\u0456",  # Ukrainians type a Latin i on Russian keyboards.
     "n": "ŋ",
     "o": "ɔ",
     "oe": "œ",
