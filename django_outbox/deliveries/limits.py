@@ -203,7 +203,7 @@ class Limiter:
             self._change(offset_of(self._lane), free)
 
     def give_back(self) -> None:
-        """Free the claim's place and its start, because a pause or an outage has left nothing to handle."""
+        """Free the claim's place and its start, because its handler will not be called."""
 
         def free(quota: Quota, now: datetime) -> None:
             before, own = self._starts

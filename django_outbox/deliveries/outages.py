@@ -52,6 +52,8 @@ class Services:
         """The row of each service as it was before the current attempt, or None if it has none."""
         self._succeeded: dict[str, bool] = {}
         """The services whose handler has succeeded, and whether it has made a request."""
+        self._probes: dict[int, str] = {}
+        """The service of each probe that this claim has taken, by the id of its delivery."""
 
     def admit(self, gate: DeliveryGate, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
         """Return the claimed deliveries that may be tried, and hold back the others.
@@ -78,9 +80,17 @@ class Services:
                 if yields:
                     self._change(topic, partial(self._line_up, at_once=True))
                     gate.has_parked = True
+                elif is_due:
+                    self._probes[own[0].id] = topic
                 gate.has_parked |= self._change(topic, self._hold_back) > 0
                 claimed = [each for each in claimed if each not in held]
         return claimed
+
+    def give_back(self, released: list[ClaimedDelivery]) -> None:
+        """Line up the next probe at once if one of these deliveries was a probe and has not run."""
+        for each in released:
+            if each.id in self._probes and not each.may_have_run:
+                self._change(self._probes.pop(each.id), partial(self._line_up, at_once=True))
 
     def is_down(self, topic: str) -> bool:
         """Return whether the service was down when this claim last looked."""

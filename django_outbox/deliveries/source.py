@@ -487,11 +487,15 @@ class DatabaseSource(Source):
         return store_destinations(DestinationKind.CONSUMER, {name: ()}, using=alias)[0].id
 
     def release(self, items: Sequence[Incoming]) -> None:
-        """Give the deliveries back without counting an attempt."""
+        """Give the deliveries back without counting an attempt, or using a probe or a limit."""
         with self._lock:
             self._lose([each.handle for each in items])
         with self._errors_as_outages():
             self._release_lost()
+            if claim := self._claim:
+                claim.services.give_back([each.handle.delivery for each in items])
+                if not (self._leased or any(each.may_have_run for each in claim.deliveries)):
+                    claim.limiter.give_back()
 
     def forsake(self, item: Incoming) -> None:
         """Let the lease of a started delivery run out, as it would after a crash."""

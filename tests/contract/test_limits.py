@@ -19,7 +19,7 @@ from django_outbox.operations.pauses import pause
 from django_outbox.testing import Outbox
 from tests.support.databases import on_databases, on_every_database
 from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
-from tests.support.limits import claim, claimer, pass_minutes, problems, publish
+from tests.support.limits import claim, claim_and_stop, claimer, pass_minutes, problems, publish
 from tests.support.threads import Worker
 
 
@@ -216,3 +216,12 @@ def test_drain_ignores_the_limits_and_make_due_ends_a_postponement():
     Outbox().make_due()
     Outbox().drain()
     assert Delivery.objects.done().count() == 4
+
+
+@on_every_database
+@pytest.mark.parametrize("options", [{"max_rate": "1/h"}, {"max_concurrency": 1}])
+def test_a_worker_that_stops_before_the_handler_uses_neither_a_start_nor_a_place(options):
+    ledger(**options)
+    send(0), publish(), claim_and_stop()
+    consume()
+    assert booked() == [0]

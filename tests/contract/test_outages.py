@@ -28,6 +28,7 @@ from django_outbox.relay.loop import Relay
 from django_outbox.testing import Outbox
 from tests.support.databases import on_every_database, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
+from tests.support.limits import claim_and_stop
 
 REACTION = "ledger.on_give_up"
 
@@ -91,6 +92,18 @@ def test_during_an_outage_only_probes_call_the_service_and_the_order_is_kept():
     assert states() == [("done", 1)] * 13
     assert all(booked().index(n) < booked().index(n + 6) for n in range(6))
     assert problems() == []
+
+
+@on_every_database
+def test_a_probe_that_is_given_back_is_followed_by_another_at_once():
+    service = Service()
+    send(*range(5))
+    consume()
+    service.is_down = False
+    store_for().retry_now(Delivery.objects.all())
+    claim_and_stop()
+    consume()
+    assert states() == [("done", 1)] * 5
 
 
 @on_sqlite

@@ -1,5 +1,6 @@
 """Single claims and a clock, for the tests of ``max_concurrency`` and ``max_rate``."""
 
+from contextlib import closing
 from datetime import timedelta
 
 from django.db.models import F
@@ -7,6 +8,7 @@ from django.db.models import F
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Quota
 from django_outbox.operations.diagnoses import diagnose
@@ -29,6 +31,14 @@ def claim():
     """Return the deliveries that a new worker claims."""
     found = claimer().claim(10, 0)
     return found.deliveries if found else []
+
+
+def claim_and_stop():
+    """Claim and give back, like a worker whose slice ends during the claim."""
+    with closing(DatabaseSource(claimer())) as source:
+        items = source.fetch(10, 0)
+        assert items
+        source.release(items)
 
 
 def pass_minutes(minutes):
