@@ -7,6 +7,7 @@ from threading import Barrier
 import pytest
 from django.core.management import call_command
 from django.db import connection
+from django.db.models import F
 from django.test.utils import CaptureQueriesContext
 
 from django_outbox.consumers import consumer, once_outside
@@ -193,6 +194,17 @@ def test_the_advised_command_ends_a_postponement():
     call_command(*problem.advice.partition("manage.py ")[2].rstrip(".").split(), stdout=StringIO())
     consume()
     assert (states(), problems()) == ([("done", 1)] * 4, [])
+
+
+def test_the_status_does_not_blame_the_message_that_has_got_a_429():
+    banned([])
+    send(*range(4), aggregate="1")
+    consume()
+    Delivery.objects.update(
+        **{it: F(it) - timedelta(minutes=1) for it in ("created_at", "started_at")}
+    )
+    pass_minutes(1)
+    assert [each.code for each in problems()] == ["at_limit"]
 
 
 def test_the_status_tells_the_limit_from_a_consumer_that_is_behind():

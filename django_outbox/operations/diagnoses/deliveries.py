@@ -254,15 +254,18 @@ def _time_limit(tallies: Tallies) -> timedelta:
 def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the messages that wait behind a failed, postponed or dead one of their aggregate.
 
-    A wait above ``limits.lag`` is a warning, and one above ``limits.age`` is an error.
+    A wait above ``limits.lag`` is a warning, and one above ``limits.age`` is an error. While a consumer is
+    at its limit, ``at_limit`` explains its postponed messages, which must not be discarded.
     """
+    limited = {(each.kind, each.name) for each in stats.limited}
     for tallies in _handlers(stats):
+        is_free = (tallies.kind, tallies.name) not in limited
         blockers = [
             each
             for each in tallies.cohorts
             if each.is_blocking
             and not each.is_unknown
-            and (each.state is State.DEAD or _has_failed(each) or _is_postponed(each))
+            and (each.state is State.DEAD or _has_failed(each) or (is_free and _is_postponed(each)))
         ]
         cohort = max(blockers, key=lambda each: _blocked_for(tallies, each), default=None)
         if cohort is None or (waited := _blocked_for(tallies, cohort)) <= limits.lag:
