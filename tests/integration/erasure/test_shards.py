@@ -26,6 +26,7 @@ from django_outbox.encryption.models import SubjectKey
 from django_outbox.models import OutboxMessage
 from tests.integration.erasure.conftest import patient, receiving, run, subject
 from tests.integration.erasure.models import Patient
+from tests.support.celery_apps import no_app_stays  # noqa: F401 - a fixture
 from tests.support.tables import empty_tables
 
 NORTH = "sqlite"
@@ -224,10 +225,28 @@ def test_the_admin_says_that_an_outage_may_have_interrupted_an_erasure(
     assert all(isinstance(Patient.objects.using(it).get().name, Erased) for it in SHARDS)
 
 
-def test_the_manuals_recipe_moves_a_customer_with_their_key_and_delayed_events():
+@pytest.fixture
+def recipe():
     page = (Path(__file__).parents[3] / "docs/howto/several-databases.md").read_text()
     recipe = {}
     exec(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[-1], recipe)
+    return recipe
+
+
+@pytest.mark.usefixtures("no_app_stays")
+def test_the_manuals_recipe_refuses_a_celery_call_because_it_names_its_shard(recipe):
+    from django_outbox.contrib.celery import OutboxCelery
+
+    app = OutboxCelery("shards", broker="memory://", set_as_current=False)
+    with transaction.atomic(), using_outbox("default"):
+        enqueue("trial.ended", {"customer": 17}, delay=timedelta(days=3))
+        app.send_task("remind", countdown=3600)
+    with pytest.raises(RuntimeError, match="Celery"):
+        recipe["move_events"](Q(), "default", NORTH)
+    assert [OutboxMessage.objects.using(each).count() for each in SHARDS] == [2, 0]
+
+
+def test_the_manuals_recipe_moves_a_customer_with_their_key_and_delayed_events(recipe):
     ada = patient_in("default", uuid4())
     with transaction.atomic():
         for customer in (17, 18, 17):
