@@ -158,7 +158,7 @@ WATCHED_CONNECTIONS: Final = Feature(
     {
         _CONNECTION: (
             "connect get_new_connection init_connection_state _commit _rollback _set_autocommit"
-            " is_usable execute_wrappers"
+            " is_usable"
         ),
         "pymysql.connections:Connection": "_sock _read_bytes _write_bytes _read_timeout",
     },
@@ -174,7 +174,7 @@ DJANGO: Final = (
         {
             _CONNECTION: (
                 "in_atomic_block savepoint_ids atomic_blocks autocommit closed_in_transaction"
-                " needs_rollback run_on_commit"
+                " needs_rollback run_on_commit execute_wrappers"
             ),
             "django.db.models.sql.compiler:SQLCompiler": "as_sql compile",
             "django.db.models.sql.query:Query": "get_compiler where",

@@ -68,6 +68,14 @@ def test_check_names_the_library_and_its_version(tmp_path):
 
 
 @pytest.mark.slow
+def test_check_fails_without_the_hook_that_time_limits_and_encryption_need(tmp_path):
+    rename(tmp_path, "django", "execute_wrappers")
+    with small_project(tmp_path, "sqlite", "django_outbox") as project:
+        printed = project.run("$ check", fails=True)
+    assert f"(django_outbox.E251) django {version('django')} has no" in printed
+
+
+@pytest.mark.slow
 def test_check_does_not_import_what_it_examines(tmp_path):
     slow = {"celery.worker.consumer", "redis", "rest_framework", "pymysql", "cacheops"}
     with small_project(tmp_path, "sqlite", "django_outbox") as project:
