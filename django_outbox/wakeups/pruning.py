@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
-from django_outbox.brokers.celery.connecting import connection_with_timeout
+from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.encryption.tenancy import UnknownTenant
@@ -79,8 +79,8 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
 
 def _send_next(task: Any, max_seconds: float, position: int) -> None:
     """Send the next call on a new connection, because one of Celery's pool may have gone silent."""
-    amqp = {"read_timeout": _SEND_TIMEOUT, "write_timeout": _SEND_TIMEOUT}
-    with connection_with_timeout(task.app, _SEND_TIMEOUT, **amqp) as connection:
+    with connection_with_timeout(task.app, _SEND_TIMEOUT) as connection:
+        limit_amqp_waits(connection, _SEND_TIMEOUT)
         task.apply_async(
             kwargs={"max_seconds": max_seconds},
             headers={_HEADER: [position, int(time())]},

@@ -27,3 +27,12 @@ def connection_with_timeout(app: Any, seconds: float, **options: Any) -> Any:
     return app.connection_for_write(
         connect_timeout=CONNECT_TIMEOUT, transport_options=timeouts | options
     )
+
+
+def limit_amqp_waits(connection: Any, seconds: float) -> None:
+    """Make a connection to RabbitMQ wait at most ``seconds`` for an answer. This opens the connection.
+
+    The option ``read_timeout`` is not enough. The kernel applies it, so gevent's sockets ignore it.
+    """
+    if connection.transport.driver_name == "py-amqp":
+        connection.default_channel.connection.sock.settimeout(seconds)

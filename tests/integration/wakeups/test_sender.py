@@ -41,10 +41,12 @@ def test_tasks_of_a_lower_priority_on_redis_are_not_ahead_of_a_wake_up(shop, red
 
 @pytest.mark.slow
 @pytest.mark.compatibility
-@pytest.mark.parametrize("broker", ["redis", "rabbitmq"])
+@pytest.mark.parametrize("broker", ["redis", "rabbitmq", "rabbitmq with gevent"])
 def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, caplog, broker):
     monkeypatch.setattr(sender, "_TIMEOUT", 1.0)
     monkeypatch.setattr(sender, "_IDLE", 3.0)
+    if "gevent" in broker:
+        monkeypatch.setattr("amqp.transport.socket", pytest.importorskip("gevent.socket"))
     url = request.getfixturevalue("redis_server").url if broker == "redis" else services.AMQP_URL
     services.require(url, broker)
     server, job = urlsplit(url), Job(Work.RELAY, "default")

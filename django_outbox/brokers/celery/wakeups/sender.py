@@ -19,7 +19,7 @@ from time import monotonic, time
 from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.connecting import connection_with_timeout
+from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp
@@ -167,6 +167,7 @@ class _Sender:
             if self._connection is None or app is not self._app:  # A test may replace the app.
                 _close(self._connection)
                 self._app, self._connection = app, _connection_to(app)
+            limit_amqp_waits(self._connection, _TIMEOUT)
             pacing = self._pacings[routing.route.queue, routing.route.priority]
             measure = partial(_messages_ahead, self._connection, routing.route)
             if pending.is_paced and not pacing.allows(began, measure):
@@ -199,8 +200,7 @@ def _tick() -> float:
 
 def _connection_to(app: Any) -> Any:
     # Without confirms, a connection to RabbitMQ that has gone silent would swallow the wake-ups.
-    amqp = {"confirm_publish": True, "read_timeout": _TIMEOUT, "write_timeout": _TIMEOUT}
-    return connection_with_timeout(app, _TIMEOUT, **amqp)
+    return connection_with_timeout(app, _TIMEOUT, confirm_publish=True)
 
 
 def _close(connection: Any) -> None:
