@@ -107,6 +107,13 @@ def test_a_worker_warns_once_about_the_wake_ups_of_another_project(
     assert worker.text.count("] This worker of") == 1
 
 
+def test_a_worker_imports_the_passes_before_its_pool_forks(shop, monkeypatch):
+    imported = []
+    monkeypatch.setattr(periodic, "import_module", imported.append)
+    periodic._add_worker_steps(type("Worker", (), {"app": shop.app}))
+    assert imported == ["django_outbox.wakeups.running"]
+
+
 def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):
     shop.task(name="in_both")(book)
     second = new_app()

@@ -82,6 +82,8 @@ def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
         sender.app.steps["consumer"].add(
             "django_outbox.brokers.celery.wakeups.presence:ResumesJobs"
         )
+        # Otherwise each new process of the pool imports it, which takes as long as ten passes.
+        import_module("django_outbox.wakeups.running")
 
 
 def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
