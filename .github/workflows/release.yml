@@ -20,6 +20,12 @@ jobs:
       - uses: actions/checkout@v6
         with:
           persist-credentials: false
+          fetch-depth: 0
+      - name: Check that this version's data is stored
+        run: |
+          for dump in tests/released/data/???????.sqlite3.gz; do
+            git show "$(basename "$dump" .sqlite3.gz):django_outbox/__init__.py"
+          done | grep -xF "__version__ = \"${GITHUB_REF_NAME#v}\""
       - uses: actions/setup-python@v6
         with:
           python-version: "3.13"
