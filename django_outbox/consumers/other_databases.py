@@ -13,7 +13,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 from django.db.backends.signals import connection_created
 
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import Choice, chosen, outbox_alias, set_to
+from django_outbox.databases import Choice, chosen, compat, outbox_alias, set_to
 from django_outbox.history.recorder import task_in
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
@@ -55,17 +55,18 @@ class _Watch:
 
     def __init__(self, inbox: str, handler: str) -> None:
         self._inbox, self._handler = inbox, handler
-        self._watched: list[BaseDatabaseWrapper] = []
+        self._watched: list[list[Any]] = []
 
     def add(self, connection: BaseDatabaseWrapper) -> None:
-        if connection.alias != self._inbox and self not in connection.execute_wrappers:
+        wrappers = compat.execute_wrappers(connection)
+        if connection.alias != self._inbox and self not in wrappers:
             # It goes first, because Django's execute_wrapper() removes the last one when it ends.
-            connection.execute_wrappers.insert(0, self)
-            self._watched.append(connection)
+            wrappers.insert(0, self)
+            self._watched.append(wrappers)
 
     def close(self) -> None:
         while self._watched:
-            self._watched.pop().execute_wrappers.remove(self)
+            self._watched.pop().remove(self)
 
     def __call__(
         self, execute: Callable[..., Any], sql: Any, params: Any, many: bool, context: Any

@@ -28,6 +28,7 @@ from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import (
     KEPT_CONNECTIONS,
     WATCHED_CONNECTIONS,
+    WATCHED_STATEMENTS,
 )
 
 # The state of a connection. None of these functions connects, as the public get_autocommit() would.
@@ -144,14 +145,19 @@ def wrap_method(connection: BaseDatabaseWrapper, name: str, wrapper: Callable[..
     setattr(connection, name, lambda *arguments: wrapper(method, *arguments))
 
 
-@needs(WATCHED_CONNECTIONS, otherwise=skip)
+@needs(WATCHED_STATEMENTS, otherwise=lambda connection: [])
+def execute_wrappers(connection: BaseDatabaseWrapper) -> list[Any]:
+    """Return the list of wrappers that Django's ``execute_wrapper()`` adds to."""
+    return connection.execute_wrappers
+
+
 def wrap_round_trips(connection: BaseDatabaseWrapper, wrapper: Callable[..., Any]) -> None:
     """Make each call that waits for the server go through ``wrapper(call, *arguments)``.
 
     Django's hook covers only statements, so the other methods are wrapped one by one.
     """
     # ``execute_wrapper()`` removes the last item when its block ends, so this one goes first.
-    connection.execute_wrappers.insert(0, wrapper)
+    execute_wrappers(connection).insert(0, wrapper)
     for name in ("_commit", "_rollback", "_set_autocommit", "is_usable"):
         wrap_method(connection, name, wrapper)
 

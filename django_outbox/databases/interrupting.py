@@ -42,8 +42,9 @@ def labelled_statements() -> Iterator[None]:
         for connection in connections.all():
             if connection.vendor in SESSIONS:
                 # execute_wrapper() would remove the last one, which a handler may have added.
-                connection.execute_wrappers.append(_add_label)
-                stack.callback(connection.execute_wrappers.remove, _add_label)
+                wrappers = compat.execute_wrappers(connection)
+                wrappers.append(_add_label)
+                stack.callback(wrappers.remove, _add_label)
         yield
 
 

@@ -117,6 +117,10 @@ CELERY: Final = (
         {"celery.exceptions:Retry": "exc excs"},
     ),
     Feature(
+        "workers cannot receive the events that CeleryPublisher sends",
+        {"celery.app.amqp:Queues": "consume_from"},
+    ),
+    Feature(
         "Celery's workers cannot run consumers",
         {
             "celery._state": "_task_stack",
@@ -166,15 +170,20 @@ WATCHED_CONNECTIONS: Final = Feature(
 KEPT_CONNECTIONS: Final = Feature(
     "workers connect to the database more often", {_CONNECTION: "errors_occurred close_at"}
 )
+WATCHED_STATEMENTS: Final = Feature(
+    "a query that hangs, or a handler's write to another database, may go unnoticed",
+    {_CONNECTION: "execute_wrappers"},
+)
 DJANGO: Final = (
     WATCHED_CONNECTIONS,
+    WATCHED_STATEMENTS,
     KEPT_CONNECTIONS,
     Feature(
         "messages cannot be stored or handled",
         {
             _CONNECTION: (
                 "in_atomic_block savepoint_ids atomic_blocks autocommit closed_in_transaction"
-                " needs_rollback run_on_commit execute_wrappers"
+                " needs_rollback run_on_commit"
             ),
             "django.db.models.sql.compiler:SQLCompiler": "as_sql compile",
             "django.db.models.sql.query:Query": "get_compiler where",
@@ -298,6 +307,7 @@ ENCRYPTION: Final = (
     Feature(
         "encrypted fields cannot be used safely",
         {
+            _CONNECTION: "execute_wrappers",
             "django.db.migrations.autodetector:MigrationAutodetector": (
                 "_generate_removed_field _sort_migrations renamed_models"
             ),

@@ -25,6 +25,13 @@ from django_outbox.contrib.celery import add_periodic_tasks
 app = Celery("shop", broker="memory://")
 add_periodic_tasks(app)
 """
+HANDLES_WITH_A_TIME_LIMIT = """
+from django_outbox.consumers import consumer, process_once
+from django_outbox.testing import make_message
+
+consumer("a.b", name="quick", timeout=60)(lambda message: print("handled"))
+process_once("quick", make_message("a.b", {}))
+"""
 WITH_CELERY = f"{SETTINGS}OUTBOX = {{'CELERY': {{'APP': 'tasks_app:app'}}}}"
 
 
@@ -68,11 +75,16 @@ def test_check_names_the_library_and_its_version(tmp_path):
 
 
 @pytest.mark.slow
-def test_check_fails_without_the_hook_that_time_limits_and_encryption_need(tmp_path):
+@pytest.mark.django_db(databases=["postgresql"])
+def test_without_djangos_list_of_wrappers_only_encryption_is_refused(tmp_path):
     rename(tmp_path, "django", "execute_wrappers")
-    with small_project(tmp_path, "sqlite", "django_outbox") as project:
-        printed = project.run("$ check", fails=True)
-    assert f"(django_outbox.E251) django {version('django')} has no" in printed
+    lacks = f"django {version('django')} has no"
+    with small_project(tmp_path, "postgresql", "django_outbox") as project:
+        assert f"E251) {lacks}" in project.run("$ check", fails=True)
+        project.env["APPS"] = "django_outbox"
+        printed = project.run("$ migrate -v 0", "$ check", HANDLES_WITH_A_TIME_LIMIT)
+    assert f"(django_outbox.W250) {lacks}" in printed
+    assert printed.endswith("handled\n")
 
 
 @pytest.mark.slow
