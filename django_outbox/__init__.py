@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from django_outbox.producer.cancelling import cancel
     from django_outbox.producer.placement import using_outbox
 
-__version__ = "0.4.0"
+__version__ = "0.5.0"
 
 _HOMES = {
     "Cancellation": "django_outbox.keys",
