@@ -45,6 +45,22 @@ def before_alter_field(editor: Any, check: Callable[[Any, Any, Any], None]) -> I
         editor.alter_field = original
 
 
+@contextmanager
+def before_operation(operation: Any, name: str, check: Callable[[Any], None]) -> Iterator[None]:
+    """Make the operation call ``check(from_state)`` before its method ``name`` changes the database."""
+    original = getattr(operation, name)
+
+    def run(app_label: str, editor: Any, from_state: Any, to_state: Any) -> None:
+        check(from_state)
+        original(app_label, editor, from_state, to_state)
+
+    setattr(operation, name, run)
+    try:
+        yield
+    finally:
+        setattr(operation, name, original)
+
+
 def declines_transactions(connection: Any) -> bool:
     """Return whether the backend runs atomic migrations without a transaction, although it could use one."""
     return bool(

@@ -4,12 +4,13 @@ Each alteration is checked when it reaches the schema editor, whichever operatio
 By then, earlier steps may have dropped a blind index for good, because MySQL cannot roll them back
 and other databases commit each migration. So the whole plan is also checked before its first step.
 An alteration that only changes the state never reaches the schema editor, and is checked before its
-migration.
+operation.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import ExitStack, suppress
 from functools import cached_property, partial
 from typing import Any, NamedTuple
 
@@ -73,15 +74,24 @@ class Guard:
         if migration is self.migrations[0]:
             self._check_ahead(self.migrations, self.apps, "Nothing was changed.")
         alterations = list(self._alterations([migration]))
-        declared = [each for each in alterations if each.operation is not each.outer]
         cannot_undo = migration is not self.migrations[0] and not editor.connection.in_atomic_block
-        if declared or (alterations and cannot_undo):
+        if alterations and cannot_undo:
             apps = (migration.mutate_state(state) if self.backwards else state).apps
             self._check_ahead([migration], apps, "The run has stopped before it.")
-            for _, old, new in self._changes(declared, apps):
-                self._warn(old.model, old, new)
-        with compat.before_alter_field(editor, partial(self._check_now, migration)):
+        with ExitStack() as stack:
+            stack.enter_context(
+                compat.before_alter_field(editor, partial(self._check_now, migration))
+            )
+            name = "database_backwards" if self.backwards else "database_forwards"
+            for each in alterations:
+                if each.operation is not each.outer:
+                    check = partial(self._check_declared, each)
+                    stack.enter_context(compat.before_operation(each.outer, name, check))
             return step(state, editor)
+
+    def _check_declared(self, alteration: _Alteration, state: Any) -> None:
+        for _, old, new in self._changes([alteration._replace(earlier=[])], state.apps):
+            self._check_now(alteration.migration, old.model, old, new)
 
     def _check_now(self, migration: Migration, model: Any, old: Any, new: Any) -> None:
         if (migration, (model._meta.model_name, old.name)) in self.exempt:
@@ -119,6 +129,8 @@ class Guard:
                 continue
             if old is None or not capacity(old) or not self._has_rows(old.model):
                 continue
+            if each.operation is not each.outer and not self._is_text_column(old):
+                continue
             new = self._restored_field(each) if self.backwards else each.operation.field
             if new is not None:
                 yield each, old, new
@@ -137,6 +149,20 @@ class Guard:
             and has_table(model, self.using)
             and all_rows(model, self.using).exists()
         )
+
+    def _is_text_column(self, field: Any) -> bool:
+        """Return whether the column still has its name and a text type, which SQL may have changed."""
+        connection = connections[self.using]
+        with connection.cursor() as cursor:
+            found = connection.introspection.get_table_description(
+                cursor, field.model._meta.db_table
+            )
+        for each in found:
+            if each.name == field.column:
+                with suppress(KeyError):  # Django does not know every type.
+                    kind = connection.introspection.get_field_type(each.type_code, each)
+                    return kind in ("TextField", "CharField")
+        return False
 
     # Reading the plan.
 

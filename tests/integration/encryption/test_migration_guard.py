@@ -111,6 +111,29 @@ def test_sql_that_declares_a_shorter_field_is_not_reversed_over_ciphertext():
         assert cards(3).get().value == "123"
 
 
+def test_a_declared_alteration_is_inspected_after_other_sql_of_its_migration():
+    other = [migrations.RunSQL("SELECT 1", "SELECT 1")]
+    with history(
+        create(ENCRYPTED), in_the_state_only(PLAIN), other + beside_sql(ENCRYPTED) + other
+    ):
+        migrate(3)
+        cards(3).create(value="123")
+        with pytest.raises(AlterationRefused, match="The column was not changed"):
+            migrate(2)
+        assert cards(3).get().value == "123"
+
+
+def test_the_state_can_catch_up_with_a_decrypted_column_that_sql_has_changed():
+    number = models.IntegerField(null=True, db_column="number")
+    in_the_database = [migrations.SeparateDatabaseAndState(database_operations=alter(number))]
+    with history(create(ENCRYPTED), in_the_database, in_the_state_only(number)):
+        migrate(1)
+        cards(1).create(value=None)
+        migrate(2)
+        migrate(3)
+        assert cards(3).get().value is None
+
+
 def test_the_state_can_catch_up_with_a_plain_column_that_has_another_type():
     number = models.IntegerField(null=True)
     with history(create(number), in_the_state_only(PLAIN), in_the_state_only(number)):
