@@ -50,7 +50,8 @@ def _has_remains(text: str, using: str) -> bool:
     for found in _REMAINS.finditer(text):
         if len(set(found["body"] or found["tag"])) < _VARIETY:
             continue
-        if found["body"] and _ADDRESS.fullmatch(text) and len(found["body"]) < _LONGEST_NAME:
+        is_in_name = text[: found.start()][-1:].isalpha() or _ADDRESS.fullmatch(text)
+        if found["body"] and is_in_name and len(found["body"]) < _LONGEST_NAME:
             continue
         if not found["kid"] or found["kid"] in {kid for _, kid in known_fingerprints(using)}:
             return True

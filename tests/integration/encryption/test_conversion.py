@@ -167,7 +167,15 @@ def test_a_token_that_was_cut_off_near_its_start_is_reported(rings, length):
         run("reencrypt")
 
 
-@pytest.mark.parametrize("text", ["jacob1.s.miller@example.com", "bob1.g.smith.jones@example.com"])
+@pytest.mark.parametrize(
+    "text",
+    [
+        "jacob1.s.miller@example.com",
+        "bob1.g.smith.jones@example.com",
+        "jacob1.s.miller",
+        "Write to jacob1.s.miller@example.com today.",
+    ],
+)
 def test_an_address_that_resembles_the_start_of_a_token_is_encrypted(rings, text):
     row = Customer.objects.create()
     put_stored(row, "notes", text)
