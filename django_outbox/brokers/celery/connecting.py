@@ -35,4 +35,5 @@ def limit_amqp_waits(connection: Any, seconds: float) -> None:
     The option ``read_timeout`` is not enough. The kernel applies it, so gevent's sockets ignore it.
     """
     if connection.transport.driver_name == "py-amqp":
-        connection.default_channel.connection.sock.settimeout(seconds)
+        # Opening a channel waits for an answer too, so it must come later.
+        connection.ensure_connection(max_retries=1).connection.sock.settimeout(seconds)

@@ -5,6 +5,7 @@ from urllib.parse import urlsplit
 import pytest
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.connecting import limit_amqp_waits
 from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.brokers.celery.wakeups.pacing import LONGEST_PAUSE, Pacing
@@ -61,3 +62,11 @@ def test_a_silent_connection_is_logged_and_replaced(shop, request, monkeypatch, 
         direct.default_channel.queue_delete(shop.queue)
         direct.default_channel.exchange_delete(shop.queue)
     assert "wake_up_failed" in [getattr(each, "event", "") for each in caplog.records]
+
+
+def test_the_timeout_for_rabbitmq_is_set_before_a_channel_is_opened(shop):
+    services.require(services.AMQP_URL, "RabbitMQ")
+    with shop.app.connection(services.AMQP_URL) as connection:
+        limit_amqp_waits(connection, 3.0)
+        assert connection.connection.sock.gettimeout() == 3.0
+        assert list(connection.connection.channels) == [0]
