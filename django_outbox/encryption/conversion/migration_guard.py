@@ -45,6 +45,11 @@ class _Alteration(NamedTuple):
     outer: Any
 
     @property
+    def is_declared(self) -> bool:
+        """Whether the alteration is in ``state_operations``, and so never reaches the schema editor."""
+        return self.operation is not self.outer
+
+    @property
     def column(self) -> _Column:
         return self.operation.model_name_lower, self.operation.name
 
@@ -84,7 +89,7 @@ class Guard:
             )
             name = "database_backwards" if self.backwards else "database_forwards"
             for each in alterations:
-                if each.operation is not each.outer:
+                if each.is_declared:
                     check = partial(self._check_declared, each)
                     stack.enter_context(compat.before_operation(each.outer, name, check))
             return step(state, editor)
@@ -100,9 +105,6 @@ class Guard:
             lock_before_altering(connections[self.using], model._meta.db_table)
         if problem := damage(model, old, new, self.using):
             raise self._refusal(migration, "The column was not changed.", problem)
-        self._warn(model, old, new)
-
-    def _warn(self, model: Any, old: Any, new: Any) -> None:
         if warning := exposure(model, old, new, self.using):
             self.stdout.write(f"\nWarning: {warning}\n")
 
@@ -125,11 +127,11 @@ class Guard:
                 continue
             old = self._current_field(each, apps)
             # The state may be catching up with a plain column that SQL has already changed.
-            if each.operation is not each.outer and not isinstance(old, EncryptedField):
+            if each.is_declared and not isinstance(old, EncryptedField):
                 continue
             if old is None or not capacity(old) or not self._has_rows(old.model):
                 continue
-            if each.operation is not each.outer and not self._is_text_column(old):
+            if each.is_declared and not self._is_text_column(old):
                 continue
             new = self._restored_field(each) if self.backwards else each.operation.field
             if new is not None:
