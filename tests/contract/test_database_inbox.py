@@ -39,9 +39,11 @@ def row(message_id: UUID) -> dict[str, object]:
 
 
 def insert(database: Database, *ids: UUID, consumer: str = "ledger") -> set[UUID]:
+    """Insert with a lock timeout that a busy machine does not reach."""
+
     def work() -> set[UUID]:
         with database.atomic():
-            return database.insert_new(consumer, [row(message_id) for message_id in ids])
+            return database.insert_new(consumer, [row(each) for each in ids], max_wait=LONG)
 
     return database.retrying(work)
 
@@ -133,7 +135,7 @@ class First:
 
 
 def insert_patiently(database: Database, message_id: UUID, tries: list[None]) -> set[UUID]:
-    """Insert with a lock timeout that a busy machine does not reach, and note each try."""
+    """Insert one row, and note each try."""
 
     def work() -> set[UUID]:
         tries.append(None)
