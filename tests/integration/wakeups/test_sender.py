@@ -1,5 +1,6 @@
 """How many wake-ups are sent, and what happens if the broker does not answer."""
 
+import time
 from urllib.parse import urlsplit
 
 import pytest
@@ -38,6 +39,17 @@ def test_tasks_of_a_lower_priority_on_redis_are_not_ahead_of_a_wake_up(shop, red
             shop.app.send_task("reindex", priority=priority, connection=connection)
         ahead = [compat.messages_ahead(connection, shop.queue, each) for each in (None, 5, 9)]
     assert ahead == [1, 2, 3]
+
+
+def test_the_sender_asks_the_routers_again_after_a_tick(shop, monkeypatch):
+    queues = [shop.queue]
+    shop.app.conf.task_routes = [lambda *args, **kwargs: {"queue": queues[-1]}]
+    sender.wake_in_background(Job(Work.RELAY))
+    assert len(shop.take()) == 1
+    queues.append(f"{shop.queue}-new")
+    monkeypatch.setattr(sender, "monotonic", lambda: time.monotonic() + 6)
+    sender.wake_in_background(Job(Work.RELAY))
+    assert (len(shop.take()), len(shop.take(queues[-1]))) == (0, 1)
 
 
 @pytest.mark.slow

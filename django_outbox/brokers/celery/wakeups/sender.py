@@ -99,6 +99,8 @@ class _Sender:
         self._failing: set[Job] = set()
         self._app: Any = None
         self._connection: Any = None
+        self._routings: dict[Job, Routing] = {}
+        self._routed_until = -inf
         self.sent_at = deque([-inf] * _BURST, maxlen=_BURST)
 
     def add(self, job: Job, new: _Pending) -> None:
@@ -163,7 +165,7 @@ class _Sender:
         was_connected, began = self._connection is not None, monotonic()
         try:
             app = project_app()
-            routing = routing_of(app, job)
+            routing = self._routing(app, job)
             if self._connection is None or app is not self._app:  # A test may replace the app.
                 _close(self._connection)
                 self._app, self._connection = app, _connection_to(app)
@@ -184,6 +186,14 @@ class _Sender:
             return was_connected and self._try_to_send(job, pending)
         self._failing.discard(job)
         return True
+
+    def _routing(self, app: Any, job: Job) -> Routing:
+        """Ask the routers once for each tick, because that takes almost as long as sending."""
+        if app is not self._app or monotonic() > self._routed_until:
+            self._routings, self._routed_until = {}, monotonic() + _tick()
+        if job not in self._routings:
+            self._routings[job] = routing_of(app, job)
+        return self._routings[job]
 
 
 def _messages_ahead(connection: Any, route: Route) -> int:
