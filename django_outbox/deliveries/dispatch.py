@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
@@ -177,9 +177,11 @@ class Claimer:
         The queue that has waited longest is served first.
         """
         self.lanes: Sequence[Lane] = ()
-        """The lanes that had pending deliveries at the last survey."""
+        """The lanes that had pending deliveries at the last survey, or that ``expect()`` has named."""
         self.next_lanes: list[Lane] = []
         """The lanes from which the next claims can take deliveries without another survey, in order."""
+        self._claimed_in_vain: set[int] = set()
+        """The ids of the consumers whose last claim got nothing."""
         self._surveyed_at = 0.0
         """The monotonic time at which the database was last asked which consumers have work."""
         self._query_at = 0.0
@@ -238,6 +240,17 @@ class Claimer:
                 return claim
         finally:
             self._claim_lock.release()
+
+    def expect(self, receivers: Mapping[int, str]) -> None:
+        """Claim from these consumers next without a survey, because they have just got deliveries.
+
+        ``receivers`` has their names by id. If the last claim for one of them got nothing, it may be
+        waiting for a limit or an outage, which a survey finds out more cheaply than another claim.
+        """
+        if self._claimed_in_vain.isdisjoint(receivers):
+            lanes = [Lane(pk, name, "", 0, 0.0) for pk, name in receivers.items()]
+            self.lanes = self.next_lanes = self._in_fair_order(list(filter(self._serves, lanes)))
+            self._surveyed_at = monotonic()
 
     def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
         """Return for how long to postpone a delivery whose handler has asked for ``delay``.
@@ -433,7 +446,9 @@ class Claimer:
         claimed = services.admit(self.gate, self.gate.admit(lane, claimed))
         if not claimed:
             limiter.give_back()
+            self._claimed_in_vain.add(lane.destination_id)
             return None
+        self._claimed_in_vain.discard(lane.destination_id)
         self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
         self._served[lane.destination_id, lane.queue, offset_of(lane)] = began
         # The other threads must not all choose this consumer before its handler has been timed.

@@ -6,11 +6,11 @@ This step is called the fan-out. Repeating it for the same messages creates no d
 from __future__ import annotations
 
 import json
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from contextvars import ContextVar
 from hashlib import blake2b
-from typing import Final
+from typing import Final, NamedTuple
 
 from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
@@ -28,16 +28,23 @@ _TASKS: Final = f"{DJANGO_TASKS}."
 #: The size of the column ``Delivery.queue``.
 _QUEUE_LENGTH: Final = 100
 
-_relayed: ContextVar[str | None] = ContextVar("django_outbox_relayed", default=None)
+
+class _Relayed(NamedTuple):
+    alias: str
+    receivers: dict[int, str]
+
+
+_relayed: ContextVar[_Relayed | None] = ContextVar("django_outbox_relayed", default=None)
 
 
 @contextmanager
-def relaying(alias: str) -> Iterator[None]:
+def relaying(alias: str, receivers: dict[int, str]) -> Iterator[None]:
     """Within the block, create deliveries in the database ``alias``.
 
-    A relay uses this so that deliveries are stored in the database whose outbox it reads.
+    A relay uses this so that deliveries are stored in the database whose outbox it reads. The names of
+    the consumers that get any are added to ``receivers``, by id.
     """
-    token = _relayed.set(alias)
+    token = _relayed.set(_Relayed(alias, receivers))
     try:
         yield
     finally:
@@ -49,7 +56,14 @@ def fan_out_alias() -> str:
 
     This is the database that the running relay reads, or else the outbox's database.
     """
-    return _relayed.get() or outbox_alias()
+    relayed = _relayed.get()
+    return relayed.alias if relayed else outbox_alias()
+
+
+def note_receivers(receivers: Mapping[int, str]) -> None:
+    """Tell the running relay, if there is one, that these consumers have got deliveries."""
+    if relayed := _relayed.get():
+        relayed.receivers.update(receivers)
 
 
 def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None) -> None:

@@ -86,7 +86,7 @@ anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_runni
 anchor.stop_requested_at IS NOT NULL,
 (SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now}
 """
-_PATTERNS: Final = "SELECT id, patterns FROM {destinations} WHERE kind = %s"
+_PATTERNS: Final = "SELECT id, name, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
 SELECT id, name, {until_not_before}, (
     SELECT id FROM {table} {unblock_index}
@@ -140,10 +140,10 @@ class DeliveryStore(Lifecycle):
     surveys_from_a_time: ClassVar[bool] = False
     """Whether ``survey_from()`` is available."""
 
-    def destinations(self, kind: str) -> list[tuple[int, list[str]]]:
-        """Return the id and the topic patterns of each destination of this kind."""
+    def destinations(self, kind: str) -> list[tuple[int, str, list[str]]]:
+        """Return the id, the name and the topic patterns of each destination of this kind."""
         rows = self._read_all(self._sql(_PATTERNS), [str(kind)])
-        return [(row_id, json.loads(patterns)) for row_id, patterns in rows]
+        return [(row_id, name, json.loads(patterns)) for row_id, name, patterns in rows]
 
     def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         """Run a query that reads many rows of a small table."""

@@ -13,7 +13,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.conf import celery_app_path
 from django_outbox.databases.errors import is_unmigrated
-from django_outbox.deliveries.fan_out import fan_out, fan_out_alias
+from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_receivers
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
@@ -52,12 +52,15 @@ class DatabasePublisher(ConsumersPublisher):
             fan_out((message, by_topic[message.topic]) for message in messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
+        for receivers in by_topic.values():
+            note_receivers(receivers)
         return [self._receipt(message, bool(by_topic[message.topic])) for message in messages]
 
     @classmethod
     def destinations_of(cls, message: OutboxMessage, using: str) -> list[int]:
         """Return the ids of the consumers that would get the message if it were published now."""
-        return _subscribed(store_for(using).destinations(DestinationKind.CONSUMER), message.topic)
+        stored = store_for(using).destinations(DestinationKind.CONSUMER)
+        return list(_subscribed(stored, message.topic))
 
     def _receipt(self, message: Message, has_consumers: bool) -> Receipt:
         if has_consumers:
@@ -70,8 +73,13 @@ class DatabasePublisher(ConsumersPublisher):
         return self._unhandled(message, reason)
 
 
-def _subscribed(stored: Iterable[tuple[int, Iterable[str]]], topic: str) -> list[int]:
-    return [pk for pk, patterns in stored if any(subscribes(each, topic) for each in patterns)]
+def _subscribed(stored: Iterable[tuple[int, str, Iterable[str]]], topic: str) -> dict[int, str]:
+    """Return the names of the topic's consumers, by id."""
+    return {
+        pk: name
+        for pk, name, patterns in stored
+        if any(subscribes(each, topic) for each in patterns)
+    }
 
 
 def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:

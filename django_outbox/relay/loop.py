@@ -158,6 +158,11 @@ class Relay:
         runs_schedules = runs_schedules and has_schedules(self.database.alias)
         self._scheduler = Scheduler(self.database.alias) if runs_schedules else None
         self._progress = Progress()
+        self.receivers: dict[int, str] = {}
+        """The names of the consumers for which the last call has created deliveries, by id."""
+        self.owes_claim = False
+        """Whether the last call has left out a claim, because of ``is_hurried``."""
+        self._is_hurried = False
         self._may_find_more = True
         self._blocked_at = inf
         """The number of batches that were in flight when a claim last found only blocked messages.
@@ -216,22 +221,33 @@ class Relay:
         self._forget_pauses()
         return self.publish_due(max_seconds, stop)
 
-    def publish_due(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
+    def publish_due(
+        self,
+        max_seconds: float | None = None,
+        stop: Stop | None = None,
+        *,
+        is_hurried: bool = False,
+    ) -> Totals:
         """Publish due messages like ``drain()``, for a process that calls this method often.
 
         Unlike ``drain()``, it keeps the cached pauses, and leaves it to the caller to summarise
         repeated log records.
+
+        Even after a batch that was not full, the relay normally claims again, because the batch's lease
+        may have hidden later messages of its aggregates from other relays. With ``is_hurried``, it sets
+        ``owes_claim`` instead, and the caller must then call this method again soon.
         """
         before = replace(self.totals)
         if self._scheduler is not None:
             self._scheduler.run_due(stop)
         self._breakers.probe(wait=True)
         self._postponed = postponed = Postponements()
+        self._is_hurried = is_hurried
         ends = inf if max_seconds is None else monotonic() + max_seconds
         try:
             self._loop(lambda: self._iterate() and not postponed.are_repeating, stop, ends)
         finally:
-            self._postponed = None
+            self._postponed, self._is_hurried = None, False
         return self.totals.since(before)
 
     def publish_first(self, ids: Collection[int]) -> Totals:
@@ -333,7 +349,8 @@ class Relay:
         if has_worked:
             wait = 0 if has_claimed else _RECEIPTS_WAIT
             has_settled = self._settle_next(wait)
-            self._may_find_more |= has_settled or not has_claimed
+            self.owes_claim = self._is_hurried and has_settled and not self._may_find_more
+            self._may_find_more |= (has_settled or not has_claimed) and not self.owes_claim
             if not has_claimed and not has_settled:
                 # While a slow broker keeps its batches in flight, messages for another broker may
                 # arrive.
@@ -536,6 +553,7 @@ class Relay:
         """
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
+        self.receivers, self.owes_claim = {}, False
         self._may_find_more = True
         self._forwarder.look_again()
         self._forwarder.is_exact = True
@@ -548,7 +566,7 @@ class Relay:
             lambda: self.database.connection.connection,
         )
         alias = self.database.alias
-        with serving(alias), relaying(alias), closing(self._in_flight):
+        with serving(alias), relaying(alias, self.receivers), closing(self._in_flight):
             try:
                 yield
             except DatabaseError as error:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from time import monotonic, sleep
 from typing import Final
@@ -39,6 +39,8 @@ class _Slice:
     worker: Worker
     ends: float
     call_id: str = ""
+    postponed: Job | None = None
+    """A job that this call does after the handlers. If one of them is slow, another process is woken."""
     has_asked_for_help: bool = False
     slow_claim: Claim | None = None
     """The claim whose handler has been reported as running."""
@@ -76,9 +78,13 @@ class RouteWorker(ClaimObserver):
         self._max_messages = 1 if getattr(task_of(job), "rate_limit", None) else None
         self._slice = _Slice(self._worker, 0.0)
 
-    def handle_until(self, ends: float, call_id: str) -> Job | None:
+    def expect(self, receivers: Mapping[int, str]) -> None:
+        """Note the consumers that have just got deliveries. ``receivers`` has their names by id."""
+        self._claimer.expect(receivers)
+
+    def handle_until(self, ends: float, call_id: str, postponed: Job | None = None) -> Job | None:
         """Handle due deliveries until this monotonic time. Return a job that has more, if there is one."""
-        self._slice = current = _Slice(self._worker, ends, call_id)
+        self._slice = current = _Slice(self._worker, ends, call_id, postponed)
         try:
             count = self._worker.handle_due(current, self._max_messages)
         finally:
@@ -87,7 +93,8 @@ class RouteWorker(ClaimObserver):
             before, self._reported = self._reported, self._worker.activity.reports()
             report_attempts(Outbox(self._job.database, self._job.tenant), before, self._reported)
         if current.ending:  # The attempt is stored, and the pool may now have its way.
-            wake_in_background(self._job)
+            for job in filter(None, (self._job, current.postponed)):
+                wake_in_background(job)
             raise current.ending
         if current.is_set or count == self._max_messages:
             return self._due_job()
@@ -122,7 +129,9 @@ class RouteWorker(ClaimObserver):
             report_running(current.call_id, claim.consumer.name, seconds)
             if current.slow_claim is not claim and len(self._claimer.lanes) > 1:
                 wake_in_background(self._job)
-            current.slow_claim = claim
+            if current.postponed:
+                wake_in_background(current.postponed)
+            current.slow_claim, current.postponed = claim, None
 
     def released(self, claim: Claim) -> None:
         """Let another process take the deliveries."""

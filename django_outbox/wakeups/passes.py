@@ -45,7 +45,7 @@ class Passes:
 
     def answer(self, wake_up: WakeUp, seconds: float) -> None:
         """Do the wake-up's work for about ``seconds``, and wake other workers for what is left."""
-        job, ends = wake_up.job, monotonic() + seconds
+        job = wake_up.job
         if job.work is Work.MAIL:
             self._send_mail(wake_up, seconds)
             return
@@ -56,17 +56,12 @@ class Passes:
         if self._is_superseded(wake_up, (own, job.queue)):
             own, others = (), own + others
         if job.work is Work.RELAY:
-            with self._borrowed_relay(is_tick=False) as relay:
-                if not self._publish(relay, wake_up, seconds / 2):
-                    return
-            if monotonic() > ends:  # A broker was slow, and a handler would lack that time.
-                own, others = (), own + others
-            self.waker.wake_consumers(others)
-            self.waker.wake_runners()
-        elif not self.waker.agrees_with(wake_up):  # It may stand for consumers that have moved.
+            self._relay_and_consume(own, others, wake_up, seconds)
+            return
+        if not self.waker.agrees_with(wake_up):  # It may stand for consumers that have moved.
             self.waker.wake_consumers(others)
         if own:
-            self._consume(own, wake_up, ends)
+            self._consume(own, wake_up, monotonic() + seconds)
 
     def sweep(self, seconds: float, *, is_tick: bool) -> Totals:
         """Publish for about ``seconds``, and wake the workers for all due work."""
@@ -78,18 +73,47 @@ class Passes:
         self.waker.wake_all()
         return totals
 
-    def _publish(self, relay: Relay, wake_up: WakeUp, seconds: float) -> int:
+    def _relay_and_consume(
+        self, own: Sequence[Consumer], others: Sequence[Consumer], wake_up: WakeUp, seconds: float
+    ) -> None:
+        """Publish, run the handlers of ``own``, and wake the workers of ``others``.
+
+        The relay's last claim seldom finds anything, so it is left to a second round, after the handlers.
+        """
+        ends = monotonic() + seconds
+        with self._borrowed_relay(is_tick=False) as relay:
+            for is_hurried in (bool(own), False):
+                if self._publish(relay, wake_up, seconds / 2, is_hurried=is_hurried):
+                    if monotonic() > ends:  # A handler would lack the time that has been used.
+                        own, others = (), (*own, *others)
+                    self.waker.wake_consumers(others)
+                    self.waker.wake_runners()
+                    if own:
+                        self._consume(own, wake_up, ends, relay)
+                if not relay.owes_claim:
+                    return
+
+    def _publish(
+        self, relay: Relay, wake_up: WakeUp, seconds: float, *, is_hurried: bool = False
+    ) -> int:
         """Return the number of published messages. Those of the wake-up's commits go before a backlog."""
         if self._is_superseded(wake_up, relay):
             return relay.publish_first(wake_up.ids).published
         began = monotonic()
-        totals = relay.publish_due(seconds)
+        totals = relay.publish_due(seconds, is_hurried=is_hurried)
         if totals.claimed and monotonic() > began + seconds:
             totals.add(relay.publish_first(wake_up.ids))
             self._continue(wake_up.job, relay)
         return totals.published
 
-    def _consume(self, consumers: Sequence[Consumer], wake_up: WakeUp, ends: float) -> None:
+    def _consume(
+        self,
+        consumers: Sequence[Consumer],
+        wake_up: WakeUp,
+        ends: float,
+        relay: Relay | None = None,
+    ) -> None:
+        """Handle the consumers' due deliveries. ``relay`` is the one that has just created some."""
         work = consumers, wake_up.job.queue
         job = self._relay.on_same_outbox(Work.CONSUMER, consumers[0].name, wake_up.job.queue)
         with ExitStack() as stack:
@@ -97,7 +121,10 @@ class Passes:
                 stack.enter_context(borrowed_connection(alias))
             create = partial(RouteWorker, job, consumers, self.waker)
             worker = stack.enter_context(self._borrowed(work, create))
-            unfinished = worker.handle_until(ends, wake_up.call_id)
+            if relay:
+                worker.expect(relay.receivers)
+            postponed = wake_up.job if relay and relay.owes_claim else None
+            unfinished = worker.handle_until(ends, wake_up.call_id, postponed)
         if unfinished and monotonic() > ends:
             self._continue(unfinished, work)
         elif unfinished:  # It has a rate limit, which keeps its wake-ups from piling up.

@@ -1,5 +1,6 @@
 """What one wake-up does, and what it costs."""
 
+import time
 from itertools import count
 
 import pytest
@@ -10,13 +11,17 @@ from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer
 from django_outbox.databases.base import Database
 from django_outbox.deliveries import dispatch
+from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.exceptions import PostponeConsumer
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.pauses import state
+from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay import health, unroutable
 from django_outbox.relay.loop import Relay
 from django_outbox.wakeups import consuming, passes, running
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import book, booked, send
+from tests.support.threads import PATIENCE, elsewhere, wait_until
 
 
 @pytest.fixture(autouse=True)
@@ -46,7 +51,7 @@ def test_one_event_for_three_consumers_takes_one_wake_up_and_these_queries(shop)
     with connection.execute_wrapper(lambda run, sql, *args: queries.append(sql) or run(sql, *args)):
         assert len(shop.work()) == 1
     assert Delivery.objects.done().count() == 6
-    assert len(queries) == {"postgresql": 17, "mysql": 56}[connection.vendor]
+    assert len(queries) == {"postgresql": 16, "mysql": 53}[connection.vendor]
 
 
 @pytest.mark.parametrize(
@@ -123,8 +128,80 @@ def test_a_commit_overtakes_an_import_unless_the_import_has_its_aggregate(
         send(5)
         enqueue("order.placed", {"n": 6}, aggregate=("customer", "imported"))
     # Each slice of the relay is over after one batch.
-    monkeypatch.setattr(Relay, "publish_due", lambda self, seconds: self.run_once())
+    monkeypatch.setattr(Relay, "publish_due", lambda self, seconds, **how: self.run_once())
     monkeypatch.setattr(passes, "monotonic", count(step=10_000).__next__)
     for each in shop.take():
         shop.answer(each)
     assert {each.payload["n"] for each in OutboxMessage.objects.published()} == {0, 3, 4, 5, 6}
+
+
+@pytest.fixture
+def hidden_successor(shop, monkeypatch):
+    """Commit event 2 while the relay has leased event 1, and let another pass find it blocked."""
+    publish = DatabasePublisher.publish
+
+    def commit_and_answer():
+        send(2, aggregate=7)
+        answer_first(shop)
+        assert OutboxMessage.objects.filter(status="pending").count() == 2
+
+    def publish_beside_a_commit(self, messages):
+        if messages[0].payload["n"] == 1:
+            elsewhere(commit_and_answer).result(PATIENCE)
+        return publish(self, messages)
+
+    monkeypatch.setattr(DatabasePublisher, "publish", publish_beside_a_commit)
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize("is_late", [False, True])
+def test_an_event_that_the_lease_of_a_pass_has_hidden_needs_no_tick(
+    shop, hidden_successor, monkeypatch, is_late
+):
+    @shop.task()
+    def handle(message):
+        book(message)
+        if is_late:
+            monkeypatch.setattr(passes, "monotonic", lambda: time.monotonic() + 10_000)
+
+    send(1, aggregate=7)
+    answer_first(shop)
+    assert booked() == [1] + [2] * (not is_late)
+    shop.work()
+    assert booked() == [1, 2]
+
+
+@on_postgresql_and_mysql
+def test_a_slow_handler_does_not_keep_a_hidden_event_from_other_consumers(
+    shop, hidden_successor, monkeypatch
+):
+    monkeypatch.setattr(consuming, "_WORTH_HELP", 0.01)
+
+    def others_finish():
+        elsewhere(shop.work).result(PATIENCE)
+        return elsewhere(lambda: booked("sync")).result(PATIENCE) == [1, 2]
+
+    @shop.task()
+    def slow(message):
+        wait_until(others_finish, "the other consumer has both events")
+        book(message)
+
+    shop.task("sync")(lambda message: book(message, "sync"))
+    send(1, aggregate=7)
+    shop.work()
+    assert booked() == booked("sync") == [1, 2]
+
+
+@on_every_database
+def test_new_events_cause_no_claims_for_a_consumer_that_is_postponed(shop, monkeypatch):
+    @shop.task()
+    def handle(message):
+        raise PostponeConsumer(delay=600)
+
+    for number in (1, 2):
+        send(number)
+        shop.work()
+    monkeypatch.setattr(Claimer, "_claim_from", lambda *args: pytest.fail("It has claimed."))
+    send(3)
+    shop.work()
+    assert [each.attempts for each in Delivery.objects.all()] == [0, 0, 0]
