@@ -111,6 +111,7 @@ def main():
     parser.add_argument("--database", choices=["postgresql", "mariadb"], default="postgresql")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=12, help="how long one run measures")
+    parser.add_argument("--seed", type=int, default=7, help="chooses the moments of the events")
     parser.add_argument("--reuse", action="store_true", help="set CELERY_DB_REUSE_MAX")
     options = parser.parse_args()
     if set(options.loads) - LOADS.keys():

@@ -46,7 +46,7 @@ def sleep_until(moment):
 def send(events):
     """Commit the events, and return the delays of their effects and those of the other task."""
     uncounted("DELETE FROM effect")
-    dice = random.Random(1)
+    dice = random.Random(RUN.seed)
     moment = other_moment = time.monotonic()
     expected = events * RUN.consumers
     for number in range(events):
@@ -58,7 +58,8 @@ def send(events):
             expected += 1
         moment += gap
         sleep_until(moment)
-        project.commit_event(number, dice.randrange(AGGREGATES), dice.random() < RUN.failing)
+        fails = dice.random() < RUN.failing
+        project.commit_event(number, dice.randrange(AGGREGATES), fails)
 
     deadline = time.monotonic() + 120
     while (found := uncounted("SELECT count(*) FROM effect")[0][0]) < expected:
