@@ -127,7 +127,9 @@ class RouteWorker(ClaimObserver):
         current = self._slice
         if seconds > _WORTH_HELP:
             report_running(current.call_id, claim.consumer.name, seconds)
-            if current.slow_claim is not claim and len(self._claimer.lanes) > 1:
+            # The lanes may be only those of the last event, and other consumers may have work too.
+            has_others = len(self._claimer.lanes) > 1 or len(self._claimer.consumers) > 1
+            if current.slow_claim is not claim and has_others:
                 wake_in_background(self._job)
             if current.postponed:
                 wake_in_background(current.postponed)

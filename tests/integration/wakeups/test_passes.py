@@ -205,3 +205,25 @@ def test_new_events_cause_no_claims_for_a_consumer_that_is_postponed(shop, monke
     send(3)
     shop.work()
     assert [each.attempts for each in Delivery.objects.all()] == [0, 0, 0]
+
+
+@on_postgresql_and_mysql
+def test_a_slow_handler_does_not_hold_up_a_consumer_whose_wake_up_was_lost(shop, monkeypatch):
+    monkeypatch.setattr(consuming, "_WORTH_HELP", 0.01)
+
+    def other_finishes():
+        elsewhere(shop.work).result(PATIENCE)
+        return elsewhere(lambda: booked("stock")).result(PATIENCE) == [1]
+
+    @shop.task()
+    def slow(message):
+        wait_until(other_finishes, "the other consumer has its event")
+        book(message)
+
+    shop.task("stock", topics=["stock.*"])(lambda message: book(message, "stock"))
+    send(1, topic="stock.counted")
+    shop.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
+    shop.take()
+    send(2)
+    shop.work()
+    assert (booked(), booked("stock")) == ([2], [1])
