@@ -6,6 +6,8 @@ import gc
 import os
 import random
 import sys
+import sysconfig
+from collections import Counter
 from collections.abc import Generator, Iterator
 from contextlib import ExitStack, closing
 from pathlib import Path
@@ -102,6 +104,13 @@ hypothesis.settings.load_profile("patient")
 celery.current_app.set_default()
 
 
+def pytest_configure() -> None:
+    """Give the Pythons that this one starts large pages of memory, with which they start a fifth faster."""
+    if sysconfig.get_config_var("WITH_MIMALLOC") and sys.platform == "linux":
+        os.environ.setdefault("PYTHONMALLOC", "mimalloc")
+        os.environ.setdefault("MIMALLOC_ALLOW_LARGE_OS_PAGES", "1")
+
+
 @pytest.hookimpl(wrapper=True)
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> Generator[None, int, int]:
     """Use all cores, unless only files are named or the tests' output is wanted. ``-n 4`` overrides this."""
@@ -153,6 +162,21 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         # .ci/run has a step for Debezium's tests, which installs it.
         if folder == "debezium" or is_slow_here:
             item.add_marker("deep")
+    _spread_waiting_tests(items)
+
+
+def _spread_waiting_tests(items: list[pytest.Item]) -> None:
+    """Spread the files whose tests mostly wait for other processes evenly among the others.
+
+    They would otherwise all be left for the end of a run, and the processors would be partly idle.
+    """
+    waits = [item.path.parent.name in {*_THOROUGH, "docs"} for item in items]
+    totals, seen = Counter(waits), Counter[bool]()
+    places: dict[Path, float] = {}
+    for item, kind in zip(items, waits, strict=True):
+        places.setdefault(item.path, seen[kind] / totals[kind])
+        seen[kind] += 1
+    items.sort(key=lambda item: places[item.path])
 
 
 @pytest.hookimpl(tryfirst=True)

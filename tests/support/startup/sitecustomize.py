@@ -10,12 +10,11 @@ from importlib.machinery import SourceFileLoader
 gc.set_threshold(250_000)
 atexit.register(gc.freeze)
 
-# Tests turn the bytecode cache off for projects whose files they rewrite. Keep it for the libraries.
-_LIBRARIES = (sys.prefix, sys.base_prefix, __file__.rpartition("tests")[0] + "django_outbox")
 
-
+# Tests turn the bytecode cache off for projects whose files they rewrite. Keep it for the libraries,
+# including earlier releases of this one.
 def _cache_libraries(loader, path, data, write=SourceFileLoader.set_data, **options):
-    if loader.path.startswith(_LIBRARIES):
+    if loader.path.startswith((sys.prefix, sys.base_prefix)) or "/django_outbox/" in loader.path:
         write(loader, path, data, **options)
 
 
