@@ -13,6 +13,7 @@ from urllib.parse import urlsplit
 
 import psycopg
 
+from tests.support import forks
 from tests.support.pages import Reader
 from tests.support.threads import wait_until
 
@@ -154,7 +155,7 @@ class CeleryProject:
 
     def start(self, name: str, line: str, **env: str) -> None:
         with (self.directory / f"{name}.log").open("w") as log:
-            self._processes[name] = subprocess.Popen(
+            self._processes[name] = forks.Popen(
                 ["bash", "-c", f"exec {line}"],
                 cwd=self.directory,
                 env=self.reader.environment() | {"C_FORCE_ROOT": "1", **env},

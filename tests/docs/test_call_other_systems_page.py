@@ -4,7 +4,6 @@ import json
 import os
 import re
 import signal
-import subprocess
 import sys
 import threading
 import time
@@ -19,6 +18,7 @@ from django.db import connection, transaction
 from django_outbox import enqueue
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.models import Delivery
+from tests.support import forks
 from tests.support.databases import on_postgresql
 from tests.support.redis_server import redis_server
 from tests.support.small_project import SmallProject
@@ -119,7 +119,7 @@ def kill(worker):
 @contextmanager
 def process(project, line, url):
     command, env = [sys.executable, "-m", *line.split()], {**project.env, "PSP": url}
-    with subprocess.Popen(command, cwd=project.directory, env=env, start_new_session=True) as it:
+    with forks.Popen(command, cwd=project.directory, env=env, start_new_session=True) as it:
         try:
             yield it
         finally:

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support import forks
 from tests.support.databases import EVERY_DATABASE
 from tests.support.small_project import SETTINGS, small_project
 
@@ -69,7 +70,7 @@ class Deployment:
         project.write("settings.py", SETTINGS + setting)
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
         self.process = stack.enter_context(
-            subprocess.Popen(
+            forks.Popen(
                 [sys.executable, "-c", SITE], cwd=project.directory, env=project.env, **pipes
             )
         )

@@ -1,12 +1,12 @@
 """The recipes for groups of tasks and for progress, with workers that are killed at random moments."""
 
-import subprocess
 import sys
 from contextlib import contextmanager
 
 import psycopg
 import pytest
 
+from tests.support import forks
 from tests.support.pages import DOCS, Reader
 from tests.support.small_project import RUN, SETTINGS, small_project
 from tests.support.tasks import PACKAGE
@@ -88,7 +88,7 @@ OutboxMessage.objects.pending().update(available_at=timezone.now())
 def workers(project):
     command = "$ outbox_consume --relay --processes 2"
     with (project.directory / "workers.log").open("w") as log:
-        process = subprocess.Popen(
+        process = forks.Popen(
             [sys.executable, "-c", RUN, command],
             cwd=project.directory,
             env=project.env,

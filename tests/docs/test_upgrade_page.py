@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import pytest
 
-from tests.support import services
+from tests.support import forks, services
 from tests.support.children import python_path
 from tests.support.pages import section
 from tests.support.previous_release import (
@@ -78,7 +78,7 @@ assert numbers == list(range({count})), numbers
 def still_running(project, before, after):
     """Run one process that does some steps, waits until the block ends, and does the others."""
     wait = "print('waiting', flush=True); input()"
-    with subprocess.Popen(
+    with forks.Popen(
         [sys.executable, "-c", RUN, *before, wait, *after],
         cwd=project.directory,
         env=project.env,

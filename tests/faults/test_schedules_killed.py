@@ -3,14 +3,13 @@
 import json
 import random
 import signal
-import subprocess
 import sys
 from contextlib import ExitStack
 from datetime import datetime
 
 import pytest
 
-from tests.support import services
+from tests.support import forks, services
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.threads import wait_until
 
@@ -72,7 +71,7 @@ def test_every_occurrence_is_enqueued_exactly_once(tmp_path, database, vendor):
             logs.append(log := tmp_path / f"{len(logs)}.log")
             with log.open("w") as output:
                 command = [sys.executable, "-m", "django", "outbox_relay"]
-                relay = subprocess.Popen(command, cwd=tmp_path, env=project.env, stderr=output)
+                relay = forks.Popen(command, cwd=tmp_path, env=project.env, stderr=output)
             stack.callback(relay.wait)
             stack.callback(relay.kill)
             return relay

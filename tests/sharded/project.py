@@ -10,6 +10,7 @@ from pathlib import Path
 
 import psycopg
 
+from tests.support import forks
 from tests.support.children import python_path
 from tests.support.database_servers import PostgreSQLServer
 
@@ -49,13 +50,13 @@ class Project(ExitStack):
         """Start ``python -m`` with these arguments. The output goes to the file ``log``."""
         with (self.folder / "log").open("ab") as log:
             command = [sys.executable, "-m", *line.split()]
-            process = subprocess.Popen(command, stdout=log, process_group=0, **self._options())
+            process = forks.Popen(command, stdout=log, process_group=0, **self._options())
         self.callback(kill, process)
         return process
 
     def _run(self, *arguments, code=0):
         options = {"stdout": subprocess.PIPE, "text": True, "timeout": 120, **self._options()}
-        ran = subprocess.run([sys.executable, *arguments], **options)
+        ran = forks.run([sys.executable, *arguments], **options)
         assert ran.returncode == code, ran.stdout
         return ran.stdout
 

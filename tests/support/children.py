@@ -18,6 +18,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, TypeAlias
 
+from tests.support import forks
+
 Say: TypeAlias = Callable[[str], None]
 
 PATIENCE = 60
@@ -49,7 +51,7 @@ class Child:
 
         connection = connections["default"]
         connection.close()
-        self._process = subprocess.Popen(
+        self._process = forks.Popen(
             [sys.executable, "-m", __name__, f"{work.__module__}:{work.__name__}", *arguments],
             stdout=subprocess.PIPE,
             text=True,

@@ -14,6 +14,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 
+from tests.support import forks
+
 DOCS = Path(__file__).parents[2] / "docs"
 _BLOCK = re.compile(
     r"^```(?:\{code-block\} )?(?P<language>\w+)\n(?::caption: (?P<caption>[^\n]+)\n\n)?(?P<text>.*?)^```$",
@@ -105,7 +107,7 @@ class Reader:
         if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
             signal.signal(signal.SIGINT, signal.default_int_handler)
         with log.open("w") as output:
-            process = subprocess.Popen(
+            process = forks.Popen(
                 ["bash", "-c", f"exec {line}"],
                 cwd=self.directory,
                 env=self.environment(),
@@ -120,7 +122,7 @@ class Reader:
 
     def run(self, arguments: list[str], stdin: str = "", *, fails: bool = False) -> str:
         """The output of a command in the directory; errors and output together, as on a screen."""
-        ran = subprocess.run(
+        ran = forks.run(
             arguments,
             cwd=self.directory,
             env=self.environment(),

@@ -16,7 +16,7 @@ from urllib.parse import urlsplit, urlunsplit
 
 from django.db import connections
 
-from tests.support import services
+from tests.support import forks, services
 from tests.support.children import python_path
 
 _URLS = {"postgresql": services.POSTGRESQL_URL, "mysql": services.MYSQL_URL}
@@ -84,7 +84,7 @@ class SmallProject:
 
     def run(self, *steps: str, answers: str = "", fails: bool = False) -> str:
         """What the steps print, errors too. ``answers`` are typed in, each on a line."""
-        ran = subprocess.run(
+        ran = forks.run(
             [sys.executable, "-c", RUN, *steps],
             cwd=self.directory,
             env=self.env,

@@ -20,6 +20,7 @@ from uuid import UUID
 import pytest
 from django.db import connections
 
+from tests.support import forks
 from tests.support.children import python_path, signal_groups
 from tests.support.threads import PATIENCE, wait_until
 
@@ -63,7 +64,7 @@ class Process:
         self._process = self._start()
 
     def _start(self) -> subprocess.Popen[bytes]:
-        return subprocess.Popen(
+        return forks.Popen(
             self._arguments,
             cwd=_ROOT,
             env=self._environment,

@@ -1,54 +1,20 @@
 """Child processes that can be killed and paused, and services that restart them as systemd would."""
 
-import multiprocessing
 import os
-import runpy
 import signal
 import sys
 import threading
 import time
 from contextlib import suppress
-from multiprocessing.connection import wait
 from pathlib import Path
 
+from tests.support import forks
 from tests.support.children import signal_groups
 
 #: The seconds in which a process must exit after SIGTERM.
 STOP_PATIENCE = 40
 #: For this many seconds after its start, a process may not have installed its signal handlers.
 _STARTUP = 15
-
-# A schedule starts dozens of processes. Importing these libraries only once saves most of that time.
-# Neither the package nor the shop is preloaded, so the processes share none of their state.
-_context = multiprocessing.get_context("forkserver")
-_context.set_forkserver_preload(
-    [
-        __name__,
-        "aiohttp",
-        "cryptography.hazmat.primitives.ciphers.aead",
-        "django.contrib.admin",
-        "django.core.management.commands.migrate",
-        "django.db.models",
-        "django.test",
-        "environ",
-        "jsonschema",
-        "pika",
-        "psycopg",
-        "pymysql",
-    ]
-)
-#: ``multiprocessing`` loses an exit code if two threads ask for it, and every ``start()`` asks.
-_bookkeeping = threading.Lock()
-
-
-def _run_module(arguments, environment, log):
-    os.setsid()
-    os.environ.update(environment)
-    with log.open("ab") as file:
-        os.dup2(file.fileno(), 1)
-        os.dup2(file.fileno(), 2)
-    sys.argv = list(arguments)
-    runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
 
 
 def writing_to(folder):
@@ -68,18 +34,21 @@ class Process:
         self.expected_codes = set()
         """The exit codes that the signals sent so far can explain."""
         self._began, self._ended = time.monotonic(), threading.Event()
-        self._child = _context.Process(target=_run_module, args=(arguments, environment, log))
-        with _bookkeeping:
-            self._child.start()
+        with log.open("ab") as file:
+            self._child = forks.Popen(
+                [sys.executable, "-m", *arguments],
+                env=os.environ | environment,
+                stdout=file,
+                stderr=file,
+                start_new_session=True,
+            )
 
     def wait(self):
         """Wait for the end of the process, kill the children that it has left, and return its exit code."""
-        wait([self._child.sentinel])
-        with _bookkeeping:
-            self._child.join()
+        self._child.wait()
         self._send(signal.SIGKILL, to=os.killpg)
         self._ended.set()
-        return self._child.exitcode
+        return self._child.returncode
 
     def kill(self):
         self.expected_codes.add(-signal.SIGKILL)

@@ -6,7 +6,6 @@ label. A name that is used again gets a new label.
 
 import os
 import sqlite3
-import subprocess
 import sys
 from contextlib import ExitStack, closing, contextmanager
 from datetime import timedelta
@@ -31,6 +30,7 @@ from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.operations.tenants import retire_tenant
 from django_outbox.tenants import TENANT_HEADER, UnknownTenant
 from tests.integration.tenants.scenarios import Note, run, tenant
+from tests.support import forks
 from tests.support.messages import received
 from tests.support.threads import wait_until
 
@@ -70,7 +70,7 @@ def delete(name):
 def worker(name):
     chosen = ["outbox_tenant", "--name", name] if name else []
     words = [sys.executable, "-m", "django", *chosen, "outbox_consume", "--relay"]
-    with subprocess.Popen(words, env=os.environ) as process:
+    with forks.Popen(words, env=os.environ) as process:
         try:
             yield process
         finally:
