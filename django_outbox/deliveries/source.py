@@ -416,7 +416,8 @@ class DatabaseSource(Source):
             if following.delivery.was_attempted:
                 return None
             # If the process is killed between two handlers, the second one loses an attempt.
-            if retry_policy(claim.consumer, following.decoded).max_attempts == 1:
+            own_limit = claim.consumer.options_for(following.decoded).attempts
+            if (own_limit or outbox_settings().consumers.retry.max_attempts) == 1:
                 return None
             following.state = _State.STARTING
             return following
