@@ -227,3 +227,21 @@ def test_a_slow_handler_does_not_hold_up_a_consumer_whose_wake_up_was_lost(shop,
     send(2)
     shop.work()
     assert (booked(), booked("stock")) == ([2], [1])
+
+
+@on_every_database
+def test_a_pass_respects_a_pause_and_then_the_order_of_what_has_waited(shop, monkeypatch):
+    monkeypatch.setattr(state, "INTERVAL", 0)
+    shop.task()(book)
+    send(1, aggregate=7)
+    shop.work()
+    call_command("outbox_pause", "--consumer", "ledger", "--reason", "test")
+    send(2, aggregate=7)
+    send(3, aggregate=8)
+    shop.work()
+    assert booked() == [1]
+    call_command("outbox_resume", "--consumer", "ledger", "--reason", "test")
+    send(4, aggregate=7)
+    shop.work()
+    assert [each for each in booked() if each != 3] == [1, 2, 4]
+    assert 3 in booked()
