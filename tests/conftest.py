@@ -303,6 +303,12 @@ def children_start_quickly() -> Iterator[None]:
         yield
 
 
+@pytest.fixture
+def no_forks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Make the test's processes import everything themselves. See tests/support/forks.py."""
+    monkeypatch.setenv("TEST_NO_FORKS", "1")
+
+
 @pytest.fixture(autouse=True)
 def connections_open_quickly(request: pytest.FixtureRequest) -> Iterator[None]:
     """Connect to the local PostgreSQL without TLS, which doubles the cost of a connection.

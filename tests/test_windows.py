@@ -86,7 +86,7 @@ assert reading.recv(9) == b"a"
 
 
 @pytest.mark.thorough
-def test_the_relay_and_a_worker_run_wait_and_stop(tmp_path):
+def test_the_relay_and_a_worker_run_wait_and_stop(tmp_path, no_forks):
     with small_project(tmp_path, "sqlite") as project:
         project.write("imitation.py", IMITATION)
         project.write("settings.py", SETTINGS + PROJECT)

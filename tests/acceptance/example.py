@@ -10,6 +10,8 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
+from tests.support import forks
+
 ROOT = Path(__file__).parents[2]
 #: Seconds. Generous: a loaded machine is slow, and only a failing test waits so long.
 PATIENCE = 120
@@ -44,7 +46,7 @@ def command(*arguments: str) -> list[str]:
 
 def manage(*arguments: str, **variables: str) -> subprocess.CompletedProcess[str]:
     """Run one of the example's commands to its end."""
-    return subprocess.run(
+    return forks.run(
         command(*arguments),
         env=environment(**variables),
         capture_output=True,
@@ -74,7 +76,7 @@ def celery(*arguments: str, **variables: str) -> AbstractContextManager[None]:
 
 @contextmanager
 def _running(arguments: list[str], variables: dict[str, str]) -> Iterator[None]:
-    process = subprocess.Popen(arguments, cwd=ROOT, env=environment(**variables))
+    process = forks.Popen(arguments, cwd=ROOT, env=environment(**variables))
     try:
         yield
     finally:

@@ -62,7 +62,7 @@ with override_settings(OUTBOX_ENCRYPTION={**settings.OUTBOX_ENCRYPTION, "ON_ERRO
 
 
 @pytest.mark.slow
-def test_the_api_answers_as_the_page_says(tmp_path):
+def test_the_api_answers_as_the_page_says(tmp_path, no_forks):
     apps = ["django.contrib.contenttypes", "django.contrib.auth", "crm"]
     with small_project(tmp_path, "sqlite", *apps) as project:
         project.write("crm/models.py", example("crm/models.py"))

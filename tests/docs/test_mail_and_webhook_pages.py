@@ -80,7 +80,7 @@ def test_the_page_on_mail(tmp_path):
 
 
 @pytest.mark.thorough
-def test_the_page_on_incoming_webhooks_without_aiohttp(tmp_path):
+def test_the_page_on_incoming_webhooks_without_aiohttp(tmp_path, no_forks):
     files, commands = read("receive-webhooks.md")
     with small_project(tmp_path, "sqlite") as project:
         project.env["STRIPE_WEBHOOK_SECRET"] = "whsec_example"

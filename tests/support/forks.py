@@ -5,7 +5,7 @@ once, and forks. The test adopts the new process, and can then signal it and wai
 The process loads its own settings, apps and models.
 
 Any other command is started in the usual way. So is every command if ``TEST_NO_FORKS`` is set.
-A test of what is imported, or in which order, must use ``subprocess`` itself.
+A test of what is imported, or in which order, needs ``subprocess`` or the fixture ``no_forks``.
 """
 
 import atexit
@@ -114,7 +114,7 @@ def _python_arguments(command, path):
 
 def _request(command, cwd, env):
     """Describe the process for a server, or return ``None`` if it must start from nothing."""
-    if sys.platform != "linux" or os.environ.get("TEST_NO_FORKS"):
+    if sys.platform != "linux" or env.get("TEST_NO_FORKS"):
         return None
     arguments = _python_arguments(command, env.get("PATH"))
     if not arguments or any(name in each for name in _PATCHING for each in arguments):

@@ -62,7 +62,7 @@ def test_every_name_with_an_underscore_in_a_compat_module_is_listed():
 
 
 @pytest.mark.slow
-def test_check_names_the_library_and_its_version(tmp_path):
+def test_check_names_the_library_and_its_version(tmp_path, no_forks):
     rename(tmp_path, "celery", "task_buckets request_stack _live_receivers")
     with small_project(tmp_path, "sqlite", "django_outbox") as project:
         project.write("tasks_app.py", APP)
@@ -76,7 +76,7 @@ def test_check_names_the_library_and_its_version(tmp_path):
 
 @pytest.mark.slow
 @pytest.mark.django_db(databases=["postgresql"])
-def test_without_djangos_list_of_wrappers_only_encryption_is_refused(tmp_path):
+def test_without_djangos_list_of_wrappers_only_encryption_is_refused(tmp_path, no_forks):
     rename(tmp_path, "django", "execute_wrappers")
     lacks = f"django {version('django')} has no"
     with small_project(tmp_path, "postgresql", "django_outbox") as project:
@@ -88,7 +88,7 @@ def test_without_djangos_list_of_wrappers_only_encryption_is_refused(tmp_path):
 
 
 @pytest.mark.slow
-def test_check_does_not_import_what_it_examines(tmp_path):
+def test_check_does_not_import_what_it_examines(tmp_path, no_forks):
     slow = {"celery.worker.consumer", "redis", "rest_framework", "pymysql", "cacheops"}
     with small_project(tmp_path, "sqlite", "django_outbox") as project:
         project.write("tasks_app.py", APP)
@@ -99,7 +99,7 @@ def test_check_does_not_import_what_it_examines(tmp_path):
 
 
 @pytest.mark.slow
-def test_the_encryption_app_starts_without_its_patches_of_the_admin(tmp_path):
+def test_the_encryption_app_starts_without_its_patches_of_the_admin(tmp_path, no_forks):
     gone = "get_ordering_field lookup_field total_unique_constraints all_sites"
     rename(tmp_path, "django", gone)
     code = """

@@ -3,6 +3,7 @@
 It imports the modules once. For each request, it forks a process that becomes ``python ARGUMENTS``.
 """
 
+import atexit
 import gc
 import json
 import os
@@ -93,11 +94,26 @@ def run(first, *rest):
         runpy.run_path(first, run_name="__main__")
 
 
+def end():
+    """After a success, exit without freeing each object, which would copy all of the memory that is shared."""
+    if has_succeeded:
+        sys.stdout.flush()
+        sys.stderr.flush()
+        os._exit(0)
+
+
 if __name__ == "__main__":
     del sys.path[:2]  # This folder is there twice: for the script, and for sitecustomize.
+    has_succeeded = False
+    atexit.register(end)  # It runs after every function that is registered later.
     with socket.socket(fileno=int(sys.argv[1])) as test:
         test.send(json.dumps(load(sys.argv[2:])).encode())
         request, streams = serve(test)
         take_over(request, streams)
         test.send(str(os.getpid()).encode())
-    run(*request["arguments"])
+    try:
+        run(*request["arguments"])
+    except SystemExit as error:
+        if error.code not in (None, 0):
+            raise
+    has_succeeded = True
