@@ -12,6 +12,7 @@ from tests.support.children import python_path
 
 pytestmark = [
     pytest.mark.slow,
+    pytest.mark.compatibility,
     pytest.mark.skipif(sys.platform != "linux", reason="only Linux can adopt a process"),
 ]
 
@@ -31,7 +32,8 @@ def forks_are_on(monkeypatch):
 
 def is_forked(*arguments, **variables):
     command = [sys.executable, "-c", IS_FORKED, *arguments]
-    return forks.run(command, env=os.environ | variables, capture_output=True).stdout == b"True\n"
+    ran = forks.run(command, env=os.environ | variables, capture_output=True)
+    return {b"True\n": True, b"False\n": False}[ran.stdout]
 
 
 @pytest.mark.parametrize("arguments", [["-c", DESCRIBE], ["-m", "describe"], ["describe.py"]])
@@ -47,6 +49,12 @@ def test_it_has_the_same_arguments_paths_streams_and_exit_code(tmp_path, argumen
 
     assert (forked.returncode, forked.stderr) == (3, b"hello typed True\n")
     assert forked.stdout == usual.stdout
+
+
+def test_it_runs_its_exit_functions_and_flushes_its_output():
+    program = "import atexit; atexit.register(print, 'last'); print('first')"
+    ran = forks.run([sys.executable, "-c", program], capture_output=True)
+    assert (ran.returncode, ran.stdout) == (0, b"first\nlast\n")
 
 
 def test_it_can_be_killed():

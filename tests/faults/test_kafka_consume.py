@@ -285,6 +285,7 @@ def test_an_outage_of_the_brokers_loses_nothing(
     assert LedgerEntry.objects.count() == 2
 
 
+@pytest.mark.usefixtures("no_forks")
 def test_it_can_be_stopped_while_the_brokers_are_away(
     database: Database, group: Group, workers: Workers
 ) -> None:

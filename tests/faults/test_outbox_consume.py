@@ -326,6 +326,7 @@ def test_a_poison_message_takes_no_earlier_acks_with_it(database, plant, monkeyp
     assert plant.broker.ids(plant.queue) == [poison.id]
 
 
+@pytest.mark.usefixtures("no_forks")
 def test_a_graceful_stop_finishes_the_message_at_work(database, plant, workers, tmp_path):
     gate = tmp_path / "gate"
     at_work, waiting = order(do="wait", file=str(gate)), order()

@@ -1,11 +1,14 @@
 """``subprocess.Popen`` and ``run`` for Python processes, without importing the libraries each time.
 
-Imports are most of the work of a process that a test starts. So a server imports the libraries
-once, and forks. The test adopts the new process, and can then signal it and wait for it as usual.
-The process loads its own settings, apps and models.
+Imports are most of the work of a process that a test starts. So a server imports the libraries and
+the parts of this package that need no models, and then forks. The test adopts the new process, and can
+signal it and wait for it as usual. The process loads its own settings, apps and models.
 
 Any other command is started in the usual way. So is every command if ``TEST_NO_FORKS`` is set.
-A test of what is imported, or in which order, needs ``subprocess`` or the fixture ``no_forks``.
+
+Forked processes share a hash seed, and after a success they exit without freeing their objects or
+flushing files that are still open. A test of that, or of what is imported, needs ``subprocess`` or the
+fixture ``no_forks``.
 """
 
 import atexit
@@ -23,7 +26,8 @@ from functools import cache
 from pathlib import Path
 
 _STARTUP = Path(__file__).with_name("startup")
-#: None of these may read Django's settings, or show that a project uses an optional part.
+#: What most processes import. None of these may read Django's settings, or import a module from which
+#: the package concludes that a project uses a feature, as in django_outbox/startup/parts.py.
 _DJANGO = (
     "django.contrib.admin",
     "django.contrib.auth.checks",
@@ -71,15 +75,17 @@ _lock = threading.Lock()
 
 class Popen(subprocess.Popen):
     def _execute_child(self, arguments, *rest):
-        _, _, _, _, cwd, env, *_ = rest
-        request = _request(arguments, cwd or ".", os.environ if env is None else env)
+        executable, preexec_fn, _, pass_fds, cwd, env, _, _, shell = rest[:9]
+        pipes = stdin, _, _, stdout, _, stderr = rest[9:15]
+        *_, gid, groups, uid, _, new_session, process_group = rest
+        is_usual = not any([executable, preexec_fn, pass_fds, shell, gid, groups, uid])
+        request = is_usual and _request(arguments, cwd or ".", os.environ if env is None else env)
         with _lock:
             server = request and _server(*request.pop("server"))
             if not server or not server.suits(request):
                 return super()._execute_child(arguments, *rest)
-            pipes = stdin, _, _, stdout, _, stderr = rest[9:15]
             streams = [n if each == -1 else each for n, each in enumerate([stdin, stdout, stderr])]
-            request["new_session"], request["process_group"] = rest[-2:]
+            request |= {"new_session": new_session, "process_group": process_group}
             self.pid = server.fork(request, streams)
         self._child_created = True
         return self._close_pipe_fds(*pipes)
@@ -114,7 +120,7 @@ def _python_arguments(command, path):
 
 def _request(command, cwd, env):
     """Describe the process for a server, or return ``None`` if it must start from nothing."""
-    if sys.platform != "linux" or env.get("TEST_NO_FORKS"):
+    if sys.platform != "linux" or os.environ.get("TEST_NO_FORKS"):
         return None
     arguments = _python_arguments(command, env.get("PATH"))
     if not arguments or any(name in each for name in _PATCHING for each in arguments):
@@ -122,6 +128,8 @@ def _request(command, cwd, env):
     options = arguments[:2] if arguments[0] == "-W" else []
     arguments = arguments[len(options) :]
     cwd = Path(cwd).resolve()
+    if not cwd.is_dir() or (arguments[0].startswith("-") and arguments[0] not in {"-c", "-m"}):
+        return None
     first = {"-c": "", "-m": str(cwd)}.get(arguments[0], str((cwd / arguments[0]).parent))
     folders = [str(cwd / each) for each in env.get("PYTHONPATH", "").split(os.pathsep) if each]
     is_celery = arguments[:2] == ["-m", "celery"] or arguments[0].endswith("/celery")
@@ -160,7 +168,7 @@ class _Server:
         """Return whether the process would import the same files, and they would read the same variables."""
         is_shadowed = any(
             self._folders.get(each.name.removesuffix(".py"), folder) != folder
-            for folder in filter(None, request["path"])
+            for folder in (each or request["cwd"] for each in request["path"])
             for each in Path(folder).glob("*")
         )
         given = {name: request["env"].get(name) for name in self._variables}
@@ -168,9 +176,13 @@ class _Server:
 
     def fork(self, request, streams):
         """Start the process, and return its id."""
-        with _adopting_orphans():
-            socket.send_fds(self._socket, [json.dumps(request).encode()], streams)
-            return int(self._answer())
+        try:
+            with _adopting_orphans():
+                socket.send_fds(self._socket, [json.dumps(request).encode()], streams)
+                return int(self._answer())
+        except BaseException:
+            _server.cache_clear()  # A late answer would be taken for that of the next request.
+            raise
 
     def _answer(self):
         answer = self._socket.recv(2**20)

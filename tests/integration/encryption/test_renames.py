@@ -71,6 +71,7 @@ class Customer(models.Model):
 
 
 @with_every_project_database
+@pytest.mark.usefixtures("no_forks")  # Each command then has its own hash seed.
 def test_a_renamed_field_keeps_its_values_and_its_index(project: SmallProject):
     project.write("crm/models.py", HEAD + CUSTOMER)
     store = STORE.format(model="Customer", field="tax_id")

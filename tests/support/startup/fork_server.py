@@ -45,7 +45,6 @@ def load(modules):
 
 def serve(test):
     """Fork until the test process closes the socket. Only the new processes return, with their request."""
-    parent = os.getppid()
     while True:
         request, streams, _, _ = socket.recv_fds(test, 2**20, 3)
         if not request:
@@ -55,9 +54,10 @@ def serve(test):
                 os.close(each)
             os.waitpid(between, 0)
             continue
+        between = os.getpid()
         if os.fork():
             os._exit(0)
-        while os.getppid() not in {parent, 1}:  # The test process adopts this orphan.
+        while os.getppid() == between:  # The test process adopts this orphan.
             time.sleep(0.0005)
         return json.loads(request), streams
 
@@ -82,16 +82,18 @@ def take_over(request, streams):
 def run(first, *rest):
     """Run ``-m MODULE``, ``-c CODE`` or a script."""
     sys.orig_argv = [sys.executable, first, *rest]
+    sys.modules["__main__"] = main = types.ModuleType("__main__")
     if first == "-m":
         sys.argv = list(rest)
-        runpy.run_module(rest[0], run_name="__main__", alter_sys=True)
+        runpy._run_module_as_main(
+            rest[0]
+        )  # Python calls it too. run_module() would undo its changes.
     elif first == "-c":
         sys.argv = [first, *rest[1:]]
-        sys.modules["__main__"] = main = types.ModuleType("__main__")
         exec(compile(rest[0], "<string>", "exec"), vars(main))
     else:
-        sys.argv = [first, *rest]
-        runpy.run_path(first, run_name="__main__")
+        sys.argv, main.__file__ = [first, *rest], str(Path(first).absolute())
+        exec(compile(Path(first).read_bytes(), main.__file__, "exec"), vars(main))
 
 
 def end():
