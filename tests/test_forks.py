@@ -32,7 +32,8 @@ def forks_are_on(monkeypatch):
 
 def is_forked(*arguments, **variables):
     command = [sys.executable, "-c", IS_FORKED, *arguments]
-    ran = forks.run(command, env=os.environ | variables, capture_output=True)
+    # The repository's folder would hide a copy of the package that tox has installed.
+    ran = forks.run(command, cwd="/", env=os.environ | variables, capture_output=True)
     return {b"True\n": True, b"False\n": False}[ran.stdout]
 
 

@@ -9,6 +9,7 @@ from contextlib import closing
 from dataclasses import replace
 from typing import Any
 
+import pytest
 from django.db import connection
 
 from django_outbox.brokers.rabbitmq.connection import Connection
