@@ -26,14 +26,15 @@ IS_FORKED = "import sys; print('django' in sys.modules)"
 
 
 @pytest.fixture(autouse=True)
-def forks_are_on(monkeypatch):
+def forks_are_on(monkeypatch, tmp_path_factory):
     monkeypatch.delenv("TEST_NO_FORKS", raising=False)
+    # The repository's folder would hide a copy of the package that tox has installed.
+    monkeypatch.chdir(tmp_path_factory.mktemp("empty"))
 
 
 def is_forked(*arguments, **variables):
     command = [sys.executable, "-c", IS_FORKED, *arguments]
-    # The repository's folder would hide a copy of the package that tox has installed.
-    ran = forks.run(command, cwd="/", env=os.environ | variables, capture_output=True)
+    ran = forks.run(command, env=os.environ | variables, capture_output=True)
     return {b"True\n": True, b"False\n": False}[ran.stdout]
 
 
