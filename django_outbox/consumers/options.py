@@ -104,11 +104,15 @@ class AttemptOptions:
                 return kind in self.outage_on
         return False
 
+    def attempt_limit(self, default: RetryPolicy) -> int:
+        """Return the maximum number of attempts, which is that of ``default`` unless these options have one."""
+        return self.attempts or default.max_attempts
+
     def applied_to(self, default: RetryPolicy) -> RetryPolicy:
         """Return the retry policy ``default`` with these attempts, delays and exceptions."""
         return replace(
             default,
-            max_attempts=self.attempts or default.max_attempts,
+            max_attempts=self.attempt_limit(default),
             delays=self.retry if self.attempts else default.delays,
             retry_on=self.retry_on,
             fail_on=self.fail_on,

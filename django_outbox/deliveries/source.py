@@ -416,9 +416,8 @@ class DatabaseSource(Source):
             if following.delivery.was_attempted:
                 return None
             # If the process is killed between two handlers, the second one loses an attempt.
-            # retry_policy() has the same answer, but is too slow to call for every delivery.
-            own_limit = claim.consumer.options_for(following.decoded).attempts
-            if (own_limit or outbox_settings().consumers.retry.max_attempts) == 1:
+            options = claim.consumer.options_for(following.decoded)
+            if options.attempt_limit(outbox_settings().consumers.retry) == 1:
                 return None
             following.state = _State.STARTING
             return following

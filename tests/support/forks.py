@@ -1,7 +1,7 @@
 """``subprocess.Popen`` and ``run`` for Python processes, without importing the libraries each time.
 
 Imports are most of the work of a process that a test starts. So a server imports the libraries and
-the parts of this package that need no models, and then forks. The test adopts the new process, and can
+some modules of this package, and then forks. The test adopts the new process, and can
 signal it and wait for it as usual. The process loads its own settings, apps and models.
 
 Any other command is started in the usual way. So is every command if ``TEST_NO_FORKS`` is set.

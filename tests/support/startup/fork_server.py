@@ -85,9 +85,8 @@ def run(first, *rest):
     sys.modules["__main__"] = main = types.ModuleType("__main__")
     if first == "-m":
         sys.argv = list(rest)
-        runpy._run_module_as_main(
-            rest[0]
-        )  # Python calls it too. run_module() would undo its changes.
+        # Python calls this function too. run_module() would restore sys.argv before an excepthook runs.
+        runpy._run_module_as_main(rest[0])
     elif first == "-c":
         sys.argv = [first, *rest[1:]]
         exec(compile(rest[0], "<string>", "exec"), vars(main))
