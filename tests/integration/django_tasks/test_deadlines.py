@@ -163,7 +163,8 @@ def test_unique_replaces_a_task_that_will_expire_before_it_is_due():
 
 def test_the_deadline_of_an_occurrence_counts_from_its_scheduled_time(run, monkeypatch, database):
     monkeypatch.setattr(registry, "_declared", {})
-    schedule("remind", task=remind, every=60)
+    # The worker also runs schedules, so this one must not come due during the test.
+    schedule("remind", task=remind, cron="0 0 29 2 *")
     declared = registry.schedule_named("remind")
     with transaction.atomic():
         ids = [prepare(declared, timezone.now() - ago)() for ago in (HOUR, 0 * HOUR)]
