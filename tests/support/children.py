@@ -25,6 +25,16 @@ Say: TypeAlias = Callable[[str], None]
 PATIENCE = 60
 
 
+def extra_time_to_stop(arguments: list[str]) -> int:
+    """Return the seconds by which this command's shutdown can be delayed through no fault of the package.
+
+    At a shutdown, Celery 5.7 forgets a task that it has sent to a pool process and that this process has not
+    accepted yet. The process runs it, and then sleeps 300 times for 0.1 s because nobody reads the result.
+    That takes much longer than 30 seconds on a busy machine.
+    """
+    return 90 if {"celery", "worker"} <= set(arguments) else 0
+
+
 def signal_groups(pid: int, number: int) -> list[int]:
     """Signal the groups of a process and of its children, such as a supervisor's workers. Return them."""
     groups = [pid]

@@ -21,7 +21,7 @@ import pytest
 from django.db import connections
 
 from tests.support import forks
-from tests.support.children import python_path, signal_groups
+from tests.support.children import extra_time_to_stop, python_path, signal_groups
 from tests.support.threads import PATIENCE, wait_until
 
 _ROOT = Path(__file__).parents[2]
@@ -110,7 +110,7 @@ class Process:
 
     def wait(self) -> int:
         """The exit code of a process that ends by itself or was told to."""
-        return self._process.wait(PATIENCE)
+        return self._process.wait(PATIENCE + extra_time_to_stop(self._arguments))
 
     @property
     def pid(self) -> int:

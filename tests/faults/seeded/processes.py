@@ -9,7 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.support import forks
-from tests.support.children import signal_groups
+from tests.support.children import extra_time_to_stop, signal_groups
 
 #: The seconds in which a process must exit after SIGTERM.
 STOP_PATIENCE = 40
@@ -34,6 +34,7 @@ class Process:
         self.expected_codes = set()
         """The exit codes that the signals sent so far can explain."""
         self._began, self._ended = time.monotonic(), threading.Event()
+        self._patience = STOP_PATIENCE + extra_time_to_stop(arguments)
         with log.open("ab") as file:
             self._child = forks.Popen(
                 [sys.executable, "-m", *arguments],
@@ -78,7 +79,7 @@ class Process:
             self.expected_codes.add(-signal.SIGTERM)
         self.expected_codes.add(0)
         self._send(signal.SIGTERM)
-        has_ended = self._ended.wait(STOP_PATIENCE)
+        has_ended = self._ended.wait(self._patience)
         if not has_ended:
             self.kill()
         return has_ended
