@@ -131,6 +131,7 @@ def pytest_collection() -> Generator[None, object, object]:
     finally:
         gc.collect()
         gc.freeze()
+        gc.set_threshold(20_000)  # With the default, collections take 4% of the tests' time.
         gc.enable()
 
 
