@@ -170,10 +170,9 @@ class Envelope(BaseModel, from_attributes=True):
 def test_pydantic_validates_the_payload(shop, annotation, expected):
     seen = []
 
-    def ledger(self, order):
+    def ledger(self, order: annotation):
         seen.append(type(order))
 
-    ledger.__annotations__["order"] = annotation
     shop.task(bind=True, pydantic=True, autoretry_for=[KeyError])(ledger)
     send(1)
     shop.work()
