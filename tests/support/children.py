@@ -26,11 +26,11 @@ PATIENCE = 60
 
 
 def extra_time_to_stop(arguments: list[str]) -> int:
-    """Return the seconds by which this command's shutdown can be delayed through no fault of the package.
+    """Return the extra seconds that this command may need after SIGTERM. Only Celery's workers get any.
 
-    At a shutdown, Celery 5.7 forgets a task that it has sent to a pool process and that this process has not
+    At a warm shutdown, Celery 5.7 forgets a task that it has sent to a pool process and that this process has not
     accepted yet. The process runs it, and then sleeps 300 times for 0.1 s because nobody reads the result.
-    That takes much longer than 30 seconds on a busy machine.
+    On a busy machine, that can take longer than 30 seconds.
     """
     return 90 if {"celery", "worker"} <= set(arguments) else 0
 

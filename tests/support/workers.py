@@ -91,7 +91,7 @@ class Process:
     def stop(self) -> int:
         """SIGTERM, and its exit code."""
         self.signal(signal.SIGTERM)
-        return self.wait()
+        return self._process.wait(PATIENCE + extra_time_to_stop(self._arguments))
 
     def signal(self, number: int) -> None:
         """Send it a signal that it may answer in its own way."""
@@ -110,7 +110,7 @@ class Process:
 
     def wait(self) -> int:
         """The exit code of a process that ends by itself or was told to."""
-        return self._process.wait(PATIENCE + extra_time_to_stop(self._arguments))
+        return self._process.wait(PATIENCE)
 
     @property
     def pid(self) -> int:
