@@ -60,7 +60,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     global _measured_in
     earlier, _measured_in = _measured_in, int(time() // 60)
     if celery_app_path():
-        from django_outbox.wakeups.running import tick
+        from django_outbox.passes.running import tick
 
         return asdict(tick(max_seconds, measures=earlier != _measured_in))
 
@@ -84,7 +84,7 @@ _WAKE_UP_OPTIONS: dict[str, Any] = {
 @shared_task(name="django_outbox.tasks.wake_up", **_WAKE_UP_OPTIONS)
 def wake_up(self: Any, **wake_up: Any) -> None:
     """Work briefly on the job that the wake-up names, such as the deliveries of one consumer."""
-    from django_outbox.wakeups.running import receive
+    from django_outbox.passes.running import receive
 
     receive(self, wake_up)
 
@@ -104,11 +104,11 @@ def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     from django_outbox.relay.periodic import in_each_listed
 
     if _is_periodic_pruning():
-        from django_outbox.wakeups.pruning import prune_and_continue
+        from django_outbox.passes.pruning import prune_and_continue
 
         return prune_and_continue(current_task, max_seconds)
     if celery_app_path():
-        from django_outbox.wakeups.running import prune_outboxes
+        from django_outbox.passes.running import prune_outboxes
 
         return prune_outboxes(max_seconds)
     reports = in_each_listed("prune", lambda seconds: prune_now(max_seconds=seconds), max_seconds)
@@ -120,7 +120,6 @@ def _is_periodic_pruning() -> bool:
     task: Any = current_task
     if not task or task.name != "django_outbox.tasks.prune":
         return False
-    from django_outbox.brokers.celery.state import is_from_broker
-    from django_outbox.brokers.celery.wakeups.periodic import has_periodic_tasks
+    from django_outbox.brokers.celery.state import is_from_broker, periodic_apps
 
-    return is_from_broker(task.request) and has_periodic_tasks(task.app)
+    return is_from_broker(task.request) and task.app in periodic_apps

@@ -62,7 +62,7 @@ with transaction.atomic():
 """
 STOP_WHEN_IDLE = """
 import signal
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 
 def stop_afterwards(owner, wait):
     def waiting(*args):
@@ -73,7 +73,7 @@ def stop_afterwards(owner, wait):
         return result
     owner.wait = waiting
 
-stop_afterwards(Stop, Stop.wait)
+stop_afterwards(StopFlag, StopFlag.wait)
 """
 CELERY = """
 import sys

@@ -69,7 +69,7 @@ logger = get_logger("django_outbox.consumers")
 OnError: TypeAlias = Callable[[BaseException], object]
 
 
-class Lease(Protocol):
+class HeldLease(Protocol):
     """A worker's claim on a message, which another worker can take over."""
 
     @property
@@ -114,7 +114,7 @@ class Attempt:
         self,
         consumer: Consumer,
         message: Message,
-        lease: Lease | None = None,
+        lease: HeldLease | None = None,
         before_commit: BeforeCommit | None = None,
     ) -> None:
         """Prepare the attempt.
@@ -277,7 +277,7 @@ class Attempt:
 def new_attempt(
     consumer: Consumer,
     message: Message,
-    lease: Lease | None = None,
+    lease: HeldLease | None = None,
     before_commit: BeforeCommit | None = None,
 ) -> Attempt:
     """Return an attempt of the class that the consumer needs."""
@@ -364,7 +364,7 @@ class Timing:
 
 
 def dispose_unknown(
-    message: Message, *, is_ordered: bool, lease: Lease | None = None
+    message: Message, *, is_ordered: bool, lease: HeldLease | None = None
 ) -> Disposition:
     """Return whether to retry or dead-letter a message whose topic no consumer handles.
 
@@ -397,7 +397,7 @@ def dispose_unknown(
 
 
 def decide(
-    result: Result, number: int, policy: RetryPolicy, lease: Lease | None = None
+    result: Result, number: int, policy: RetryPolicy, lease: HeldLease | None = None
 ) -> Disposition:
     """Return what happens to a message after the result of the attempt with this number.
 

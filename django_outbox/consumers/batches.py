@@ -16,7 +16,7 @@ from itertools import groupby, repeat
 from typing import TypeAlias
 
 from django_outbox.consumers.attempt import (
-    Lease,
+    HeldLease,
     OnError,
     Timing,
     decide,
@@ -72,7 +72,7 @@ def deliver_batch(
     *,
     in_order: bool = False,
     stop_at_dead: bool = False,
-    leases: Sequence[Lease | None] = (),
+    leases: Sequence[HeldLease | None] = (),
     before_commit: BeforeCommit | None = None,
     on_error: OnError | None = None,
 ) -> list[Disposition]:

@@ -32,7 +32,7 @@ from django_outbox.pauses.state import INTERVAL, PauseWatch
 from django_outbox.runtime.liveness import Progress
 
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
-SLICE: Final = 0.2
+CLAIM_SECONDS: Final = 0.2
 #: The maximum number of deliveries in one claim, unless the consumer takes larger batches.
 MOST_ROWS: Final = 200
 #: A claim takes at most this many times the number of deliveries that the consumer has handled so
@@ -70,12 +70,12 @@ class Pace:
 
     @property
     def rows(self) -> int:
-        """Return how many deliveries to claim at once, so that handling them takes about ``SLICE``
+        """Return how many deliveries to claim at once, so that handling them takes about ``CLAIM_SECONDS``
         seconds.
 
         This applies to consumers without ``batch``. The result is at least 1.
         """
-        fitting = int(SLICE / self.seconds) if self.seconds else MOST_ROWS
+        fitting = int(CLAIM_SECONDS / self.seconds) if self.seconds else MOST_ROWS
         return max(1, min(fitting, _GROWTH * self.timed, MOST_ROWS))
 
 
@@ -341,7 +341,9 @@ class Claimer:
         names = [name for name in names if name not in paused.consumers]
         known, self.next_lanes = [each for each in self.next_lanes if each.name in names], []
         # An old survey would keep consumers waiting whose deliveries have become due since.
-        if monotonic() < self._surveyed_at + SLICE and (claim := self._claim_first(known, limit)):
+        if monotonic() < self._surveyed_at + CLAIM_SECONDS and (
+            claim := self._claim_first(known, limit)
+        ):
             return claim
         self._is_moving = self.gate.catch_up()
         self._surveyed_at = monotonic()
@@ -379,7 +381,7 @@ class Claimer:
             if limiter.has_diverted:  # There is a new lane, which may come before the others.
                 self._lane_finder.forget()
                 self._served[lane.destination_id, lane.queue, 0] = monotonic()
-                self.paces[lane.name].used += SLICE
+                self.paces[lane.name].used += CLAIM_SECONDS
                 self._is_moving = True
                 return claim
             if claim is None:
@@ -452,7 +454,7 @@ class Claimer:
         self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
         self._served[lane.destination_id, lane.queue, offset_of(lane)] = began
         # The other threads must not all choose this consumer before its handler has been timed.
-        self.paces[lane.name].used += SLICE / 100 + limiter.seconds_to_start
+        self.paces[lane.name].used += CLAIM_SECONDS / 100 + limiter.seconds_to_start
         is_full = len(claimed) >= rows or limiter.has_diverted
         heads = [each for each in claimed if each.has_successor and not each.was_interrupted]
         # A successor runs while it is still blocked, so a requeued task could take its lock meanwhile.

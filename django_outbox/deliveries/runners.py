@@ -9,7 +9,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Protocol, TypeAlias
 
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import in_parallel
 
 __all__ = ["Runner", "register_runner"]
@@ -20,13 +20,13 @@ class Runner(Protocol):
     workers.
     """
 
-    def run(self, stop: Stop) -> object:
+    def run(self, stop: StopFlag) -> object:
         """Do the runner's work until ``stop`` is set, and keep trying during outages.
 
         If this method raises an exception, the whole process stops.
         """
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Do the work that is due now, and return the number of messages that were attempted."""
 
 
@@ -81,7 +81,7 @@ def registered_runners(alias: str) -> list[Runner]:
     return [runner for factory in _factories.values() if (runner := factory(alias)) is not None]
 
 
-def drain_together(runners: Sequence[Runner], stop: Stop) -> list[int]:
+def drain_together(runners: Sequence[Runner], stop: StopFlag) -> list[int]:
     """Call each runner's ``run_due()`` in rotation, until none finds work or ``stop`` is set.
 
     All calls are made in this thread. Return how many messages each runner has attempted.
@@ -95,6 +95,6 @@ def drain_together(runners: Sequence[Runner], stop: Stop) -> list[int]:
     return counts
 
 
-def run_together(runners: Sequence[Runner], stop: Stop) -> None:
+def run_together(runners: Sequence[Runner], stop: StopFlag) -> None:
     """Run the first runner in this thread and each other one in its own, until ``stop`` is set."""
     in_parallel([partial(each.run, stop) for each in runners], stop)

@@ -78,7 +78,7 @@ class _State(Enum):
 class LeasedDelivery:
     """A delivery that this worker has claimed, and the state of its attempt.
 
-    It is the ``Lease`` of the delivery's attempt.
+    It is the ``HeldLease`` of the delivery's attempt.
     """
 
     delivery: ClaimedDelivery

@@ -31,7 +31,7 @@ from django_outbox.transports import SourceUnavailable, Worker
 from django_outbox.transports.turns import Turns
 
 if TYPE_CHECKING:
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
 
 #: A thread counts as stuck once its handler has run for this many seconds. If all threads are
 #: stuck, a spare thread serves the other consumers.
@@ -61,15 +61,15 @@ class Workers:
         """Return whether the workers have used up their quota and should stop."""
         return self._quota.is_used(self.count)
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Handle messages until ``stop`` is set. Using up the quota sets it too."""
         self._run(self.workers, stop, until_empty=False)
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Handle messages until none is due or ``stop`` is set, and return how many were attempted."""
         return self._run(self.workers, stop, until_empty=True)
 
-    def _run(self, workers: Sequence[Worker], stop: Stop, *, until_empty: bool) -> int:
+    def _run(self, workers: Sequence[Worker], stop: StopFlag, *, until_empty: bool) -> int:
         quota, before = self._quota, self.count
         most = None if quota.messages is None else quota.messages - before
         ended = dict.fromkeys(workers, 0)
@@ -160,14 +160,14 @@ class DeliveryWorkers(Workers):
         with serving(alias), suppress(DatabaseError):
             claimer.store_consumers()
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Handle deliveries until ``stop`` is set. Using up the quota sets it too."""
         with ExitStack() as stack:
             for claimer in self._claimers.values():
                 stack.enter_context(closing(claimer)).is_draining = False
             self._run([*self.workers, *self._spare], stop, until_empty=False)
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Handle deliveries until none is due or ``stop`` is set. Return how many were attempted."""
         for claimer in self._claimers.values():
             claimer.is_draining = True

@@ -19,7 +19,7 @@ from django_outbox.databases.outboxes import listed_aliases
 from django_outbox.deliveries.runners import Runner
 from django_outbox.logs import class_name
 from django_outbox.management.output import lines
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 
 _Handle = TypeVar("_Handle", bound=Callable[..., None])
 _INTERRUPTED = 130
@@ -118,11 +118,11 @@ class _Bound:
     def __init__(self, runner: Runner, alias: str, failures: dict[str, Exception]) -> None:
         self._runner, self._alias, self._failures = runner, alias, failures
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         with self._serving():
             self._runner.run(stop)
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         if self._alias not in self._failures:
             try:
                 with self._serving():

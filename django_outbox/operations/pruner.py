@@ -14,7 +14,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.operations.prune import prune
 
 if TYPE_CHECKING:
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
 
 logger = get_logger("django_outbox.operations.prune")
 
@@ -43,7 +43,7 @@ class Pruner:
         self._alias = alias
         self._has_run = False
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Prune until ``stop`` is set. Failures are logged and retried."""
         while not stop.is_set:
             began, has_more = monotonic(), False
@@ -61,13 +61,13 @@ class Pruner:
             # Even with a backlog, the database is left alone for half of the time.
             stop.wait(took if has_more else max(INTERVAL, _IDLE_FACTOR * took))
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Delete all expired rows at the first call. Return 0, because no message is attempted."""
         while not self._has_run and not stop.is_set:
             self._has_run = not self._step(stop)
         return 0
 
-    def _step(self, stop: Stop) -> bool:
+    def _step(self, stop: StopFlag) -> bool:
         """Delete a few chunks from each table, and return whether expired rows may remain."""
 
         def end_if_stopping(deleted: int) -> None:

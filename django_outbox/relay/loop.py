@@ -56,7 +56,7 @@ from django_outbox.relay.publish import InFlightBatch, InFlightBatches
 from django_outbox.relay.settle import DATABASE_BACKOFF, Totals, begin_alone, prolong_lease, settle
 from django_outbox.relay.unroutable import UnroutableMessages
 from django_outbox.runtime.liveness import Progress
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import start_thread
 from django_outbox.schedules.scheduler import Scheduler
 from django_outbox.schedules.store import has_schedules
@@ -206,7 +206,7 @@ class Relay:
         return self.totals.since(before)
 
     @counting_repeats()
-    def drain(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
+    def drain(self, max_seconds: float | None = None, stop: StopFlag | None = None) -> Totals:
         """Publish messages until none are due or no broker is reachable, and then return.
 
         The method also returns if the publishers only postpone the same messages again, because
@@ -224,7 +224,7 @@ class Relay:
     def publish_due(
         self,
         max_seconds: float | None = None,
-        stop: Stop | None = None,
+        stop: StopFlag | None = None,
         *,
         is_hurried: bool = False,
     ) -> Totals:
@@ -264,7 +264,7 @@ class Relay:
         return self.totals.since(before)
 
     @counting_repeats()
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Publish messages until a stop is requested.
 
         The relay waits out database and broker outages. When it stops, it waits for the batches in
@@ -291,7 +291,7 @@ class Relay:
         if self._scheduler is None:
             yield
             return
-        stop = Stop()
+        stop = StopFlag()
         thread = start_thread(partial(self._scheduler.run, stop), "outbox schedules", stop.wait)
         try:
             yield
@@ -304,7 +304,7 @@ class Relay:
     def _loop(
         self,
         iterate: Callable[[], bool],
-        stop: Stop | None,
+        stop: StopFlag | None,
         ends: float = inf,
         *,
         is_daemon: bool = False,
@@ -359,7 +359,7 @@ class Relay:
         self._report_condition()
         return has_worked
 
-    def _iterate_or_sleep(self, stop: Stop, wakeup: Wakeup) -> bool:
+    def _iterate_or_sleep(self, stop: StopFlag, wakeup: Wakeup) -> bool:
         """Run one loop iteration, and return True so that the loop continues.
 
         Sleep if nothing is due, and wait if the database is down.
@@ -546,7 +546,7 @@ class Relay:
         self._forwarder.pauses.forget()
 
     @contextmanager
-    def _batches_in_flight(self, stop: Stop | None) -> Iterator[None]:
+    def _batches_in_flight(self, stop: StopFlag | None) -> Iterator[None]:
         """Track batches in flight during the ``with`` block, and settle them when it ends.
 
         After a stop request, wait for their receipts for at most ``SHUTDOWN_TIMEOUT``.
@@ -651,7 +651,7 @@ class Relay:
         except DatabaseError:
             return False
 
-    def _sleep(self, stop: Stop, wakeup: Wakeup) -> None:
+    def _sleep(self, stop: StopFlag, wakeup: Wakeup) -> None:
         """Sleep until a message may be due, or until the next broker probe or heartbeat."""
         self.database.refresh_connection()
         self.database.require_primary()

@@ -63,7 +63,7 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
     from django_outbox.deliveries.workers import DeliveryWorkers
     from django_outbox.relay.runner import RelayRunner
     from django_outbox.relay.threads import RelayWithMail
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
 
     _thread.is_publishing = True
     try:
@@ -73,7 +73,7 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
             workers = DeliveryWorkers(alias, consumers)
             workers.store_consumers()
             runners.append(workers)
-        with closing(Stop()) as stop:
+        with closing(StopFlag()) as stop:
             drain_together(runners, stop)
     finally:
         _thread.is_publishing = False

@@ -17,7 +17,7 @@ from django_outbox.databases.base import WorkListener
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.policies import listening_interval
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 
 logger = get_logger(__name__)
 
@@ -81,7 +81,7 @@ class Wakeup:
         return self._rng.uniform(max(self._shortest, interval / 2), interval)
 
     def sleep(
-        self, stop: Stop, seconds_until_due: Callable[[], float | None], at_most: float = inf
+        self, stop: StopFlag, seconds_until_due: Callable[[], float | None], at_most: float = inf
     ) -> bool:
         """Sleep until a message may be due or a stop is requested, for at most ``at_most`` seconds.
 
@@ -140,7 +140,7 @@ class Wakeup:
         if self._listener is not None:
             self._listener.cancel()
 
-    def pause(self, stop: Stop, seconds: float) -> None:
+    def pause(self, stop: StopFlag, seconds: float) -> None:
         """Sleep without being woken by new rows. This is used while all brokers are down."""
         if self._listener is not None:
             self._listener.cancel()

@@ -41,7 +41,7 @@ from django_outbox.publishers.base import (
     unexpected_error,
 )
 from django_outbox.relay.policy import is_exhausted, ordering_key, rounds
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import refusals
 
@@ -96,7 +96,7 @@ class InFlightBatches:
         self,
         settings: OutboxSettings,
         publishers: Mapping[str, Publisher],
-        stop: Stop | None,
+        stop: StopFlag | None,
         prolong: ProlongLease = lambda batch, waiting: batch,
         beat: Callable[[], object] = lambda: None,
         session: Callable[[], object] = lambda: None,

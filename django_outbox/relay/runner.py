@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 
 
 @dataclass(frozen=True, slots=True)
@@ -16,10 +16,10 @@ class RelayRunner:
 
     relay: Relay
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Publish messages until ``stop`` is set."""
         self.relay.run(stop)
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Publish the messages that are due, and return how many were published."""
         return self.relay.drain(stop=stop).published

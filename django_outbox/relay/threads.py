@@ -17,7 +17,7 @@ from django_outbox.databases import Database
 from django_outbox.messages.routing import EVERY_TOPIC, Kind, Routes, TopicSelection
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import start_thread
 
 
@@ -79,7 +79,7 @@ class RelayWithMail(Relay):
             each.is_any_broker_down for each in self._mail_relays
         )
 
-    def drain(self, max_seconds: float | None = None, stop: Stop | None = None) -> Totals:
+    def drain(self, max_seconds: float | None = None, stop: StopFlag | None = None) -> Totals:
         """Publish the due events and then send the due mail, all in this thread. Return the total counts.
 
         ``max_seconds`` is divided among the events and the mail backends, so that each gets some
@@ -97,7 +97,7 @@ class RelayWithMail(Relay):
                 self.totals.add(drained)
         return totals
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Publish until a stop is requested. An error in any thread stops all of them, and is raised here."""
         errors: list[BaseException] = []
 

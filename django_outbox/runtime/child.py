@@ -23,7 +23,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.runtime.board import Board
 from django_outbox.runtime.limits import process
-from django_outbox.runtime.stop import STOP_SIGNALS, Stop, kill_group_on_death, stop_with_parent
+from django_outbox.runtime.stop import STOP_SIGNALS, StopFlag, kill_group_on_death, stop_with_parent
 from django_outbox.runtime.ticker import Ticker
 
 #: The seconds between two reports of the state, and between two of the metrics.
@@ -43,7 +43,7 @@ class Child:
 
     It is False if many processes are already doing that.
     """
-    stop: Stop = field(init=False)
+    stop: StopFlag = field(init=False)
     """Set when this process must take no new work. The supervisor then starts the next one."""
     _sending: threading.Lock = field(default_factory=threading.Lock)
     _has_left: bool = False

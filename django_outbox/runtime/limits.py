@@ -36,7 +36,7 @@ from django_outbox.exceptions import HandlerInterrupted, TimeLimitExceeded, is_i
 from django_outbox.logs import raised_at
 from django_outbox.messages import Message
 from django_outbox.runtime.board import Board, Flag
-from django_outbox.runtime.stop import Stop, flush, kill_session, spare_group
+from django_outbox.runtime.stop import StopFlag, flush, kill_session, spare_group
 
 #: The seconds in which an interrupted handler must return.
 GRACE = 3.0
@@ -227,7 +227,7 @@ class _Process:
         """Whether a command is running its workers in this process, and may end it."""
         self.board: Board | None = None
         """What the process shares with its supervisor, if it has one."""
-        self.stop: Stop | None = None
+        self.stop: StopFlag | None = None
         """If the process must be replaced after any interruption, the flag that stops its work."""
         self._lock = threading.Lock()
         self._is_running = False

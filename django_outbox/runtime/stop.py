@@ -31,7 +31,7 @@ _PARENT_INTERVAL: Final = 0.25
 STOP_SIGNALS: Final = (signal.SIGTERM, signal.SIGINT)
 
 
-class Stop:
+class StopFlag:
     """A flag that asks a relay or a worker to stop. Threads can sleep until it is set.
 
     ``set()`` takes no lock, because it may run in a signal handler that has interrupted ``wait()``.
@@ -90,16 +90,16 @@ class Stop:
 
 
 @contextmanager
-def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterator[Stop]:
-    """Yield a ``Stop`` that SIGTERM and SIGINT set. A later signal ends the process immediately.
+def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterator[StopFlag]:
+    """Yield a ``StopFlag`` that SIGTERM and SIGINT set. A later signal ends the process immediately.
 
     ``before_exit`` is called just before that. Only the main thread can handle signals, so in other
-    threads no signal sets the ``Stop``.
+    threads no signal sets the ``StopFlag``.
     """
-    stop, first = Stop(), inf
+    stop, first = StopFlag(), inf
 
     def handle(number: int, frame: object) -> None:
-        nonlocal first  # The Stop may also be set for other reasons, such as recycling.
+        nonlocal first  # The flag may also be set for other reasons, such as recycling.
         first = min(first, monotonic())
         if monotonic() > first + SAME_SIGNAL:
             before_exit()
@@ -113,14 +113,14 @@ def stop_on_signals(before_exit: Callable[[], object] = lambda: None) -> Iterato
 
 
 @contextmanager
-def stop_with_parent(pid: int) -> Iterator[Stop]:
-    """Yield a ``Stop`` that is set on SIGTERM or when the parent process ``pid`` ends.
+def stop_with_parent(pid: int) -> Iterator[StopFlag]:
+    """Yield a ``StopFlag`` that is set on SIGTERM or when the parent process ``pid`` ends.
 
     A second SIGTERM is ignored, because both the process manager and the parent may send one.
     SIGINT is ignored too: a terminal sends it to the whole process group, and the parent handles
     it. Call this function in the main thread.
     """
-    stop = Stop()
+    stop = StopFlag()
 
     def watch() -> None:
         # On Windows, the parent may be a virtual environment's launcher, and its id never changes.

@@ -21,7 +21,7 @@ from django_outbox.exceptions import OutboxError, PostponeMessage
 from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.threads import give_up_on, join_workers, start_thread
 from django_outbox.runtime.ticker import Ticker
 
@@ -41,7 +41,7 @@ class HandlerStuck(OutboxError):
 class StuckHandlers:
     """Watches the worker threads of a process, and takes over from those that are stuck."""
 
-    def __init__(self, stop: Stop) -> None:
+    def __init__(self, stop: StopFlag) -> None:
         settings = outbox_settings()
         self._stop = stop
         self._shutdown = settings.shutdown_timeout.total_seconds()

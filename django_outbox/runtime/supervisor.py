@@ -28,7 +28,13 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.runtime import limits
 from django_outbox.runtime.board import Board, Flag
 from django_outbox.runtime.child import Child
-from django_outbox.runtime.stop import FLUSH_TIMEOUT, STOP_SIGNALS, Stop, flush_output, kill_session
+from django_outbox.runtime.stop import (
+    FLUSH_TIMEOUT,
+    STOP_SIGNALS,
+    StopFlag,
+    flush_output,
+    kill_session,
+)
 
 logger = get_logger("django_outbox.consumers")
 
@@ -119,7 +125,7 @@ class Supervisor:
         self._error = ""
         self._is_full = False
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Supervise until ``stop`` is set, and return when all children have finished their handlers.
 
         :raises CommandError: A child has found a mistake in the setup, which a restart cannot fix.
@@ -145,7 +151,7 @@ class Supervisor:
         for pid in (*self._children, *self._scrapes):
             _kill(pid)
 
-    def _fill_slots(self, stop: Stop) -> None:
+    def _fill_slots(self, stop: StopFlag) -> None:
         was_full = self._is_full
         self._is_full = len(self._children) >= self._most and any(not it.pid for it in self._slots)
         if self._is_full and not was_full:
@@ -244,7 +250,7 @@ class Supervisor:
                 extra={"event": "process_killed", "pid": child.pid},
             )
 
-    def _attend(self, stop: Stop) -> None:
+    def _attend(self, stop: StopFlag) -> None:
         """Wait briefly, and then deal with the children's reports and exits, and with a scrape."""
         poll = select.poll()
         for child in self._children.values():

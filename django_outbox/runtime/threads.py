@@ -20,7 +20,7 @@ from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.errors import is_transient
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.observers import untraced
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 
 _WORKER: Final = "outbox worker"
 #: The seconds between two attempts of a new thread to activate its tenant.
@@ -28,7 +28,7 @@ _ACTIVATION_INTERVAL: Final = 0.5
 _given_up: WeakSet[threading.Thread] = WeakSet()
 
 
-def in_parallel(calls: Sequence[Callable[[], object]], stop: Stop) -> None:
+def in_parallel(calls: Sequence[Callable[[], object]], stop: StopFlag) -> None:
     """Make the first call in this thread and each other one in its own thread, and wait for all of them.
 
     If one raises an exception, ``stop`` is set, and the exception is raised here after the others have ended.

@@ -8,7 +8,7 @@ from typing import Final
 
 from django_outbox.logs.safety import get_logger
 from django_outbox.runtime.limits import running_calls
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.consumers")
@@ -18,7 +18,7 @@ _FIRST: Final = 0.5
 _INTERVAL: Final = 30.0
 
 
-def reporting_waits(stop: Stop) -> Ticker:
+def reporting_waits(stop: StopFlag) -> Ticker:
     """Return a context manager that regularly logs the running handlers once ``stop`` is set."""
 
     def report() -> float | None:

@@ -27,7 +27,7 @@ from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import claiming
 
 if TYPE_CHECKING:
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
 
 logger = get_logger(__name__)
 
@@ -59,9 +59,9 @@ class Scheduler:
         """The monotonic time of the next check."""
         self._failed: dict[str, int] = {}
         """The latest occurrence of each schedule that could not be built or was refused."""
-        self._stop: Stop | None = None
+        self._stop: StopFlag | None = None
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Enqueue occurrences until ``stop`` is set. Failures are logged and retried."""
         while not stop.is_set:
             try:
@@ -82,7 +82,7 @@ class Scheduler:
                     connections.close_all()
             stop.wait(self._wakes_at - monotonic())
 
-    def run_due(self, stop: Stop | None = None) -> None:
+    def run_due(self, stop: StopFlag | None = None) -> None:
         """Enqueue what is due. This runs no query before the next occurrence or retry."""
         if monotonic() < self._wakes_at:
             return

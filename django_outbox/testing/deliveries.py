@@ -18,7 +18,7 @@ from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.messages import Message
 from django_outbox.messages.routing import Route, Routes
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.signals import consumer_failed
 
 #: The retry delay that consumers get during ``Outbox.drain()``, so that no retry becomes due in a
@@ -59,7 +59,7 @@ class DrainedDeliveries:
         """Run the deliveries that are due, and return whether there were any."""
         consumer_failed.connect(self._note_failure)
         try:
-            with closing(Stop()) as stop:
+            with closing(StopFlag()) as stop:
                 return self._workers.run_due(stop) > 0
         finally:
             consumer_failed.disconnect(self._note_failure)

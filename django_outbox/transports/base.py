@@ -24,7 +24,7 @@ from django_outbox.transports.queues import ConsumedQueue
 from django_outbox.transports.wire import decode
 
 if TYPE_CHECKING:  # It needs the models, and a project's celery.py imports this module before them.
-    from django_outbox.consumers.attempt import Lease
+    from django_outbox.consumers.attempt import HeldLease
 
 
 class SourceUnavailable(OutboxError):
@@ -138,7 +138,7 @@ class Incoming:
 
     The worker sets this together with ``cause``.
     """
-    lease: Lease | None = field(default=None, repr=False)
+    lease: HeldLease | None = field(default=None, repr=False)
     """The claim that the attempt must still hold to store a result. Only the database transport has one."""
 
 

@@ -35,6 +35,7 @@ from django_outbox.transports.base import (
     SourceUnavailable,
     Stop,
 )
+from django_outbox.transports.draining import Drain
 from django_outbox.transports.extending import Extender
 from django_outbox.transports.handling import (
     Fetched,
@@ -43,7 +44,6 @@ from django_outbox.transports.handling import (
     Undecoded,
     log_dead_letter,
 )
-from django_outbox.transports.passes import Pass
 from django_outbox.transports.pausing import SourcePauses
 from django_outbox.transports.turns import Turns
 from django_outbox.transports.waiting import Blocked, Waiting
@@ -108,8 +108,8 @@ class Worker:
         self._count = 0
         self._max_messages: float = inf
         self._until_empty = False
-        self._pass: Pass | None = None
-        self._shared_pass: Pass | None = None
+        self._drain: Drain | None = None
+        self._shared_drain: Drain | None = None
 
     @property
     def count(self) -> int:
@@ -150,7 +150,7 @@ class Worker:
         """
         if until_empty:
             return self.handle_due(stop, max_messages)
-        self._until_empty, self._pass = False, None
+        self._until_empty, self._drain = False, None
         with counting_repeats(), self._background:
             self._background.enter_context(heartbeat(self._handlers.activity))
             self._background.enter_context(recording())
@@ -169,7 +169,7 @@ class Worker:
         """
         self._until_empty = True
         self.source.begin_pass()
-        self._pass = None if self.source.limits_postponements else self._shared_pass or Pass()
+        self._drain = None if self.source.limits_postponements else self._shared_drain or Drain()
         with self._background, self._receiving(stop, max_messages):
             self._loop()
         if self._waiting.failed_calls:
@@ -386,7 +386,7 @@ class Worker:
         It either waits in memory or is given back with ``Source.retry()``.
         """
         item = received.item
-        if self._pass and self._pass.is_left(received):
+        if self._drain and self._drain.is_left(received):
             if item.ordering_key is not None:
                 self._waiting.block(Blocked(item, inf))
         elif interrupted := self._waiting.interrupted_wait(received):
@@ -396,8 +396,8 @@ class Worker:
             again = partial(self._handle, [received])
             self._waiting.block(Blocked(item, monotonic() + seconds, again))
         elif item.due_at and (delay := item.due_at - datetime.now(UTC)).total_seconds() > 0:
-            if self._pass:
-                self._pass.leave(received)
+            if self._drain:
+                self._drain.leave(received)
             self._settle(item, Postpone(delay, ""), received.message.attempt)
         else:
             return False
@@ -454,8 +454,8 @@ class Worker:
     def _carry_out(self, received: Received, disposition: Disposition) -> None:
         self._count += 1
         attempt = received.message.attempt
-        if self._pass:
-            self._pass.record(received, disposition)
+        if self._drain:
+            self._drain.record(received, disposition)
         if self.source.is_lost(received.item):
             return
         if isinstance(disposition, RetryLater | Postpone) and received.retries_in_place:
@@ -469,7 +469,7 @@ class Worker:
 
     def _retry_in_place(self, again: Received, until: float, *, is_postponed: bool = False) -> None:
         then = partial(self._handle_alone, again)
-        if self._pass:
+        if self._drain:
             due_at = datetime.now(UTC) + timedelta(seconds=until - monotonic())
             self.source.note_wait(again.item, due_at, failures=again.message.attempt - 1)
             until = inf if is_postponed else until
@@ -581,11 +581,11 @@ def share_process(workers: Sequence[Worker]) -> None:
         worker._handlers.turns = turns
 
 
-def share_pass(workers: Sequence[Worker]) -> Pass:
-    """Make these workers share one ``Pass`` for all their runs with ``until_empty``, and return it."""
-    shared = Pass()
+def share_drain(workers: Sequence[Worker]) -> Drain:
+    """Make these workers share one ``Drain`` for all their runs with ``until_empty``, and return it."""
+    shared = Drain()
     for worker in workers:
-        worker._shared_pass = shared
+        worker._shared_drain = shared
     return shared
 
 

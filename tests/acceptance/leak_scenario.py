@@ -147,7 +147,7 @@ def travel() -> None:
     from django_outbox.brokers.rabbitmq.source import create_worker, read_consumer_options
     from django_outbox.event_types import event_type
     from django_outbox.models import OutboxMessage, Status
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
     from example_project.billing.services import draw_up_invoice, issue_invoice
     from tests.support.rabbitmq import blocking_connection
 
@@ -169,7 +169,7 @@ def travel() -> None:
 
     broker = blocking_connection(os.environ["OUTBOX_BROKER_URL"])
     look_into(broker, "ledger")
-    stop = Stop()
+    stop = StopFlag()
     consumer = threading.Thread(
         target=create_worker(read_consumer_options(["ledger"], [], 10)).run, args=[stop]
     )

@@ -40,7 +40,7 @@ from django_outbox.messages.batches import Limits, Published
 from django_outbox.messages.routing import EVERY_TOPIC, NO_TOPIC
 from django_outbox.models import OutboxMessage
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
 from tests.support.threads import Worker
@@ -230,7 +230,7 @@ def bench_idle(database: Database, options: argparse.Namespace) -> None:
         found.append(1000 * timed(lambda: claim(wanted, leased_by)))
 
     def milliseconds(what: str) -> float:
-        stop, publisher = Stop(), ScriptedPublisher()
+        stop, publisher = StopFlag(), ScriptedPublisher()
         often = replace(outbox_settings(), poll_interval=(timedelta(seconds=0.05),) * 2)
         time.sleep(1)  # a relay reads the last second's rows again
         found.clear()

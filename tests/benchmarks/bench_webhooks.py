@@ -42,7 +42,7 @@ from django.test.utils import setup_databases, teardown_databases
 
 from django_outbox import Event, enqueue_many, webhooks
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.signals import webhooks_attempted
 from django_outbox.webhooks.models import Attempt
 from django_outbox.webhooks.outgoing.sender import Sender
@@ -117,7 +117,7 @@ def ours(owners, events):
         if len(succeeded) >= events:
             stop.set()
 
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         webhooks_attempted.connect(count)
         began = time.perf_counter()
         Relay().drain()

@@ -20,7 +20,7 @@ from django.test import override_settings
 from django_outbox.consumers import consumer
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.deliveries import vendors
-from django_outbox.deliveries.dispatch import SLICE
+from django_outbox.deliveries.dispatch import CLAIM_SECONDS
 from tests.support.children import Say
 
 #: The effect of every message and task. Its times show the rate without the start of the process.
@@ -57,7 +57,7 @@ def consume_without_worker() -> None:
     store, lanes, surveyed = vendors.store_for(), [], 0.0
     store.database.prepare_inbox(is_on=True)
     while True:
-        if not lanes or time.monotonic() > surveyed + SLICE:
+        if not lanes or time.monotonic() > surveyed + CLAIM_SECONDS:
             lanes, surveyed = store.survey("consumer", ["bench"]).lanes, time.monotonic()
         lease = Lease.new(timedelta(minutes=1), "bench")
         rows = store.claim_batch(lanes[0], 100, 10**7, lease) if lanes else []

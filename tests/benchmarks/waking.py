@@ -7,7 +7,7 @@ from django.conf import settings
 from django.db import connection
 
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.children import Say
 from tests.support.rabbitmq import blocking_connection
 from tests.support.relay_children import rabbitmq_outbox
@@ -42,4 +42,4 @@ def by_relay(say: Say, url: str, exchange: str, wakeup: str) -> None:
     settings.OUTBOX = rabbitmq_outbox(url, exchange, WAKEUP=wakeup)
     relay = Relay()
     say("started")
-    relay.run(Stop())
+    relay.run(StopFlag())

@@ -62,8 +62,8 @@ def issue() -> None:
 def relay(say: Say, wakeup: str) -> None:
     """A relay, until it is killed."""
     from django_outbox.relay.loop import Relay
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
 
     settings.OUTBOX = {**settings.OUTBOX, "WAKEUP": wakeup}
     say("started")
-    Relay().run(Stop())
+    Relay().run(StopFlag())

@@ -20,7 +20,7 @@ from django_outbox.operations.pauses import active_pauses, pause, resume
 from django_outbox.publishers import locmem
 from django_outbox.relay.gate import PauseGate
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.contract.pausing import WHO, drain, project, put
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.rows import LIMITS
@@ -159,7 +159,7 @@ def test_paused_messages_are_never_late():
 @pytest.mark.deep_on("mongodb")
 def test_running_relays_keep_the_order_while_pauses_come_and_go():
     chance = random.Random(24)
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         relays = [Worker(lambda n=n: Relay(label=str(n)).run(stop)) for n in range(2)]
         try:
             for _ in range(30):

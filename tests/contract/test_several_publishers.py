@@ -19,7 +19,7 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.publishers.base import InProcessPublisher, Outcome, Receipt
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.databases import on_every_database
 from tests.support.threads import Worker, elsewhere, wait_until
@@ -107,7 +107,7 @@ def test_a_running_relay_forwards_in_order_without_further_full_surveys(brokers,
     monkeypatch.setattr(store, "survey", lambda *given: surveys.append(given) or survey(*given))
     monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", property(until_forgotten))
     monkeypatch.setattr(lanes, "_LATE_COMMIT", 3600 * 10**6)
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         relay = Worker(Relay().run, stop)
         try:
             wait_until(lambda: surveys, "the relay has found no lane")
@@ -289,7 +289,7 @@ def test_a_test_drains_each_message_once(brokers):
 
 
 def test_a_running_relay_forwards(brokers):
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         brokers[1].before = lambda numbers: stop.set()
         running = elsewhere(lambda: Relay().run(stop))
         try:

@@ -20,7 +20,7 @@ from django_outbox.consumers.attempt import deliver
 from django_outbox.models import OutboxMessage
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.messages import received
 from tests.support.threads import Worker, wait_until
@@ -122,7 +122,7 @@ def test_the_records_of_a_relay_and_a_consumer_are_json_with_their_event(
 ) -> None:
     outbox_settings(BACKOFF_BASE=0.001, MAX_ATTEMPTS=2, BREAKER_CAP=0.2)
     publisher = ScriptedPublisher(lambda message: Outcome.REJECTED)
-    stop = Stop()
+    stop = StopFlag()
     with transaction.atomic():
         enqueue("invoice.issued", {"name": "Ada Lovelace"})
     relay = Worker(Relay(publisher_for=lambda alias: publisher).run, stop)

@@ -14,7 +14,7 @@ from django_outbox.models import OutboxMessage
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.health import BrokerProbes, Condition, ReadinessFile
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.databases import on_postgresql
 from tests.support.messages import received
 from tests.support.outages import database_away
@@ -95,7 +95,7 @@ def test_a_relay_without_its_database_is_alive_and_not_ready(database, settings,
         conditions.append(condition)
         ready(condition)
 
-    stop = Stop()
+    stop = StopFlag()
     relay = Worker(Relay(watcher=watch).run, stop)
     wait_until((tmp_path / "ready").exists, "it is ready")
     with database_away():
@@ -122,7 +122,7 @@ def test_an_idle_relay_notices_that_its_broker_is_gone(
         ready = ReadinessFile(
             tmp_path / "ready", BrokerProbes({"default": publisher_for("default")})
         )
-        stop = Stop()
+        stop = StopFlag()
         relay = Worker(Relay(watcher=ready).run, stop)
         wait_until((tmp_path / "ready").exists, "it is ready")
         proxy.refuse()

@@ -17,7 +17,7 @@ from django_outbox.databases import Database
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.prune import Pruned, prune
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.bulk_rows import fill, text
 from tests.support.databases import on_postgresql_and_mysql
@@ -71,7 +71,7 @@ def run(
     fill(50, text("n + 1000"), available_at="'2999-01-01 00:00:00'", created_at=OLD)
     before = deadlocks(database)
     caplog.set_level(logging.WARNING, logger="django_outbox")
-    publisher, stop, over = ScriptedPublisher(), Stop(), threading.Event()
+    publisher, stop, over = ScriptedPublisher(), StopFlag(), threading.Event()
     # Settings allow no lease longer than the retention, and a busy machine outlasts so short a one.
     patient = replace(settings_in_force(), lease=timedelta(minutes=1))
     relays = [

@@ -15,7 +15,7 @@ from django_outbox.models import OutboxMessage, Status
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.runtime.stop import EXIT_AT_ONCE, Stop
+from django_outbox.runtime.stop import EXIT_AT_ONCE, StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.databases import on_databases, on_every_database, on_postgresql
 from tests.support.relay_children import rabbitmq_outbox, relay_process
@@ -158,7 +158,7 @@ def test_four_relays_and_failing_publishes_keep_every_aggregate_in_order(databas
                 confirmed.append((message.aggregate_id, message.payload["n"]))
                 return Outcome.CONFIRMED
 
-    stop = Stop()
+    stop = StopFlag()
     publishers = [Unreliable(seed) for seed in range(4)]
     relays = [
         Worker(Relay(publisher_for=lambda alias, p=publisher: p).run, stop)

@@ -14,7 +14,7 @@ from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import publisher_for
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.aliases import set_up
 from tests.support.databases import on_postgresql, on_postgresql_and_mysql, on_sqlite
@@ -36,7 +36,7 @@ def enqueued(count):
 @pytest.fixture
 def running():
     """Runs relays in threads, and stops them at the end."""
-    stop = Stop()
+    stop = StopFlag()
     workers = []
 
     def run(relay):
@@ -223,7 +223,7 @@ def test_a_settle_is_given_up_when_the_lease_is_over(
 def test_a_stop_does_not_wait_for_a_database_longer_than_it_may(database, outbox_settings):
     outbox_settings(SHUTDOWN_TIMEOUT=0.5)
     enqueued(3)
-    away, stop = database_away(), Stop()
+    away, stop = database_away(), StopFlag()
 
     class Stopping(AwayWhileSettled):
         def publish(self, messages):
@@ -259,7 +259,7 @@ def test_a_database_that_is_away_is_not_said_to_be_back_while_the_broker_is_down
     database, outbox_settings, caplog
 ):
     outbox_settings(BREAKER_CAP=0.05)
-    stop = Stop()
+    stop = StopFlag()
 
     class Down(ScriptedPublisher):
         probes = 0

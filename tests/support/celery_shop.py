@@ -6,12 +6,13 @@ from uuid import uuid4
 import pytest
 from celery import Celery
 
-from django_outbox.brokers.celery.wakeups import periodic, sender
+from django_outbox.brokers.celery import state
+from django_outbox.brokers.celery.wakeups import sender
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.celery import add_periodic_tasks
-from django_outbox.wakeups import waking
+from django_outbox.passes import waking
 
 PATH = f"{__name__}:app"
 
@@ -58,7 +59,7 @@ class Shop:
 
 @pytest.fixture
 def shop(database, settings, monkeypatch):
-    monkeypatch.setattr(periodic, "_prepared", set())
+    monkeypatch.setattr(state, "periodic_apps", set())
     monkeypatch.setattr(sender, "_sender", sender._Sender())
     made = Shop()
     monkeypatch.setattr(sys.modules[__name__], "app", made.app, raising=False)

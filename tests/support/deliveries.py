@@ -14,7 +14,7 @@ from django_outbox import enqueue
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER
 from django_outbox.models import Delivery
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.threads import Worker
 from tests.testapp.models import LedgerEntry
 
@@ -69,7 +69,7 @@ def running(*arguments, command="outbox_consume") -> Iterator[Worker]:
         yield stop
 
     target = f"django_outbox.management.commands.{command}.stop_on_signals"
-    with closing(Stop()) as stop, mock.patch(target, stop_on_signals):
+    with closing(StopFlag()) as stop, mock.patch(target, stop_on_signals):
         thread = Worker(lambda: call_command(command, *arguments, stderr=StringIO()))
         thread.stop = stop
         try:

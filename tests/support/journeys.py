@@ -14,7 +14,7 @@ from django_outbox.consumers import Consumer
 from django_outbox.models import OutboxMessage
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.plants import Plant
 
 
@@ -31,7 +31,7 @@ def relay_all() -> Totals:
 
 def consume(plant: Plant, *consumers: Consumer, calls: int = 1) -> None:
     """Receive and handle in this thread, until the handlers have been called that often."""
-    stop = Stop()
+    stop = StopFlag()
     left = count(calls - 1, -1)
 
     def counting(handler: Any) -> Any:

@@ -9,7 +9,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.event_types import event_type
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.webhooks import TENANT, webhook_event
 from django_outbox.webhooks.outgoing.health_events import TOPICS
 from django_outbox.webhooks.outgoing.sender import Sender
@@ -68,14 +68,14 @@ def place(account="a", n=1, topic="order.placed", **options):
 def send():
     """Relay and send everything that is due, and return the number of requests."""
     Relay().drain()
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         return Sender().run_due(stop)
 
 
 @contextmanager
 def senders(count=1):
     """Run senders in threads, each with its own lease and connection, as separate processes would have."""
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         workers = [Worker(Sender().run, stop) for _ in range(count)]
         try:
             yield

@@ -59,9 +59,9 @@ if "CHILD_BROKER" in os.environ:
     )
     add_periodic_tasks(app)
     if "CHILD_PRUNE_SLICE" in os.environ:
-        from django_outbox.wakeups import pruning
+        from django_outbox.passes import pruning
 
-        pruning.SLICE = float(os.environ["CHILD_PRUNE_SLICE"])
+        pruning.CALL_SECONDS = float(os.environ["CHILD_PRUNE_SLICE"])
     if os.environ.get("CHILD_WEBHOOKS"):
         from tests.support.webhooks import event_types
 

@@ -12,7 +12,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from contextvars import ContextVar
 from functools import cache
-from typing import Any
+from typing import Any, Final
+from weakref import WeakSet
 
 from celery import signals
 from django.apps import apps
@@ -72,6 +73,9 @@ def is_resending() -> bool:
 
 
 # Workers and beat.
+
+#: The apps for which ``add_periodic_tasks()`` was called.
+periodic_apps: Final = WeakSet[Any]()
 
 _is_worker_or_beat = False
 

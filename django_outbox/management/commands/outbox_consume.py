@@ -62,10 +62,10 @@ from django_outbox.runtime.child import Child
 from django_outbox.runtime.limits import process
 from django_outbox.runtime.recycling import Quota
 from django_outbox.runtime.reloading import reloader_pid, run_with_reloader
-from django_outbox.runtime.stop import Stop, stop_on_signals, stop_with_parent
+from django_outbox.runtime.stop import StopFlag, stop_on_signals, stop_with_parent
 from django_outbox.runtime.supervisor import Supervisor
 from django_outbox.runtime.waiting import reporting_waits
-from django_outbox.transports.worker import Worker, share_pass, share_process
+from django_outbox.transports.worker import Worker, share_drain, share_process
 
 #: A process may prefetch at most this many times ``--max-messages`` from RabbitMQ.
 _MOST_RETURNED: Final = 4
@@ -218,7 +218,7 @@ class Command(ProcessCommand):
                 supervisor.run(stop)
 
     def _work(
-        self, aliases: Sequence[str], workers: Workers, options: Mapping[str, Any], stop: Stop
+        self, aliases: Sequence[str], workers: Workers, options: Mapping[str, Any], stop: StopFlag
     ) -> None:
         workers.owns_process, outboxes = True, Outboxes(aliases)
         for alias in aliases:
@@ -279,7 +279,7 @@ def _refuse_unusable(options: Mapping[str, Any]) -> None:
 
 def _stop(
     options: Mapping[str, Any], before_exit: Callable[[], object] = lambda: None
-) -> AbstractContextManager[Stop]:
+) -> AbstractContextManager[StopFlag]:
     parent = reloader_pid() if options["reload"] else options["parent"]
     return stop_on_signals(before_exit) if parent is None else stop_with_parent(parent)
 
@@ -373,10 +373,10 @@ class _BrokerWorkers(Workers):
     def __init__(self, workers: Sequence[Worker], quota: Quota) -> None:
         super().__init__(workers, quota)
         share_process(workers)
-        self._pass = share_pass(workers)
+        self._pass = share_drain(workers)
         self._has_drained = False
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Handle the messages that are due, and return their number.
 
         The first call runs all workers and then a single one. While the broker moves a partition

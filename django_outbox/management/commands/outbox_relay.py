@@ -64,7 +64,7 @@ from django_outbox.relay.runner import RelayRunner
 from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import RelayWithMail, without_mail
 from django_outbox.runtime.limits import running_calls
-from django_outbox.runtime.stop import Stop, stop_on_signals
+from django_outbox.runtime.stop import StopFlag, stop_on_signals
 from django_outbox.runtime.stuck import HandlerStuck
 
 
@@ -167,7 +167,7 @@ class Command(ProcessCommand):
         relays: Mapping[str, Relay],
         workers: DeliveryWorkers | None,
         options: Mapping[str, Any],
-        stop: Stop,
+        stop: StopFlag,
     ) -> None:
         if workers:
             workers.owns_process = True

@@ -54,7 +54,7 @@ from django_outbox.transports.headers import dead_letter_headers
 
 if TYPE_CHECKING:
     from django_outbox.publishers.broker import QueueMonitor
-    from django_outbox.runtime.stop import Stop
+    from django_outbox.runtime.stop import StopFlag
 
 __all__ = ["store_dead_letter"]
 
@@ -143,7 +143,7 @@ class DeadLetterMover:
         self._on_redis = on_redis
         self._not_before: dict[str, float] = {}
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Move dead letters until ``stop`` is set. Failures are logged and retried."""
         aliases = {each.alias for each in self._queues.values()}
         brokers = {each.alias: each for each in all_brokers() if each.alias in aliases}
@@ -159,7 +159,7 @@ class DeadLetterMover:
                 # Even a busy mover pauses, so that other readers get the queue's lock.
                 stop.wait(0.2 if moved else INTERVAL)
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Move a limited number of dead letters from each queue to the database, and return the total.
 
         Failures are logged and not raised. A queue whose move has recently failed is skipped.
@@ -185,7 +185,7 @@ class DeadLetterMover:
         numbers = store.count(store.queues(names())).items()
         return [(name, DeadLetterQueue(ON_REDIS, store, name)) for name, n in numbers if n]
 
-    def _move(self, stop: Stop, skip: set[str]) -> int:
+    def _move(self, stop: StopFlag, skip: set[str]) -> int:
         moved = 0
         for name, queue in (*self._queues.items(), *self._filled_on_redis()):
             if stop.is_set or queue.key in skip or monotonic() < self._not_before.get(name, 0):
@@ -221,7 +221,7 @@ def movers(on_redis: OnRedis | None = None) -> list[DeadLetterMover]:
 
 
 @contextmanager
-def moving_in_background(stop: Stop, on_redis: OnRedis | None = None) -> Iterator[None]:
+def moving_in_background(stop: StopFlag, on_redis: OnRedis | None = None) -> Iterator[None]:
     """Move dead letters from the brokers to the database in a thread, while the ``with`` block runs.
 
     No thread starts unless ``DEAD_LETTERS_IN`` is ``"table"``. ``stop`` is set when the block ends.

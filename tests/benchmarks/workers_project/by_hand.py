@@ -15,26 +15,26 @@ from django.utils import timezone
 
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.mysql_json import json_value
-from django_outbox.deliveries.dispatch import MOST_ROWS, SLICE, TASK_CONSUMER
+from django_outbox.deliveries.dispatch import CLAIM_SECONDS, MOST_ROWS, TASK_CONSUMER
 from django_outbox.deliveries.table import Statement
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.deliveries import _statement
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.benchmarks.workers_project.tasks import WAIT, insert
 
 TIMES = ("enqueued_at", "started_at", "last_attempted_at", "finished_at")
 
 
 def run():
-    threading.Thread(target=Relay().run, args=[Stop()], daemon=True).start()
+    threading.Thread(target=Relay().run, args=[StopFlag()], daemon=True).start()
     for _ in range(int(os.environ["BENCH_THREADS"]) - 1):
         threading.Thread(target=work, daemon=True).start()
     work()
 
 
 def work():
-    rows = max(1, min(int(SLICE / WAIT), MOST_ROWS)) if WAIT else MOST_ROWS
+    rows = max(1, min(int(CLAIM_SECONDS / WAIT), MOST_ROWS)) if WAIT else MOST_ROWS
     store = store_for()
     database = store.database
     database.prepare_inbox(is_on=True)

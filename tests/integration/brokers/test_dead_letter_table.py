@@ -30,7 +30,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.personal_data.answer_reencryption import DeadLetterSource
 from django_outbox.operations.prune import prune
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.transports.dead_letters import Decision
 from tests.integration.encryption.conftest import entry, rings
 from tests.support.databases import on_every_database_and_mongodb
@@ -282,7 +282,7 @@ def test_outbox_consume_moves_what_it_has_dead_lettered(plant):
 
 def test_a_running_mover_notices_new_dead_letters(plant, monkeypatch):
     monkeypatch.setattr(dead_letter_mover, "INTERVAL", 0.05)
-    stop = Stop()
+    stop = StopFlag()
     with moving_in_background(stop):
         plant.send_to_queue(b"{}", pika.BasicProperties(), plant.dead_letter_queue)
         wait_until(rows.exists, "it is in the table")

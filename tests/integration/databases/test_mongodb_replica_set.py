@@ -20,7 +20,7 @@ from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.databases import on_mongodb
 from tests.support.mongodb import failing, with_options
 from tests.support.rows import LIMITS
@@ -169,7 +169,7 @@ def test_a_write_that_too_few_members_confirm_is_an_outage(database):
 def test_a_relay_outlasts_a_failover(quick_discovery, caplog, command):
     """The insert is the relay's first heartbeat."""
     issue()
-    stop = Stop()
+    stop = StopFlag()
     caplog.set_level("DEBUG", "django_outbox")
 
     def has_noticed():

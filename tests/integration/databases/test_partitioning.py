@@ -25,7 +25,7 @@ from django_outbox.operations.monitoring.stats import collect_stats
 from django_outbox.operations.prune import prune
 from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.partitioned import database, migrate, partitioned
 from tests.support.services import session_name
@@ -183,7 +183,7 @@ def test_a_sleeping_relay_is_woken(database, outbox_settings, monkeypatch):
     monkeypatch.setattr("django_outbox.relay.policy.SLOW_CLAIM", 3600)  # or its cursor wakes it
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 600)
     outbox_settings(WAKEUP="notify", POLL_INTERVAL=(600, 600))
-    publisher, stop = ScriptedPublisher(), Stop()
+    publisher, stop = ScriptedPublisher(), StopFlag()
     working = Worker(Relay(publisher_for=lambda alias: publisher).run, stop)
     announced = (
         "SELECT 1 FROM pg_locks JOIN pg_database AS db ON db.oid = database"

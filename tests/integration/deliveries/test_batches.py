@@ -110,12 +110,12 @@ def test_a_backlog_is_claimed_without_checking_other_consumers_until_its_time_sl
     deliver(*range(9))
     consumer("order.urgent", name="mail")(print)
     claims = dispatcher("ledger", "mail")
-    monkeypatch.setattr(dispatch, "SLICE", 3600)
+    monkeypatch.setattr(dispatch, "CLAIM_SECONDS", 3600)
     assert claims.claim(3, 0).consumer.name == "ledger"
     send(1, topic="order.urgent")
     Relay().drain()
     assert claims.claim(3, 0).consumer.name == "ledger"
-    monkeypatch.setattr(dispatch, "SLICE", 0)
+    monkeypatch.setattr(dispatch, "CLAIM_SECONDS", 0)
     assert claims.claim(3, 0).consumer.name == "mail"
 
 
@@ -123,7 +123,7 @@ def test_a_worker_alternates_between_two_consumers_that_both_have_a_backlog(monk
     consumer("order.placed", name="mail", batch=3)(print)
     deliver(*range(9))
     claims = dispatcher("ledger", "mail")
-    monkeypatch.setattr(dispatch, "SLICE", 3600)
+    monkeypatch.setattr(dispatch, "CLAIM_SECONDS", 3600)
     assert {claims.claim(3, 0).consumer.name for _ in range(2)} == {"ledger", "mail"}
 
 
@@ -131,7 +131,7 @@ def test_a_worker_alternates_between_two_consumers_that_both_have_a_backlog(monk
 def test_a_worker_stops_claiming_a_backlog_after_a_pause(monkeypatch, target):
     deliver(*range(9))
     claims = dispatcher()
-    monkeypatch.setattr(dispatch, "SLICE", 3600)
+    monkeypatch.setattr(dispatch, "CLAIM_SECONDS", 3600)
     claims.claim(3, 0)
     pause(**target, by="test", reason="an incident")
     claims.pauses.forget()

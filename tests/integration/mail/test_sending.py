@@ -34,7 +34,7 @@ from django_outbox.messages.routing import EVENT_KINDS
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.threads import RelayWithMail
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import Outbox
 from tests.integration.mail.sending import ADA, BOB, EVE, relay, rows, send
 from tests.support.databases import (
@@ -55,7 +55,7 @@ pytestmark = pytest.mark.filterwarnings(
 
 @contextmanager
 def running():
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         worker = Worker(RelayWithMail().run, stop)
         try:
             yield

@@ -19,7 +19,7 @@ from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.prune import prune
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import Outbox
 from django_outbox.webhooks.models import Attempt, Endpoint
 from django_outbox.webhooks.outgoing.sender import Sender
@@ -56,7 +56,7 @@ def test_a_sender_has_a_heartbeat_and_is_reported_if_it_is_killed(endpoint):
         return [row.attached for row in collect_status().flow]
 
     endpoint()
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         thread = Worker(lambda: Sender().run(stop))
         try:
             wait_until(lambda: senders() == [1], "the sender is seen", every=0.1)

@@ -22,7 +22,7 @@ from django_outbox.publishers import locmem
 from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay import on_commit
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.signals import message_enqueued
 from django_outbox.transports import InMemorySource, Worker
 from tests.support import threads
@@ -66,7 +66,7 @@ def codes():
 
 @contextmanager
 def working(worker):
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         thread = threads.Worker(worker.run, stop)
         try:
             yield

@@ -9,7 +9,7 @@ from django_outbox.brokers.rabbitmq.source import ConsumerOptions, create_worker
 from django_outbox.consumers import Consumer
 from django_outbox.publishers.base import Outcome
 from django_outbox.publishers.rabbitmq import RabbitMQPublisher
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.certificates import Authority
 from tests.support.messages import received
 from tests.support.plants import Plant
@@ -114,7 +114,7 @@ def test_a_consumer_waits_for_a_certificate_that_is_being_replaced(
     url = f"amqps://localhost:{rabbitmq_node.tls_port}/"
     connection, _ = read_connection_options({"URL": url, "TLS": {"ca": ca}}, "TOPOLOGY")
     away = ca.rename(tmp_path / "away.pem")
-    with closing(Stop()) as stop:
+    with closing(StopFlag()) as stop:
         ledger = Consumer(name="ledger", patterns=("#",), handler=lambda message: stop.set())
         options = ConsumerOptions((plant.queue,), (ledger,), plant.topology, connection)
         consumer = Worker(create_worker(options).run, stop)

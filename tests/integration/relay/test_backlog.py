@@ -12,7 +12,7 @@ from django_outbox.databases import postgresql
 from django_outbox.databases.clock import DatabaseNow, read_clock
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import loop, policy
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.integration.relay.relays import enqueued, relay_to, rows
 from tests.support.bulk_rows import fill, text
@@ -32,7 +32,7 @@ def stuck(waiting):
 @pytest.fixture
 def start(database, monkeypatch):
     """Starts a relay to which every claim is slow, and whose cursor lasts so many seconds; gives its publisher."""
-    stop, workers = Stop(), []
+    stop, workers = StopFlag(), []
 
     def started(seconds):
         monkeypatch.setattr(policy, "SLOW_CLAIM", -1)

@@ -14,7 +14,7 @@ from django_outbox.operations.prune import prune
 from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.support.databases import on_every_database
 from tests.support.threads import Worker, wait_until
@@ -36,7 +36,7 @@ def the_row():
 
 @on_every_database
 def test_a_relay_is_recorded_as_alive_from_its_start_until_it_stops(database):
-    stop = Stop()
+    stop = StopFlag()
     publisher = ScriptedPublisher()
     working = Worker(relay_to(publisher, topics=TopicSelection.only(["invoice.*"])).run, stop)
     wait_until(RelayProcess.objects.alive().exists, "the relay has said that it lives")
@@ -65,7 +65,7 @@ def test_the_heartbeat_counts_the_outcomes_of_settled_messages(database, outbox_
 def test_the_heartbeat_reports_at_once_when_a_circuit_breaker_opens_or_closes(database):
     publisher = ScriptedPublisher()
     publisher.is_down = True
-    stop = Stop()
+    stop = StopFlag()
     working = Worker(relay_to(publisher).run, stop)
     wait_until(RelayProcess.objects.alive().exists, "the relay has said that it lives")
     send()
@@ -114,7 +114,7 @@ def test_a_relay_with_a_long_poll_interval_still_writes_its_heartbeat(
     monkeypatch.setattr("django_outbox.relay.policy.SLOW_CLAIM", 3600)  # or its cursor wakes it
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 0.2)
     outbox_settings(POLL_INTERVAL=(3600, 3600))
-    stop = Stop()
+    stop = StopFlag()
     working = Worker(relay_to(ScriptedPublisher()).run, stop)
     wait_until(RelayProcess.objects.alive().exists, "the relay has said that it lives")
     first = the_row().seen_at

@@ -27,7 +27,7 @@ from django_outbox.publishers.base import Outcome
 from django_outbox.relay import health, loop, publish
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.testing import ScriptedPublisher
 from tests.integration.relay.relays import enqueued, relay_to, rows
 from tests.support.aliases import set_up
@@ -98,7 +98,7 @@ def test_an_outage_counts_no_attempt_and_opens_and_closes_the_circuit_breaker_on
     publisher = ScriptedPublisher()
     publisher.is_down = True
     relay = relay_to(publisher)
-    stop = Stop()
+    stop = StopFlag()
     worker = Worker(relay.run, stop)
     wait_until(lambda: heard, "the breaker opens")
     wait_until(lambda: not rows().exclude(lease_token=None).exists(), "the rows are released")
@@ -597,7 +597,7 @@ def test_many_failures_of_one_kind_are_one_log_line(database, caplog):
 def test_a_stop_settles_the_messages_in_flight_and_leaves_no_lease(database, outbox_settings):
     outbox_settings(BATCH_SIZE=2)
     enqueued(30)
-    stop = Stop()
+    stop = StopFlag()
     publishing = threading.Event()
 
     class Slow(ScriptedPublisher):
@@ -625,7 +625,7 @@ def test_messages_confirmed_before_the_shutdown_timeout_are_marked_as_published(
 ):
     outbox_settings(SHUTDOWN_TIMEOUT=0.3)
     enqueued(3, aggregate="a")
-    stop, stuck, go_on = Stop(), threading.Event(), threading.Event()
+    stop, stuck, go_on = StopFlag(), threading.Event(), threading.Event()
 
     class StuckAtTheSecond(ScriptedPublisher):
         supports_concurrent_publish = True
@@ -653,7 +653,7 @@ def test_messages_confirmed_before_the_shutdown_timeout_are_marked_as_published(
 
 def test_a_publisher_that_works_in_the_relays_thread_stops_between_two_messages(database):
     enqueued(50)
-    stop = Stop()
+    stop = StopFlag()
 
     def stopping(message):
         stop.set()
@@ -669,7 +669,7 @@ def test_a_publisher_that_works_in_the_relays_thread_stops_between_two_messages(
 def test_a_drain_that_is_stopped_settles_and_leaves_no_lease(database, outbox_settings):
     outbox_settings(BATCH_SIZE=2)
     enqueued(6)
-    stop = Stop()
+    stop = StopFlag()
 
     def stopping(message):
         stop.set()
@@ -734,7 +734,7 @@ def test_a_slow_broker_does_not_block_another_broker(database, outbox_settings, 
     for _ in range(10):
         enqueued(2, topic="order.placed")
         enqueued(2)
-    stop = Stop()
+    stop = StopFlag()
     worker = Worker(Relay(publisher_for=publishers.__getitem__).run, stop)
     wait_until(lambda: rows().published().count() == 20, "all of the fast one's are out")
     leased = rows().exclude(lease_token=None).count()
@@ -769,7 +769,7 @@ def test_a_publisher_whose_longest_publish_exceeds_half_of_the_lease_is_refused(
 def test_a_stop_releases_unconfirmed_messages_after_the_shutdown_timeout(database, outbox_settings):
     outbox_settings(SHUTDOWN_TIMEOUT=0.3)
     enqueued(1)
-    stop, publishing, go_on = Stop(), threading.Event(), threading.Event()
+    stop, publishing, go_on = StopFlag(), threading.Event(), threading.Event()
 
     class Stuck(ScriptedPublisher):
         supports_concurrent_publish = True
@@ -791,7 +791,7 @@ def test_a_stop_releases_unconfirmed_messages_after_the_shutdown_timeout(databas
 def test_a_sleeping_relay_finds_scheduled_and_new_rows(database, outbox_settings):
     outbox_settings(POLL_INTERVAL=(0.01, 0.1))
     publisher = ScriptedPublisher()
-    stop = Stop()
+    stop = StopFlag()
     worker = Worker(relay_to(publisher).run, stop)
     enqueued(delay=timedelta(seconds=0.5))
     wait_until(lambda: len(publisher.received) == 1, "the scheduled row is published")
@@ -808,7 +808,7 @@ def test_a_sleeping_relay_finds_scheduled_and_new_rows(database, outbox_settings
 def test_the_relays_database_connection_has_a_tcp_user_timeout(database, options, milliseconds):
     """Or it would stand still for a quarter of an hour: what the system takes to give a line up."""
     known = []
-    stop = Stop()
+    stop = StopFlag()
 
     def look(message):
         known.append(connection.connection.info.get_parameters()["tcp_user_timeout"])
@@ -834,7 +834,7 @@ def test_a_listening_relay_is_woken_long_before_it_would_poll(
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 3600)  # nor is it awake to say that it lives
     outbox_settings(POLL_INTERVAL=(60, 3600))
     publisher = ScriptedPublisher()
-    stop = Stop()
+    stop = StopFlag()
     worker = Worker(relay_to(publisher).run, stop)
     for number in range(20):
         enqueued()
@@ -850,7 +850,7 @@ def test_a_listening_relay_is_woken_long_before_it_would_poll(
 def test_a_relay_polls_if_the_database_has_no_notifications_and_logs_that_once(database, caplog):
     caplog.set_level(logging.INFO, "django_outbox")
     publisher = ScriptedPublisher()
-    stop = Stop()
+    stop = StopFlag()
     worker = Worker(relay_to(publisher).run, stop)
     for number in range(3):
         enqueued()

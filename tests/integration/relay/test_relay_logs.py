@@ -14,7 +14,7 @@ from django.db import transaction
 from django_outbox import enqueue
 from django_outbox.management.process import console_log
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from tests.support.rabbitmq import Node
 from tests.support.relay_children import rabbitmq_outbox
 from tests.support.threads import Worker, wait_until
@@ -90,7 +90,7 @@ def test_a_relay_logs_a_wrong_broker_password_at_start_up_without_showing_it(
 ) -> None:
     url = rabbitmq_node.broker.url.replace("guest:guest", "guest:mistaken")
     settings.OUTBOX = rabbitmq_outbox(url, "domain.events")
-    stop = Stop()
+    stop = StopFlag()
     relay = Worker(Relay().run, stop)
     wait_until(lambda: "refused the user name" in caplog.text, "it says so")
     stop.set()

@@ -27,7 +27,7 @@ from django_outbox.operations.audit import audited, entries
 from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.publishers import locmem
 from django_outbox.relay.loop import Relay
-from django_outbox.runtime.stop import Stop, stop_on_signals
+from django_outbox.runtime.stop import StopFlag, stop_on_signals
 from django_outbox.runtime.threads import in_parallel, start_thread
 from django_outbox.tenants import TENANT_HEADER, current_tenant
 from tests.support.databases import WITH_MONGODB, on_every_database
@@ -168,7 +168,7 @@ def test_a_thread_waits_if_an_outage_keeps_it_from_activating_its_tenant(monkeyp
         if not outage_ends:
             stop.set()
 
-    with tenant("acme"), closing(Stop()) as stop:
+    with tenant("acme"), closing(StopFlag()) as stop:
         monkeypatch.setattr(SharedTables, "names", names)
         in_parallel([first, lambda: seen.append(current_tenant())], stop)
 

@@ -21,12 +21,12 @@ from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Destination, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
+from django_outbox.passes import counting
+from django_outbox.passes.running import SLICE, slice_for
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import registry, schedule
 from django_outbox.tenants import current_tenant
 from django_outbox.testing import Outbox
-from django_outbox.wakeups import counting
-from django_outbox.wakeups.running import SLICE, slice_for
 from tests.support import tenants
 from tests.support.celery_apps import no_app_stays
 from tests.support.deliveries import book, booked, consume, send, states

@@ -4,6 +4,7 @@ import pytest
 from celery import Celery, Task, signals
 
 from django_outbox import observers
+from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups import periodic
 from django_outbox.consumers.celery import ConsumerTask
@@ -95,7 +96,7 @@ def logged(caplog, event):
 def test_a_worker_warns_once_about_the_wake_ups_of_another_project(
     woken, outbox_settings, monkeypatch
 ):
-    monkeypatch.setattr(periodic, "_prepared", set())
+    monkeypatch.setattr(state, "periodic_apps", set())
     periodic.add_periodic_tasks(woken.app)
     woken.outbox["SOURCE"] = "/shop"
     worker = woken.worker("--pool=solo")
@@ -111,7 +112,7 @@ def test_a_worker_imports_the_passes_before_its_pool_forks(shop, monkeypatch):
     imported = []
     monkeypatch.setattr(periodic, "import_module", imported.append)
     periodic._add_worker_steps(type("Worker", (), {"app": shop.app}))
-    assert imported == ["django_outbox.wakeups.running"]
+    assert imported == ["django_outbox.passes.running"]
 
 
 def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):

@@ -14,11 +14,11 @@ from django_outbox.deliveries import dispatch
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.exceptions import PostponeConsumer
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.passes import answering, consuming, running
 from django_outbox.pauses import state
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay import health, unroutable
 from django_outbox.relay.loop import Relay
-from django_outbox.wakeups import consuming, passes, running
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import book, booked, send
 from tests.support.threads import PATIENCE, elsewhere, wait_until
@@ -29,7 +29,7 @@ def no_hurry(monkeypatch):
     """Keep a slow machine from ending a slice, asking for help, or repeating a periodic query."""
     monkeypatch.setattr(running, "slice_for", lambda *args: 3600)
     monkeypatch.setattr(consuming, "_WORTH_HELP", 3600)
-    monkeypatch.setattr(dispatch, "SLICE", 3600)
+    monkeypatch.setattr(dispatch, "CLAIM_SECONDS", 3600)
     monkeypatch.setattr(state, "INTERVAL", 3600)
     monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 3600)
     monkeypatch.setattr(unroutable, "_SEARCH_INTERVAL", 3600)
@@ -129,7 +129,7 @@ def test_a_commit_overtakes_an_import_unless_the_import_has_its_aggregate(
         enqueue("order.placed", {"n": 6}, aggregate=("customer", "imported"))
     # Each slice of the relay is over after one batch.
     monkeypatch.setattr(Relay, "publish_due", lambda self, seconds, **how: self.run_once())
-    monkeypatch.setattr(passes, "monotonic", count(step=10_000).__next__)
+    monkeypatch.setattr(answering, "monotonic", count(step=10_000).__next__)
     for each in shop.take():
         shop.answer(each)
     assert {each.payload["n"] for each in OutboxMessage.objects.published()} == {0, 3, 4, 5, 6}
@@ -162,7 +162,7 @@ def test_an_event_that_the_lease_of_a_pass_has_hidden_needs_no_tick(
     def handle(message):
         book(message)
         if is_late:
-            monkeypatch.setattr(passes, "monotonic", lambda: time.monotonic() + 10_000)
+            monkeypatch.setattr(answering, "monotonic", lambda: time.monotonic() + 10_000)
 
     send(1, aggregate=7)
     answer_first(shop)

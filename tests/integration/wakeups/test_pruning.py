@@ -14,7 +14,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import PRUNE_TASK
 from django_outbox.databases.outboxes import Outbox
 from django_outbox.models import OutboxMessage, Status
-from django_outbox.wakeups import pruning
+from django_outbox.passes import pruning
 from tests.support.threads import elsewhere, wait_until
 from tests.support.woken import woken
 from tests.support.workers import workers
@@ -33,7 +33,7 @@ def expire(count):
 @pytest.fixture
 def call(shop, monkeypatch):
     """A function that runs the task as a worker does. A call deletes 5 of the 12 expired messages."""
-    monkeypatch.setattr(pruning, "SLICE", 0)
+    monkeypatch.setattr(pruning, "CALL_SECONDS", 0)
     monkeypatch.setattr(pruning, "time", lambda: 1000)
     monkeypatch.setattr(pruning, "_continued_at", -inf)
     monkeypatch.setattr(pruning, "prune", partial(pruning.prune, chunk=1))

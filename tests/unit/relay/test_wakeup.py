@@ -7,7 +7,7 @@ from datetime import timedelta
 import pytest
 
 from django_outbox.relay.process import Wakeup
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 
 
 class Listener:
@@ -51,7 +51,7 @@ def interval(shortest, longest):
 
 @pytest.fixture
 def stop():
-    made = Stop()
+    made = StopFlag()
     yield made
     made.close()
 

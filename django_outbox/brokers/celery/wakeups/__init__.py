@@ -1,4 +1,4 @@
 """What Celery needs to route, send and receive wake-ups.
 
-The work that a woken worker does is in the top-level package of the same name.
+The work that a woken worker does is in the top-level package of passes.
 """

@@ -24,16 +24,16 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
         )
         return
     from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.state import periodic_apps
     from django_outbox.brokers.celery.task import ConsumerMixin
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
-    from django_outbox.brokers.celery.wakeups.periodic import has_periodic_tasks
 
     try:
         app, found = project_app(), project_tasks()
     except ImproperlyConfiguredOutbox as error:
         yield no_app(str(error), "The path is what you pass to celery -A, followed by :app.")
         return
-    if not has_periodic_tasks(app):
+    if app not in periodic_apps:
         yield no_periodic_tasks()
     yield from map(tasks_not_loaded, found.problems)
     yield from map(invalid_task, found.invalid)

@@ -10,13 +10,12 @@ from functools import partial
 from importlib import import_module
 from time import monotonic
 from typing import Any
-from weakref import WeakSet
 
 from celery import Celery, signals
 from django.apps import apps
 from django.core import checks
 
-from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery import compat, state
 from django_outbox.brokers.celery.names import (
     PRUNE_INTERVAL,
     PRUNE_TASK,
@@ -30,8 +29,6 @@ from django_outbox.conf import OutboxSettings, celery_app_path, outbox_settings,
 from django_outbox.startup.installation import check_app_is_installed
 from django_outbox.startup.lazy import on_use
 
-_prepared: WeakSet[Celery] = WeakSet()
-
 
 def add_periodic_tasks(app: Celery) -> None:
     """Make Celery beat run the relay at every tick, and delete old rows every ten minutes.
@@ -44,7 +41,7 @@ def add_periodic_tasks(app: Celery) -> None:
     :param app: The project's Celery app. Call this function in the module that creates the app.
     """
     import_module("django_outbox.tasks")
-    _prepared.add(app)
+    state.periodic_apps.add(app)
     add = partial(_add_entries, app)
     add()
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.
@@ -55,11 +52,6 @@ def add_periodic_tasks(app: Celery) -> None:
         signals.before_task_publish.connect(name_project, sender=task)
     checks.register(_check_app_is_installed, "django_outbox")
     checks.register(_check_app_is_named, "django_outbox")
-
-
-def has_periodic_tasks(app: Any) -> bool:
-    """Return whether ``add_periodic_tasks()`` was called for the app."""
-    return app in _prepared
 
 
 def _add_entries(app: Any, **kwargs: Any) -> None:
@@ -83,7 +75,7 @@ def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
             "django_outbox.brokers.celery.wakeups.presence:ResumesJobs"
         )
         # Otherwise each new process of the pool imports it, which takes as long as ten passes.
-        import_module("django_outbox.wakeups.running")
+        import_module("django_outbox.passes.running")
 
 
 def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:
@@ -117,4 +109,4 @@ def _check_app_is_named(**kwargs: Any) -> list[checks.Warning]:
     if not apps.is_installed("django_outbox") or celery_app_path() or settings_problems():
         return []
     check = on_use("brokers.celery.wakeups.checks.check_without_setting")
-    return [warning for app in _prepared for warning in check(app)]
+    return [warning for app in state.periodic_apps for warning in check(app)]

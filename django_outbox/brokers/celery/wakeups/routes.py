@@ -31,7 +31,7 @@ _TASK_OPTIONS: Final = (
 _GRACE: Final = 3.0
 
 
-class Route(NamedTuple):
+class WakeUpRoute(NamedTuple):
     """Where a wake-up goes, and how long its call may take. Jobs with equal routes share their wake-ups."""
 
     queue: str
@@ -46,7 +46,7 @@ class Route(NamedTuple):
 class Routing(NamedTuple):
     """A job's route, and the arguments with which ``send_task()`` takes it."""
 
-    route: Route
+    route: WakeUpRoute
     options: dict[str, Any]
 
 
@@ -67,7 +67,7 @@ def routing_of(app: Any, job: Job) -> Routing:
     # known only once they are imported.
     is_certain = queue in queues and options.get("routing_key") in (None, queues[queue].routing_key)
     is_alone = not is_certain or job.queue or getattr(task, "rate_limit", None)
-    route = Route(
+    route = WakeUpRoute(
         queue,
         options["priority"],
         options.get("soft_time_limit") or conf.task_soft_time_limit,
@@ -77,12 +77,12 @@ def routing_of(app: Any, job: Job) -> Routing:
     return Routing(route, {**options, "router": _Routed, "task_type": task, "shadow": name})
 
 
-def route_of(app: Any, job: Job) -> Route:
+def route_of(app: Any, job: Job) -> WakeUpRoute:
     """Return the job's route. If it has none, sending its wake-ups reports why."""
     try:
         return routing_of(app, job).route
     except Exception:  # A router may return anything.
-        return Route("", None, None, None, job.own_route)
+        return WakeUpRoute("", None, None, None, job.own_route)
 
 
 def queue_of(app: Any, job: Job) -> str:

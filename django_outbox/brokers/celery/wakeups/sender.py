@@ -24,7 +24,7 @@ from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
-from django_outbox.brokers.celery.wakeups.routes import Route, Routing, routing_of
+from django_outbox.brokers.celery.wakeups.routes import Routing, WakeUpRoute, routing_of
 from django_outbox.conf import outbox_settings
 from django_outbox.context import start_detached
 from django_outbox.logs import class_name
@@ -196,7 +196,7 @@ class _Sender:
         return self._routings[job]
 
 
-def _messages_ahead(connection: Any, route: Route) -> int:
+def _messages_ahead(connection: Any, route: WakeUpRoute) -> int:
     """Return the number of messages behind which a wake-up would wait, or 0 if that is unknown."""
     try:
         return compat.messages_ahead(connection, route.queue, route.priority)

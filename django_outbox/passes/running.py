@@ -36,13 +36,13 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
+from django_outbox.passes import counting
+from django_outbox.passes.answering import Passes
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns
 from django_outbox.tenants import claiming, current_tenant
 from django_outbox.transports import SourceUnavailable
-from django_outbox.wakeups import counting
-from django_outbox.wakeups.passes import Passes
 
 logger = get_logger("django_outbox.contrib.celery")
 

@@ -12,7 +12,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp, Work, task_of
-from django_outbox.brokers.celery.wakeups.routes import Route, route_of
+from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
@@ -27,10 +27,10 @@ from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import Kind
 from django_outbox.models import DestinationKind, OutboxMessage
+from django_outbox.passes import counting
 from django_outbox.pauses.state import PauseWatch
-from django_outbox.runtime.stop import Stop
+from django_outbox.runtime.stop import StopFlag
 from django_outbox.tenants import claiming, current_tenant, sharing_tenant
-from django_outbox.wakeups import counting
 
 #: A runner is woken at least this often, because it also has housekeeping to do.
 _RUNNER_INTERVAL: Final = timedelta(seconds=30)
@@ -48,7 +48,7 @@ class Waker:
         self.pauses = PauseWatch(relay.database)
         self._has_deliveries = uses_sql(connections[relay.database])
         self._are_stored = False
-        self._routes: dict[tuple[Work, str, str], Route] = {}
+        self._routes: dict[tuple[Work, str, str], WakeUpRoute] = {}
         if self._has_deliveries:
             self._store = store_for(relay.database)
             self._gate = DeliveryGate(self._store, self.pauses)
@@ -112,7 +112,7 @@ class Waker:
 
     def waits_of(self, lanes: Iterable[Lane]) -> dict[Job, float]:
         """Return the job of each route whose delivery is due first, and the seconds until then."""
-        first: dict[Route, Lane] = {}
+        first: dict[WakeUpRoute, Lane] = {}
         for lane in sorted(lanes, key=lambda each: each.due_in):
             first.setdefault(self._route(Work.CONSUMER, lane.name, lane.queue), lane)
         return {self.job_of(lane): lane.due_in for lane in first.values()}
@@ -143,7 +143,7 @@ class Waker:
             if mail.exists():
                 wake_in_background(self._relay.on_same_outbox(Work.MAIL))
 
-    def _route(self, work: Work, name: str, queue: str = "") -> Route:
+    def _route(self, work: Work, name: str, queue: str = "") -> WakeUpRoute:
         if (key := (work, name, queue)) not in self._routes:
             self._routes[key] = route_of(project_app(), self._relay.on_same_outbox(*key))
         return self._routes[key]
@@ -161,7 +161,7 @@ class ConsumerWaker:
             owner = None if sharing_tenant(OutboxMessage) else current_tenant()
         self._waker = Waker(Job(Work.RELAY, alias, owner))
 
-    def run(self, stop: Stop) -> None:
+    def run(self, stop: StopFlag) -> None:
         """Wake the workers whenever deliveries are due, until ``stop`` is set."""
         shortest, longest = (each.total_seconds() for each in outbox_settings().poll_interval)
         listener = store_for(self._alias).listener() if uses_sql(connections[self._alias]) else None
@@ -181,7 +181,7 @@ class ConsumerWaker:
                 else:
                     stop.wait(shortest)
 
-    def run_due(self, stop: Stop) -> int:
+    def run_due(self, stop: StopFlag) -> int:
         """Wake the workers once. Return 0, because no message is attempted here."""
         with serving(self._alias):
             self._survey()

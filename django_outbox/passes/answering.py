@@ -22,13 +22,13 @@ from django_outbox.databases import database_for
 from django_outbox.databases.keeping import borrowed_connection
 from django_outbox.deliveries.runners import runner_named
 from django_outbox.history.recorder import Recorder
+from django_outbox.passes.consuming import RouteWorker
+from django_outbox.passes.waking import Waker
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import mail_relays, without_mail
-from django_outbox.runtime.stop import Stop
-from django_outbox.wakeups.consuming import RouteWorker
-from django_outbox.wakeups.waking import Waker
+from django_outbox.runtime.stop import StopFlag
 
 
 class Passes:
@@ -186,8 +186,8 @@ class Passes:
         self._idle[key].append(loop)
 
 
-class _StopAfter(Stop):
-    """A ``Stop`` that is also set once its time is over."""
+class _StopAfter(StopFlag):
+    """A ``StopFlag`` that is also set once its time is over."""
 
     def __init__(self, seconds: float) -> None:
         super().__init__()

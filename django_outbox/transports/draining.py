@@ -1,4 +1,4 @@
-"""Make sure that a worker which runs until no message is due, a *pass*, comes to an end."""
+"""Make sure that a worker which runs until no message is due, a *drain*, comes to an end."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from django_outbox.consumers.policy import Disposition, Postpone, RetryLater
 from django_outbox.transports.handling import Received
 
 
-class Pass:
-    """Remembers the messages that must not be handled if they are fetched again in this pass.
+class Drain:
+    """Remembers the messages that must not be handled if they are fetched again in this drain.
 
     A handler can postpone a message any number of times. And a message that waits for its retry in
     one worker's memory looks new to the worker that receives it next. Such messages are left
-    unacknowledged for the next pass. The workers of a process can share one object.
+    unacknowledged for the next drain. The workers of a process can share one object.
     """
 
     def __init__(self) -> None:
@@ -21,11 +21,11 @@ class Pass:
 
     @property
     def has_left_messages(self) -> bool:
-        """Return whether any message has been left for the next pass."""
+        """Return whether any message has been left for the next drain."""
         return bool(self._left)
 
     def leave(self, received: Received) -> None:
-        """Leave the message for the next pass."""
+        """Leave the message for the next drain."""
         self._left.add(received.identity)
 
     def record(self, received: Received, disposition: Disposition) -> None:
@@ -37,5 +37,5 @@ class Pass:
             self._left.discard(received.identity)
 
     def is_left(self, received: Received) -> bool:
-        """Return whether the message has been left for the next pass."""
+        """Return whether the message has been left for the next drain."""
         return bool(self._left) and received.identity in self._left

@@ -19,10 +19,10 @@ from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.passes.waking import Waker
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import claiming
 from django_outbox.transports import Worker
-from django_outbox.wakeups.waking import Waker
 
 #: Another process is woken if due deliveries would otherwise wait for more than this many seconds.
 #: It may need half of that time to connect.

@@ -22,12 +22,12 @@ from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.operations.prune import Pruned, prune
 from django_outbox.operations.pruner import CHUNKS_PER_STEP
-from django_outbox.wakeups.running import connection_to
+from django_outbox.passes.running import connection_to
 
 logger = get_logger("django_outbox.operations.prune")
 
 #: The seconds after which a call starts no further step, unless it has waited long in its queue.
-SLICE: Final = 1.0
+CALL_SECONDS: Final = 1.0
 #: For this many seconds after a process has continued a series, it starts no other. Beat's calls may
 #: have piled up while the workers were down.
 _SERIES_TIMEOUT: Final = 60.0
@@ -52,7 +52,7 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
     position, sent_at = series or (0, inf)
     longest = min(max_seconds, _time_limit(task) / 3)
     # In a long queue the calls are rare, so each must do more to keep up.
-    ends = monotonic() + min(max(SLICE, (time() - sent_at) / 4), longest)
+    ends = monotonic() + min(max(CALL_SECONDS, (time() - sent_at) / 4), longest)
 
     outboxes = sorted(all_outboxes(), key=lambda each: (each.tenant or "", each.database))
     report = Pruned()
