@@ -12,6 +12,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import replace
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import Any, Protocol, TypeAlias, cast
 
@@ -45,6 +46,7 @@ from django_outbox.consumers.policy import (
     wait_for_new_code,
 )
 from django_outbox.consumers.registry import Consumer, Handler, Mode, consumer_named, is_registered
+from django_outbox.consumers.sessions import end_spoiled_sessions, note_failure
 from django_outbox.exceptions import (
     PostponeMessage,
     UnknownTask,
@@ -56,7 +58,7 @@ from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy
 from django_outbox.observers import Consuming, consuming
-from django_outbox.runtime.isolation import own_context
+from django_outbox.runtime.isolation import handlers_part, own_context, run_for_caller
 from django_outbox.signals import consumer_failed, notify
 from django_outbox.tenants import (
     in_tenant_of,
@@ -160,6 +162,7 @@ class Attempt:
         disposition = self.decide(result)
         self.record(result, disposition)
         self.call_hooks(disposition)
+        end_spoiled_sessions()
         return disposition
 
     def process(self, *, is_direct: bool = False) -> Processed:
@@ -167,11 +170,15 @@ class Attempt:
         current_requests.set(self._requests)
         message = unscoped(self.message.identified())
         work = Consuming(self.consumer.name, (message,), is_direct=is_direct)
-        with consuming(work), Timing(work), in_tenant_of(message):
+        with consuming(work), Timing(work), handlers_part(), in_tenant_of(message):
             refuse_unrecordable(message)
             processed = self.apply(message)
             work.processed = (processed,)
         return processed
+
+    def process_directly(self) -> Processed:
+        """Process the message for a caller that is no worker, and so shares its context variables."""
+        return run_for_caller(own_context(), partial(self.process, is_direct=True))
 
     def apply(self, message: Message) -> Processed:
         """Call the handler, unless the inbox has the message."""
@@ -188,6 +195,10 @@ class Attempt:
         """Return the result for an exception of ``process()``, or raise it if it is Ctrl-C."""
         if is_interrupt(error):
             raise error
+        if not isinstance(
+            error, UnknownTask
+        ):  # That is raised before any code of the project runs.
+            note_failure()
         if self.on_error:
             self.on_error(error)
         return self.fail(error)
@@ -331,8 +342,7 @@ def process_once(
         )
     if not isinstance(cast("object", consumer), Consumer | str):
         raise TypeError("process_once() takes the consumer's name, not its function or task.")
-    attempt = new_attempt(_resolve(consumer, handler), message)
-    return own_context().run(attempt.process, is_direct=True)
+    return new_attempt(_resolve(consumer, handler), message).process_directly()
 
 
 def _resolve(consumer: Consumer | str, handler: Handler | None) -> Consumer:

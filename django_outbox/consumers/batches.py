@@ -41,6 +41,7 @@ from django_outbox.consumers.policy import (
     Result,
 )
 from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.sessions import end_spoiled_sessions
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.event_types.reading import read_message
 from django_outbox.exceptions import (
@@ -244,6 +245,7 @@ class _Batch:
         if self.outage:
             self.results |= dict.fromkeys(positions, self.outage)
             return
+        end_spoiled_sessions()  # What the whole batch has left behind must not fail its parts.
         context = own_context()
         try:
             outcomes = context.run(self._apply, messages)

@@ -14,6 +14,7 @@ from typing import TypeAlias
 from django_outbox.consumers.guard import restoring_state
 from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.sessions import note_failure
 from django_outbox.databases import Database, compat
 from django_outbox.databases.errors import lost_connection
 from django_outbox.exceptions import is_interrupt
@@ -75,6 +76,7 @@ def effect_transaction(
             if before_commit:
                 before_commit(messages, database.alias)
     except BaseException as error:
+        note_failure()
         if handled and not is_committed and isinstance(error, Exception) and lost_connection(error):
             count_lost_connection(name, database.alias, handled, error, monotonic() - began)
         if not is_committed or is_interrupt(error):

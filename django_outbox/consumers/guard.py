@@ -25,6 +25,7 @@ from django.utils import timezone, translation
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
+from django_outbox.consumers.sessions import checked_before_use, note_failure
 from django_outbox.databases import compat
 from django_outbox.databases.errors import lost_connection
 from django_outbox.databases.features import is_in_this_process, uses_sql
@@ -85,11 +86,12 @@ def restoring_state(
         (running_in(call.thread) or call).on_abandon = on_abandon
     signals = _stop_handlers()
     try:
-        with labelled_statements() if call.limit else nullcontext():
+        with checked_before_use(known), labelled_statements() if call.limit else nullcontext():
             yield call
     except BaseException as error:
         if os.getpid() != pid:
             _exit_child(error)
+        note_failure()
         closed = [each for each in call.connections if compat.take_closed_in_transaction(each)]
         _clean_up(call, depths, language, zone)
         if is_interrupt(error) and (process.is_owned or is_in_command()):

@@ -145,6 +145,11 @@ def wrap_method(connection: BaseDatabaseWrapper, name: str, wrapper: Callable[..
     setattr(connection, name, lambda *arguments: wrapper(method, *arguments))
 
 
+def before_each_use(connection: BaseDatabaseWrapper, check: Callable[[], object]) -> None:
+    """Call ``check`` before each cursor and transaction of this connection. It may close the connection."""
+    wrap_method(connection, "close_if_health_check_failed", lambda own: (check(), own()))
+
+
 @needs(WATCHED_STATEMENTS, otherwise=lambda connection: [])
 def execute_wrappers(connection: BaseDatabaseWrapper) -> list[Any]:
     """Return the list of wrappers that Django's ``execute_wrapper()`` adds to."""

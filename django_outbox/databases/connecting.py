@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import selectors
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from typing import Any, TypeVar
 
+from django.db import Error as DatabaseError
 from django.db import connections, transaction
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -129,6 +131,22 @@ def leads_to_server(connection: BaseDatabaseWrapper) -> bool:
         cursor.execute("SELECT pg_backend_pid()")
         (pid,) = cursor.fetchone()
     return bool(pid == connection.connection.info.backend_pid)
+
+
+def may_have_ended(driver: Any) -> bool:
+    """Return whether the server or a pooler seems to have closed this idle connection, without a round trip."""
+    with suppress(Exception), selectors.DefaultSelector() as selector:  # It may have no socket.
+        selector.register(compat.socket_of(driver), selectors.EVENT_READ)
+        return bool(selector.select(0))
+    return True
+
+
+def end_session(connection: BaseDatabaseWrapper) -> None:
+    """Close the open connection, even if Django would only give it back to its pool."""
+    with suppress(DatabaseError):
+        if connection.settings_dict["OPTIONS"].get("pool"):
+            connection.connection.close()  # The pool replaces a closed connection.
+        connection.close()
 
 
 def refresh(connection: BaseDatabaseWrapper) -> None:

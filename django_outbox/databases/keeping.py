@@ -9,7 +9,6 @@ has one connection to a database, and other code never gets a session that a han
 from __future__ import annotations
 
 import os
-import selectors
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
@@ -23,7 +22,7 @@ from django.db.backends.base.base import BaseDatabaseWrapper
 
 from django_outbox.context import start_detached
 from django_outbox.databases import compat
-from django_outbox.databases.connecting import refresh
+from django_outbox.databases.connecting import may_have_ended, refresh
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import watching
 
@@ -70,14 +69,6 @@ def _is_reusable(connection: BaseDatabaseWrapper) -> bool:
     return connection.connection is not None and is_idle and not compat.had_errors(connection)
 
 
-def _has_ended(driver: Any) -> bool:
-    """Return whether the server or a pooler has closed this idle connection, without a round trip."""
-    with suppress(Exception), selectors.DefaultSelector() as selector:  # It may have no socket.
-        selector.register(compat.socket_of(driver), selectors.EVENT_READ)
-        return bool(selector.select(0))
-    return True
-
-
 class _Kept:
     """The driver's connections that this process keeps, and the thread that closes idle ones."""
 
@@ -107,7 +98,7 @@ class _Kept:
         """Return the time until which the connection was kept, or 0 if Django must open a new one."""
         with self._lock:
             driver, until = self._drivers.pop(connection, (None, 0.0))
-        if driver is None or _has_ended(driver):
+        if driver is None or may_have_ended(driver):
             _close(driver)
             return 0.0
         connection.connection = driver

@@ -162,7 +162,7 @@ WATCHED_CONNECTIONS: Final = Feature(
     {
         _CONNECTION: (
             "connect get_new_connection init_connection_state _commit _rollback _set_autocommit"
-            " is_usable"
+            " is_usable close_if_health_check_failed"
         ),
         "pymysql.connections:Connection": "_sock _read_bytes _write_bytes _read_timeout",
     },

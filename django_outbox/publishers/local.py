@@ -18,6 +18,7 @@ from django_outbox.consumers.failures import store_failure
 from django_outbox.consumers.inbox import database_answers
 from django_outbox.consumers.policy import Failed, Failure, Processed, Result, may_be_retried
 from django_outbox.consumers.registry import Consumer, consumer_named, consumers_for, is_registered
+from django_outbox.consumers.sessions import end_spoiled_sessions
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.connecting import refresh_all
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
@@ -128,6 +129,7 @@ class LocalPublisher(ConsumersPublisher):
         if previous is not None and began < previous[1]:
             return previous[0]
         result = own_context().run(result_of, consumer, message)
+        end_spoiled_sessions()
         seconds = monotonic() - began
         if isinstance(result, Failed):
             policy = consumer.options_for(message).applied_to(outbox_settings().retry)

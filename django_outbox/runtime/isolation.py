@@ -1,19 +1,28 @@
 """Give each attempt its own context, so that nothing about one message sticks to the next.
 
 Loggers, tracers and error trackers keep the current user and trace in context variables.
+Only code that calls a handler directly, as a view does, gets what that handler has set.
 """
 
 from __future__ import annotations
 
 import sys
-from contextvars import Context, copy_context
-from typing import Final
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from contextvars import Context, ContextVar, copy_context
+from typing import Any, Final, TypeVar
+
+T = TypeVar("T")
 
 #: Django keeps these backends in context variables. Each is given by its module and its name there.
 _BACKENDS: Final = (
     ("django.core.cache", "caches"),
     ("django.tasks", "task_backends"),
     ("django_tasks", "task_backends"),
+)
+#: If a handler is called directly, the values that it has set.
+_for_caller: Final[ContextVar[dict[ContextVar[Any], object] | None]] = ContextVar(
+    "django_outbox_for_caller", default=None
 )
 
 
@@ -26,6 +35,38 @@ def own_context() -> Context:
         with sentry.isolation_scope():
             return copy_context()
     return copy_context()
+
+
+def run_for_caller(context: Context, call: Callable[[], T]) -> T:
+    """Return ``context.run(call)``, and give the caller the values that were set in ``handlers_part()``.
+
+    django-reversion, for example, passes saved objects to the surrounding revision in that way. The
+    context is still needed, because observers do not restore what they set.
+    """
+    changes: dict[ContextVar[Any], object] = {}
+    context.run(_for_caller.set, changes)
+    try:
+        return context.run(call)
+    finally:
+        for variable, value in changes.items():
+            variable.set(value)
+
+
+@contextmanager
+def handlers_part() -> Iterator[None]:
+    """Mark the block whose changes to context variables ``run_for_caller()`` passes on."""
+    if (changes := _for_caller.get()) is None:
+        yield
+        return
+    token = _for_caller.set(None)  # The handler may run a worker.
+    before = copy_context()
+    try:
+        yield
+    finally:
+        for variable, value in copy_context().items():
+            if variable not in before or before[variable] is not value:
+                changes[variable] = value
+        _for_caller.reset(token)
 
 
 def _create_backends() -> None:

@@ -29,7 +29,7 @@ from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.exceptions import RetryMessage
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
-from django_outbox.runtime.isolation import own_context
+from django_outbox.runtime.isolation import own_context, run_for_caller
 
 logger = get_logger("django_outbox.consumers.celery")
 
@@ -66,7 +66,7 @@ def ending_of(request: Any) -> str | Exception | None:
 def in_context_of(request: Any, call: Callable[[], T]) -> T:
     """Return ``call()``, in the context that the handler and the hooks of one task message share."""
     if request.called_directly:  # All threads share that request.
-        return own_context().run(call)
+        return run_for_caller(own_context(), call)
     if not hasattr(request, "outbox_context"):
         request.outbox_context = own_context()
     context: contextvars.Context | None = request.outbox_context
@@ -74,7 +74,7 @@ def in_context_of(request: Any, call: Callable[[], T]) -> T:
         return call()
     request.outbox_context = None
     try:
-        return context.run(call)
+        return run_for_caller(context, call) if request.is_eager else context.run(call)
     finally:
         request.outbox_context = context
 

@@ -54,7 +54,6 @@ from django_outbox.exceptions import (
 )
 from django_outbox.messages import Message
 from django_outbox.messages.policies import RetryPolicy, retry_delay
-from django_outbox.runtime.isolation import own_context
 
 if TYPE_CHECKING:
     from django_outbox.brokers.celery.attempt import CeleryAttempt
@@ -162,8 +161,7 @@ class ConsumerMixin:
         if isinstance(argument, Message):
             running = getattr(self.request, "outbox_attempt", None)
             if running is None or running.is_in_handler:
-                attempt = self._new_attempt(argument)
-                return own_context().run(attempt.process, is_direct=True).name.lower()
+                return self._new_attempt(argument).process_directly().name.lower()
             parent: Any = super()  # An EventAttempt has called the task, so go on to run().
             return cast("str", parent.__call__(argument, *args, **kwargs))
         message = TaskMessage(self, self._new_attempt)

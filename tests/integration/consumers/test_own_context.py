@@ -1,6 +1,7 @@
 """What one attempt leaves in its context reaches its own hooks, and no other attempt."""
 
-from contextvars import ContextVar
+from contextlib import nullcontext, suppress
+from contextvars import ContextVar, copy_context
 
 import pytest
 import sentry_sdk
@@ -11,6 +12,7 @@ from django_outbox.consumers import Consumer, consumer, process_once
 from django_outbox.consumers.attempt import deliver
 from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.contrib import sentry as outbox_sentry
+from django_outbox.observers import Observer, add_observer, remove_observer
 from django_outbox.relay.loop import Relay
 from django_outbox.runtime.ticker import Ticker
 from tests.support.celery_shop import shop
@@ -24,7 +26,7 @@ customer = ContextVar("customer", default="nobody")
 
 
 @pytest.mark.parametrize("has_app", [True, False])
-@pytest.mark.parametrize("way", ["deliveries", "batches", "local", "wake-ups", "process_once"])
+@pytest.mark.parametrize("way", ["deliveries", "batches", "local", "wake-ups"])
 def test_a_customer_does_not_stick_to_the_next_event(shop, settings, way, has_app):
     @consumer("order.*", name="ledger", batch=1 if way == "batches" else None)
     def ledger(message):
@@ -38,10 +40,7 @@ def test_a_customer_does_not_stick_to_the_next_event(shop, settings, way, has_ap
             outbox_sentry.uninstall()
         sentry_sdk.set_tag("shop", "north")
         send(1, 2)
-        if way == "process_once":
-            for _ in range(2):
-                process_once("ledger", received())
-        elif way == "local":
+        if way == "local":
             Relay().run_once()
         elif way == "wake-ups":
             shop.work()
@@ -50,6 +49,43 @@ def test_a_customer_does_not_stick_to_the_next_event(shop, settings, way, has_ap
         events = sentry.sent("event")
     found = [(each["message"], each.get("user"), each["tags"]["shop"]) for each in events]
     assert found == [("nobody", None, "north")] * 2
+
+
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("way", ["process_once", "call", "eager"])
+def test_a_direct_caller_gets_what_the_handler_has_set_and_nothing_else(shop, way, fails):
+    request_id = ContextVar("request_id")
+
+    class Binding(Observer):
+        def consuming(self, consuming):
+            request_id.set("of the producer")
+            return nullcontext()
+
+    @shop.task(max_attempts=1)
+    def ledger(message):
+        customer.set(f"{customer.get()} and ada")
+        sentry_sdk.set_user({"id": "ada"})
+        assert not fails
+
+    def view():
+        request_id.set("of the view")
+        customer.set("bob")
+        with suppress(AssertionError):
+            {
+                "process_once": lambda: process_once("ledger", received()),
+                "call": lambda: ledger(received()),
+                "eager": lambda: ledger.apply([{"n": 1}]),
+            }[way]()
+        sentry_sdk.capture_message("done")
+        return customer.get(), request_id.get()
+
+    add_observer(observer := Binding())
+    try:
+        with initialised() as sentry:
+            assert copy_context().run(view) == ("bob and ada", "of the view")
+            assert "user" not in sentry.sent("event")[-1]
+    finally:
+        remove_observer(observer)
 
 
 @pytest.mark.parametrize("is_task_message", [False, True])
@@ -72,7 +108,7 @@ def test_hooks_share_the_context_of_their_attempt(shop, is_task_message):
 
     for number in range(2):
         if is_task_message:
-            ledger.apply([{"n": number}], throw=True)
+            copy_context().run(ledger.apply, [{"n": number}], throw=True)
         else:
             send(number)
             shop.work()
