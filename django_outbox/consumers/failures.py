@@ -16,7 +16,6 @@ from typing import Any, Final
 from uuid import UUID
 
 from django.apps import apps
-from django.db import IntegrityError
 from django.db.models import QuerySet
 from django.db.models.functions import Coalesce
 
@@ -33,6 +32,7 @@ from django_outbox.consumers.policy import (
 from django_outbox.databases import alias_for, database_for
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.encryption.exceptions import EncryptionError
+from django_outbox.encryption.inserting import unless_stored
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.error_details import full_traceback, shows_details
@@ -126,7 +126,7 @@ def _store(consumer: str, message: Message, failed: Failed, then: Disposition | 
         if rows.filter(consumer=row.consumer).update(**values):
             return
     # This is a second transaction, because on MySQL two inserts would deadlock on the gaps that the updates lock.
-    with suppress(IntegrityError), database.atomic():  # Another worker has just stored the same.
+    with unless_stored(rows.filter(consumer=row.consumer)), database.atomic():
         rows.create(message_id=row.message_id, consumer=row.consumer, **values)
     if next(_inserts) % TRIM_EVERY == 0:
         with database.atomic():

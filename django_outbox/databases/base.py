@@ -42,7 +42,7 @@ from django_outbox.databases.connecting import notice_lost_server, refresh
 from django_outbox.databases.errors import ReadOnlyServer, is_lock_timeout, is_retryable
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
 from django_outbox.databases.watchdog import is_watched, patience
-from django_outbox.encryption import transactions
+from django_outbox.encryption import inserting, transactions
 from django_outbox.exceptions import (
     EffectUndone,
     ImproperlyConfiguredOutbox,
@@ -490,10 +490,11 @@ class Database(ABC):
     def insert_missing(self, rows: Sequence[Model], *, in_order: bool = False) -> None:
         """Insert instances of one model in the caller's transaction. ``rows`` must not be empty.
 
-        An instance that would violate a unique constraint is skipped without an error. ``in_order``
-        matters only on MongoDB, where it gives the new rows increasing ids instead of random ones.
+        An instance is skipped if a row with its unique key exists. Any other conflict, such as one of
+        generated ids, raises ``IntegrityError``. ``in_order`` matters only on MongoDB, where it gives
+        the new rows increasing ids instead of random ones.
         """
-        type(rows[0])._base_manager.using(self.alias).bulk_create(rows, ignore_conflicts=True)
+        inserting.insert_missing(rows, self.alias)
 
     @abstractmethod
     def _insert_new(

@@ -12,11 +12,13 @@ import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import replace
+from functools import cached_property
 from hashlib import blake2b
 from math import ceil
 from typing import TYPE_CHECKING, Any, ClassVar, TypeAlias, cast
 from uuid import UUID, uuid4
 
+from django.apps import apps
 from django.db import DatabaseError, Error, IntegrityError, connections
 from django.db.backends.utils import CursorWrapper
 
@@ -37,6 +39,7 @@ from django_outbox.databases.clock import as_stored
 from django_outbox.databases.columns import exact_collation
 from django_outbox.databases.errors import is_duplicate_key, is_unknown_savepoint
 from django_outbox.databases.mysql_json import json_value
+from django_outbox.encryption.inserting import on_conflict
 from django_outbox.exceptions import EffectUndone
 from django_outbox.messages.batches import Limits
 from django_outbox.messages.routing import Kind
@@ -74,7 +77,7 @@ _INSERT_PROCESSED = """
 INSERT INTO {table}
     (consumer, message_id, topic, aggregate_type, aggregate_id, sequence, processed_at)
 VALUES {rows}
-ON DUPLICATE KEY UPDATE processed_at = processed_at + INTERVAL 1 MICROSECOND
+{on_conflict}, processed_at = processed_at + INTERVAL 1 MICROSECOND
 """
 _WAITING = "SET STATEMENT innodb_lock_wait_timeout = {} FOR"
 _PROCESSED_VALUES = f"(%s, %s, %s, %s, %s, %s, {NOW})"
@@ -303,6 +306,10 @@ class MySQL(Database):
                 new |= self._insert_chunk(cursor, waiting, consumer, chunk)
         return new
 
+    @cached_property
+    def _unless_processed(self) -> str:
+        return on_conflict(self.connection, apps.get_model("django_outbox", "ProcessedMessage"))
+
     def _insert_chunk(
         self,
         cursor: CursorWrapper,
@@ -313,7 +320,9 @@ class MySQL(Database):
         values = [processed_row(row) for row in rows]
         savepoint = self.connection.savepoint() if len(rows) > 1 else None
         sql = _INSERT_PROCESSED.format(
-            table=self.inbox_table, rows=", ".join([_PROCESSED_VALUES] * len(rows))
+            table=self.inbox_table,
+            rows=", ".join([_PROCESSED_VALUES] * len(rows)),
+            on_conflict=self._unless_processed,
         )
         cursor.execute(
             waiting + sql,

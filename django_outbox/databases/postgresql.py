@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
 from uuid import UUID
 from weakref import WeakSet
 
-from django.db import DataError, NotSupportedError, OperationalError, connections
+from django.db import DataError, IntegrityError, NotSupportedError, OperationalError, connections
 from django.db import Error as DatabaseError
 from django.db.backends.utils import CursorWrapper
 from django.db.models import BooleanField, F, Func, Q, QuerySet, Value
@@ -112,8 +112,15 @@ VALUES ({values}, {due})
 {on_conflict}
 RETURNING id, created_at::text{available_at}
 """
-# No index is named, because each partition of a partitioned table has its own unique index.
+# No index is named, because each partition of a partitioned table has its own unique index. The clause
+# therefore also skips a row whose generated id is taken, so every skipped message is looked up.
 _ON_CONFLICT = "ON CONFLICT DO NOTHING"
+_STORED = "SELECT message_id FROM {table} WHERE message_id = ANY(%s::uuid[])"
+_OTHER_CONFLICT = (
+    "The message {id} was not stored, because it violates another unique key of {table} than that of"
+    " its message id. If the rows were copied from another server, reset the sequences with the SQL"
+    " that `manage.py sqlsequencereset django_outbox` prints."
+)
 
 # Columns that have their default value are left out of the INSERT, because every parameter makes
 # the caller's transaction slower.
@@ -146,7 +153,7 @@ _INSERT_MANY = """
 INSERT INTO {table} ({columns}, available_at, status, published_at)
 SELECT {columns}, GREATEST(due, {now} + delay * INTERVAL '1 second'), {settled}
 FROM unnest({arrays}, %s::timestamptz[], %s::float8[]) AS new ({columns}, due, delay)
-ON CONFLICT DO NOTHING
+{on_conflict}
 RETURNING message_id, id, available_at::text, created_at::text
 """
 
@@ -461,11 +468,23 @@ class PostgreSQL(Database):
         if len(rows) == 1:
             return self._insert_one(rows[0])
         returned: list[tuple[Any, ...]] = []
+        is_fresh = all(row.is_fresh for row in rows)
         with self.connection.cursor() as cursor:
             for chunk in message_chunks(rows):
-                cursor.execute(self._insert_many_sql, self._arrays(chunk))
+                cursor.execute(self._insert_many_sql[is_fresh], self._arrays(chunk))
                 returned += cursor.fetchall()
-        return inserted(returned)
+        written = inserted(returned)
+        if lost := self._not_stored({row.message_id for row in rows} - written.keys()):
+            raise IntegrityError(_OTHER_CONFLICT.format(id=min(lost), table=self.table))
+        return written
+
+    def _not_stored(self, skipped: set[UUID]) -> set[UUID]:
+        """Return the ids of those skipped messages that are not duplicates of a stored one."""
+        if not skipped:
+            return skipped
+        with self.connection.cursor() as cursor:
+            cursor.execute(_STORED.format(table=self.table), [plain_array(skipped)])
+            return skipped - {UUID(str(each)) for (each,) in cursor.fetchall()}
 
     def _insert_one(self, row: NewMessage) -> dict[UUID, Inserted]:
         given = [
@@ -485,7 +504,10 @@ class PostgreSQL(Database):
             cursor.execute(_insert_sql(self.table, columns, due, row.is_fresh), params)
             returned = cursor.fetchone()
         if returned is None:
-            return {}
+            # Without ON CONFLICT, the database reports the real conflict. There is none any more if
+            # the duplicate has just been deleted.
+            is_lost = self._not_stored({row.message_id})
+            return self._insert_one(row._replace(is_fresh=True)) if is_lost else {}
         row_id, created_text, *scheduled = returned
         created_at = as_model_value(created_text)
         available_at = as_model_value(scheduled[0]) if scheduled else created_at
@@ -511,16 +533,19 @@ class PostgreSQL(Database):
         return [*arrays, plain_array(row.delay.total_seconds() for row in rows)]
 
     @cached_property
-    def _insert_many_sql(self) -> str:
+    def _insert_many_sql(self) -> dict[bool, str]:
+        """The statement for several messages, by whether all their message ids are new."""
         arrays = ", ".join(f"%s::{type_}[]" for type_ in _TYPES)
         columns = ", ".join(NEW_COLUMNS)
-        return _INSERT_MANY.format(
+        sql = partial(
+            _INSERT_MANY.format,
             table=self.table,
             columns=columns,
             arrays=arrays,
             now=NOW,
             settled=lifecycle.BY_KIND.format(kind="kind", now=NOW),
         )
+        return {True: sql(on_conflict=""), False: sql(on_conflict=_ON_CONFLICT)}
 
     @property
     def copies_captured(self) -> bool:

@@ -21,7 +21,7 @@ from time import monotonic, sleep
 from typing import Any, Final, TypeVar
 
 from django.db import Error as DatabaseError
-from django.db.models import QuerySet
+from django.db.models import Q, QuerySet
 
 from django_outbox.consumers.limits import NO_LIMITS, SharedLimits
 from django_outbox.consumers.registry import Consumer
@@ -31,6 +31,7 @@ from django_outbox.databases.errors import is_void_plan
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.encryption.inserting import unless_stored
 from django_outbox.messages import Message
 from django_outbox.models import Delivery, Quota
 
@@ -83,9 +84,13 @@ def offset_for(store: DeliveryStore, destination_id: int, task: str) -> int:
 def _create(store: DeliveryStore, quota: Quota) -> None:
     def insert() -> None:
         with store.database.transaction():
-            store.database.insert_missing([quota])
+            quota.save(using=store.database.alias, force_insert=True)
 
-    store.database.retrying(insert)
+    # Another worker may have stored the same task, or have given this offset to another task.
+    taken = Q(task=quota.task) | Q(lane_offset=quota.lane_offset)
+    rivals = Quota.objects.using(store.database.alias).filter(destination_id=quota.destination_id)
+    with unless_stored(rivals.filter(taken)):
+        store.database.retrying(insert)
 
 
 def is_limited(consumer: Consumer, lane: Lane) -> bool:

@@ -17,6 +17,7 @@ from django.db.backends.utils import CursorWrapper
 from django_outbox.databases import Database
 from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.encryption.inserting import on_conflict
 from django_outbox.models import Delivery, Destination, Quota
 
 
@@ -130,6 +131,7 @@ class DeliveryTable(ABC):
             "destinations": quote(Destination._meta.db_table),
             "quotas": quote(Quota._meta.db_table),
             "outbox": self.database.table,
+            "on_conflict": on_conflict(self.database.connection, Delivery),
             "new_columns": ", ".join(NewDelivery._fields),
             "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),
             "until_not_before": self._seconds_until("not_before"),

@@ -88,7 +88,6 @@ class SQLiteStore(DeliveryStore):
                     json_extract(value, '$[1]') AS ordering_key
                 FROM json_each(%s)
             ) AS anchor""",
-            "on_conflict": "ON CONFLICT DO NOTHING",
             "primary": "NOT INDEXED",
             "due_index": "INDEXED BY django_outbox_delivery_due",
             "order_index": "INDEXED BY django_outbox_delivery_order",
@@ -118,7 +117,6 @@ class MySQLStore(DeliveryStore):
             "keys": """JSON_TABLE(%s, '$[*]' COLUMNS (
                 destination_id BIGINT PATH '$[0]', ordering_key BIGINT PATH '$[1]'
             )) AS anchor""",
-            "on_conflict": "ON DUPLICATE KEY UPDATE id = id",
             "may_unblock": "may_unblock = TRUE",
             "for_update": "FOR UPDATE",
             "skip_locked": "FOR UPDATE SKIP LOCKED",
@@ -232,7 +230,7 @@ SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, 
     CASE WHEN value->>6 IS NULL THEN 'pending' ELSE 'blocked' END
 FROM jsonb_array_elements(%s::jsonb)
 WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {destinations} WHERE id = ANY(%s::bigint[])))
-ON CONFLICT DO NOTHING
+{on_conflict}
 """
 # A locked successor is not one of the new rows, so an earlier change has set ``may_unblock`` for it.
 _PROMOTE: Final = f"""

@@ -22,6 +22,7 @@ from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.table import Statement
 from django_outbox.django_tasks.compat import RUNNING
+from django_outbox.encryption.inserting import on_conflict
 from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, TaskRun
 
 #: The entry in ``TaskRun.worker_ids`` for a worker that died before it could store its id.
@@ -96,14 +97,6 @@ def _as_worker_ids(worker: str) -> str:
 def _statement(database: Database, value: str) -> tuple[str, str]:
     now, params = sql_of_now(database.connection)
     assert not params  # noqa: S101 - the clock is a plain SQL function on every database
-    # A TaskRun row exists if a relay or a broker's worker attempted the task before its route was
-    # changed.
-    if not database.connection.features.supports_update_conflicts_with_target:
-        changes = ", ".join(f"{column} = VALUES({column})" for column in _CHANGED)
-        on_conflict = f"ON DUPLICATE KEY UPDATE {changes}"
-    else:
-        changes = ", ".join(f"{column} = excluded.{column}" for column in _CHANGED)
-        on_conflict = f"ON CONFLICT (message_id) DO UPDATE SET {changes}"
     cast = "::jsonb" if has_jsonb(database.connection) else ""
     insert = _SUCCEED.format(
         runs=database.quote(TaskRun._meta.db_table),
@@ -112,4 +105,6 @@ def _statement(database: Database, value: str) -> tuple[str, str]:
         json=f"%s{cast}",
         value=f"{value}{cast}",
     )
-    return insert, on_conflict
+    # A TaskRun row exists if a relay or a broker's worker attempted the task before its route was
+    # changed.
+    return insert, on_conflict(database.connection, TaskRun, _CHANGED)

@@ -18,7 +18,6 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 
 from django.db import Error as DatabaseError
-from django.db import IntegrityError
 from django.utils import timezone
 from django.utils.module_loading import import_string
 
@@ -66,6 +65,7 @@ from django_outbox.encryption.exceptions import (
     is_about_erased,
     provider_outage,
 )
+from django_outbox.encryption.inserting import unless_stored
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.exceptions import (
     MessageInProgress,
@@ -469,12 +469,11 @@ def _begin(message: Message, delivery: ClaimedDelivery | None) -> TaskRun | None
         now: Any = DatabaseNow()
         run = TaskRun(message_id=message.id, started_at=now, last_attempted_at=now)
         run.status, run.worker_ids = RUNNING, [worker]
-        try:
+        with unless_stored(runs.filter(message_id=message.id)):
             with database_for(runs.db).atomic():
                 run.save(using=runs.db, force_insert=True)
-        except IntegrityError:
-            raise MessageInProgress from None
-        return run
+            return run
+        raise MessageInProgress
     is_new_attempt = (
         runs.filter(pk=run.pk)
         .exclude(status=SUCCESSFUL)

@@ -53,6 +53,9 @@ from django_outbox.tenants import current_tenant, keeping_tenant, scope_of, scop
 M = TypeVar("M", bound=Model)
 
 
+_MOST_CONFLICTS = 5
+
+
 def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) -> bool:
     """Insert and commit a row with ``values`` if ``rows`` is empty. Return whether it was inserted.
 
@@ -63,18 +66,24 @@ def insert_if_missing(rows: QuerySet[M], values: dict[str, Any], remedy: str) ->
     Locking it in the same transaction would deadlock on MySQL, where every worker whose insert
     failed already holds a shared lock on the row.
     """
-    if rows.exists():
-        return False
 
     def insert() -> None:
         with own_transaction(rows.db, remedy):
             rows.model._default_manager.using(rows.db).create(**values)
 
-    try:
-        database_for(rows.db).retrying(insert)
-    except IntegrityError:
-        return False
-    return True
+    # After a conflict, the other row may already be gone again. If that keeps happening, the
+    # conflict is with another key.
+    conflicts = 0
+    while not rows.exists():
+        try:
+            database_for(rows.db).retrying(insert)
+        except IntegrityError:
+            conflicts += 1
+            if conflicts == _MOST_CONFLICTS:
+                raise
+        else:
+            return True
+    return False
 
 
 @contextmanager

@@ -13,11 +13,11 @@ from time import monotonic
 from typing import Any, Final
 from uuid import UUID
 
-from django.db import IntegrityError
 from django.db.models import F, Q, QuerySet
 
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.clock import as_utc
+from django_outbox.encryption.inserting import unless_stored
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
@@ -90,11 +90,11 @@ def start(entry: AuditEntry, plan: dict[str, Any]) -> tuple[AuditEntry, bool]:
     require_autocommit(outbox_alias())
     entry.plan = plan
     entry.started_at = entry.updated_at = now()
-    try:
+    earlier = AuditEntry.objects.using(outbox_alias()).filter(key=entry.key)
+    with unless_stored(earlier):
         entry.save(using=outbox_alias())
-    except IntegrityError:
-        return AuditEntry.objects.using(outbox_alias()).get(key=entry.key), False
-    return entry, True
+        return entry, True
+    return earlier.get(), False
 
 
 def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> bool:

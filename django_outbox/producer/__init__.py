@@ -234,9 +234,10 @@ def enqueue_many(
         batches = _batches(chain([first], checked), database.alias)
         first_batches = list(islice(batches, 2))
         # A savepoint is needed if an error can be raised after some rows were written. That can happen
-        # if there are several statements, or if one of the caller's message ids already exists.
+        # if there are several statements, or if the caller has given message ids, whose conflicts are
+        # examined after the statement.
         has_given_ids = any(not row.is_fresh for row, _ in first_batches[0])
-        needs_savepoint = len(first_batches) > 1 or (has_given_ids and on_conflict == "raise")
+        needs_savepoint = len(first_batches) > 1 or has_given_ids
         kept: list[OutboxMessage] = []
         count = 0
         with database.savepoint() if needs_savepoint else nullcontext():

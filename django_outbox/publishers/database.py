@@ -10,6 +10,7 @@ from collections.abc import Iterable, Sequence
 from typing import ClassVar
 
 from django.db import Error as DatabaseError
+from django.db import IntegrityError
 
 from django_outbox.conf import celery_app_path
 from django_outbox.databases.errors import is_unmigrated
@@ -96,4 +97,6 @@ def _reason(error: Exception) -> str:
         return str(error)
     if is_unmigrated(error):
         return "the tables for deliveries do not exist: run migrate"
+    if isinstance(error, IntegrityError):
+        return "the id of a new delivery is taken: reset the sequences with sqlsequencereset"
     return f"the deliveries could not be written ({class_name(error.__cause__ or error)})"

@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import ModuleType
 
 from tests.contract import (
+    test_conflicts,
     test_database_claim,
     test_database_insert,
     test_database_order,
@@ -28,3 +29,4 @@ def _of(module: ModuleType) -> dict[str, object]:
 
 for each in (test_database_claim, test_database_insert, test_database_order, test_database_settle):
     globals().update(_of(each))
+test_a_taken_row_id = test_conflicts.test_a_message_whose_row_id_is_taken_is_no_duplicate

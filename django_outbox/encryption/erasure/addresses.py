@@ -14,6 +14,7 @@ from typing import Any
 from django.db import connections
 
 from django_outbox.encryption.databases import address_of, uses_sql
+from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.models import DatabaseAddress, SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
 from django_outbox.encryption.shards import shard_aliases
@@ -38,7 +39,7 @@ def remember(using: str) -> DatabaseAddress:
     """Store the database's current address in the database, and return it."""
     address, home = current(using), _home(using)
     if home is not None and not all_rows(DatabaseAddress, home).filter(pk=address.pk).exists():
-        all_rows(DatabaseAddress, home).bulk_create([address], ignore_conflicts=True)
+        insert_missing([address], home)
     return address
 
 

@@ -21,6 +21,7 @@ from django_outbox.encryption import compat, conf
 from django_outbox.encryption.crypto import open_stored, seal
 from django_outbox.encryption.databases import fresh_read_clause
 from django_outbox.encryption.exceptions import EncryptionError, KeyDestroyed, WrongKey
+from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState, blind_tag
 from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.encryption.scanning.locations import home_of
@@ -286,7 +287,7 @@ def _record(ring: Keyring, key: Key, home: str) -> KeyFingerprint:
             return rows.get(ring=ring.name, kid=key.kid)
         return fresh
     # If another process inserts the row first, its row is used.
-    rows.bulk_create([fresh], ignore_conflicts=True)
+    insert_missing([fresh], home)
     if fresh_read := fresh_read_clause(connections[home]):
         table = connections[home].ops.quote_name(KeyFingerprint._meta.db_table)
         sql = f"SELECT * FROM {table} WHERE ring = %s AND kid = %s {fresh_read}"

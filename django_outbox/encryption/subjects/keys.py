@@ -31,6 +31,7 @@ from django_outbox.encryption.exceptions import (
     SubjectErased,
     UnknownKey,
 )
+from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.encryption.keys.keyrings import KEY_BYTES, Key, Keyring
 from django_outbox.encryption.models import SubjectKey
@@ -327,7 +328,7 @@ def insert_or_read(rows: list[SubjectKey], using: str) -> dict[Subject, SubjectK
     """
     # Insert in a fixed order, so that two transactions that write the same persons cannot deadlock.
     rows = sorted(rows, key=lambda row: row.digest)
-    key_rows(using).bulk_create(rows, ignore_conflicts=True, batch_size=_CHUNK)
+    insert_missing(rows, key_rows(using).db)
     connection = connections[using]
     if not (fresh_read := fresh_read_clause(connection)):
         return current_rows([Subject.of(row.subject) for row in rows], using)

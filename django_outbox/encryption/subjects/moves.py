@@ -13,6 +13,7 @@ from typing import Any
 
 from django.db.models import QuerySet
 
+from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.models import KeyMove, SubjectKey
 from django_outbox.encryption.scanning.locations import all_rows, has_table, home_of
 from django_outbox.encryption.subjects.keys import in_chunks, key_rows
@@ -25,7 +26,7 @@ def record(label: str, pairs: Collection[tuple[str, str]], using: str) -> None:
         for old, new in sorted(pairs)
     ]
     if rows:
-        _moves(using).bulk_create(rows, ignore_conflicts=True, batch_size=200)
+        insert_missing(rows, _moves(using).db)
 
 
 def former_keys(key_ids: Collection[str], using: str) -> list[SubjectKey]:

@@ -23,6 +23,7 @@ from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.erasure import addresses, journal
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.guards.queries import label_of
+from django_outbox.encryption.inserting import insert_missing
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.keyrings import Keyring, KeyState
 from django_outbox.encryption.masking import VerifiedValue
@@ -355,7 +356,7 @@ def _replace(row: SubjectKey, using: str) -> bool:
         # the new key.
         if not key_rows(using).filter(pk=row.pk, wrapped=row.wrapped).update(wrapped=row.wrapped):
             return False
-        key_rows(using).bulk_create([successor], ignore_conflicts=True)
+        insert_missing([successor], key_rows(using).db)
         return key_rows(using).filter(pk=successor.pk).exists()
 
 

@@ -9,7 +9,6 @@ from functools import cached_property
 from hashlib import sha256
 from typing import Any
 
-from django.db import IntegrityError
 from django.utils.datastructures import CaseInsensitiveMapping
 
 from django_outbox.consumers.registry import consumers_for
@@ -19,6 +18,7 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import DecryptionFailed, KeyDestroyed
+from django_outbox.encryption.inserting import unless_stored
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.event_types.sealing import CONTENT
 from django_outbox.exceptions import InvalidReceivedPayload
@@ -113,19 +113,17 @@ def store_webhook(
     if consumers := consumers_for(topic):
         store_consumers(consumers)
 
-    def store() -> bool:
+    received = ReceivedWebhook.objects.using(database.alias)
+
+    def store() -> None:
         __traceback_hide__ = True
         with database.transaction():
-            try:
-                with database.savepoint():
-                    ReceivedWebhook.objects.using(database.alias).create(
-                        digest=digest,
-                        sender=sender.name,
-                        message_id=message_id,
-                        expires_at=DatabaseNow() + sender.remember_for,
-                    )
-            except IntegrityError:
-                return False
+            received.create(
+                digest=digest,
+                sender=sender.name,
+                message_id=message_id,
+                expires_at=DatabaseNow() + sender.remember_for,
+            )
             write_document(
                 database,
                 Kind.INCOMING_WEBHOOK,
@@ -136,9 +134,11 @@ def store_webhook(
                 message_id=message_id,
                 correlation_id=fitted(event_id),
             )
-        return True
 
-    return database.retrying(store)
+    with unless_stored(received.filter(digest=digest)):
+        database.retrying(store)
+        return True
+    return False
 
 
 def read_webhook(message: Message) -> IncomingWebhook:

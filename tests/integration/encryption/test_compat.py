@@ -27,6 +27,7 @@ from django.utils.module_loading import import_string
 from django_outbox.encryption import autocomplete, compat
 from django_outbox.encryption.autodetector import Autodetector
 from django_outbox.encryption.guards import queries
+from django_outbox.encryption.models import KeyMove
 from tests.encryptionapp.models import Customer, Order
 
 AUTOCOMPLETE_VIEW = "django.contrib.admin.views.autocomplete.AutocompleteJsonView"
@@ -218,3 +219,11 @@ def test_reversion_tells_which_fields_it_stores():
         assert compat.versioned_fields(Customer) == ("tax_id",), "adapt compat.versioned_fields"
     finally:
         reversion.unregister(Customer)
+
+
+def test_an_insert_of_several_rows_is_one_statement(database):
+    rows = [KeyMove(str(number), "old", "new", "label") for number in range(2)]
+    sql, params = compat.insert_statement(rows, KeyMove._meta.concrete_fields, "default")
+    with connection.cursor() as cursor:
+        cursor.execute(sql, params)
+    assert KeyMove.objects.count() == 2
