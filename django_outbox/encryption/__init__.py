@@ -1,7 +1,7 @@
 """Encrypted model fields, blind indexes, and encryption of fields in event payloads.
 
 To learn the code, read how a value is encrypted (``fields``, ``crypto``, ``keys.keyrings``), then how
-it is looked up (``blind_index``, ``guards.queries``), then how keys are rotated (``rotation``,
+it is looked up (``blind_index``, ``guards.statements``), then how keys are rotated (``rotation``,
 ``keys.fingerprints``). The module ``jwe`` encrypts payload fields. For the keys of persons, read
 ``subjects``, ``subjects.keys``, ``subjects.fields`` and ``erasure``.
 

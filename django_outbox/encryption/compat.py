@@ -2,7 +2,7 @@
 
 Each function here depends on something that its library does not promise to keep.
 ``tests/integration/encryption/test_compat.py`` has a canary test for each, and for the attributes
-of ``Query`` that ``queries.py`` reads. docs/decisions/encryption.md explains why the public
+of ``Query`` that ``guards/statements.py`` reads. docs/decisions/encryption.md explains why the public
 APIs are not enough.
 """
 

@@ -46,7 +46,7 @@ from django_outbox.encryption.exceptions import (
     UnknownKey,
 )
 from django_outbox.encryption.guards import overwrites, uniqueness
-from django_outbox.encryption.guards.queries import EncryptedCol, expression_to_save, stored_text
+from django_outbox.encryption.guards.queries import expression_to_save, stored_text
 from django_outbox.encryption.keys.fingerprints import (
     key_problem,
     known_fingerprints,
@@ -649,17 +649,6 @@ class EncryptedField(models.Field):
     def get_transform(self, lookup_name: str) -> Any:
         """Return the transform of a named blind index. Unsupported names raise ``FieldError``."""
         return transform_for(self, lookup_name)
-
-    def get_col(self, alias: str, output_field: Any = None) -> Any:
-        """Return the column as an ``EncryptedCol``, which rejects comparisons of ciphertext."""
-        if alias == self.model._meta.db_table and output_field in (None, self):
-            return self.cached_col
-        return EncryptedCol(alias, self, output_field)
-
-    @cached_property
-    def cached_col(self) -> EncryptedCol:
-        """The column reference for queries that do not give the table an alias."""
-        return EncryptedCol(self.model._meta.db_table, self)
 
     # Forms and serialisers.
 

@@ -16,7 +16,7 @@ Feature = Literal["fields", "blind indexes", "events with a subject"]
 _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
     "fields": (
         "autodetector",
-        "guards.queries",
+        "guards.statements",
         "guards.overwrites",
         "guards.ordering",
         "rest_framework",

@@ -298,6 +298,10 @@ ENCRYPTION: Final = (
         },
     ),
     Feature(
+        "the XML serializer reads an encrypted JSON value as text",
+        {"django.core.serializers.xml_serializer:Deserializer": "_handle_object"},
+    ),
+    Feature(
         "that package does not know the encrypted fields",
         {
             "graphene_django.converter": "convert_django_field",
@@ -315,7 +319,10 @@ ENCRYPTION: Final = (
             "django.db.models.base:Model": "save_base",
             "django.db.models.fields:Field": "_validators",
             "django.db.models.query_utils:Q": "check referenced_base_fields",
-            "django.db.models.sql.query:Query": "names_to_path get_meta",
+            "django.db.models.sql.compiler:SQLCompiler": "pre_sql_setup setup_query",
+            "django.db.models.sql.query:Query": (
+                "names_to_path get_meta get_external_cols resolve_ref set_values"
+            ),
             "django.db.models.sql.subqueries:InsertQuery": "insert_values",
             "rest_framework.fields:Field": "validate_empty_values get_value",
         },

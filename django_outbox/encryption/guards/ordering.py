@@ -11,10 +11,39 @@ from __future__ import annotations
 
 from typing import Any
 
+from django.core.exceptions import FieldError
 from django.core.validators import EMPTY_VALUES
+from django.db.models import F
+from django.db.models.expressions import Col
+from django.db.models.sql import Query
 
 from django_outbox.encryption import compat
-from django_outbox.encryption.guards.queries import orders_by_encrypted
+from django_outbox.encryption.guards.queries import ciphertext_of, encrypted_field_at
+
+
+def orders_by_encrypted(queryset: Any, term: Any) -> bool:
+    """Return whether ``queryset.order_by(term)`` would sort by an encrypted field."""
+    query = getattr(queryset, "query", None)
+    if not isinstance(query, Query):
+        return False
+    if isinstance(term, str):
+        term = F(term.lstrip("-+"))
+    nodes = term.flatten() if hasattr(term, "flatten") else [term]
+    return any(_is_encrypted(query, node) for node in nodes)
+
+
+def _is_encrypted(query: Query, node: Any) -> bool:
+    if isinstance(node, F):
+        name = node.name  # type: ignore[attr-defined]  # missing in the stubs
+        if name not in query.annotations:
+            return encrypted_field_at(query.model, name) is not None
+        node = query.annotations[name]
+    elif not isinstance(node, Col | Query):
+        return False
+    try:
+        return ciphertext_of(node) is not None
+    except FieldError:
+        return True
 
 
 def install() -> None:

@@ -17,7 +17,7 @@ from django.core.validators import validate_slug
 from django.db import connection, transaction
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.state import ProjectState
-from django.db.models import F, Field, IntegerField, Q, Value
+from django.db.models import F, IntegerField, Q, Value
 from django.db.models.functions import Lower
 from django.db.models.sql import Query
 from django.db.models.sql.subqueries import UpdateQuery
@@ -26,7 +26,6 @@ from django.utils.module_loading import import_string
 
 from django_outbox.encryption import autocomplete, compat
 from django_outbox.encryption.autodetector import Autodetector
-from django_outbox.encryption.guards import queries
 from django_outbox.encryption.models import KeyMove
 from tests.encryptionapp.models import Customer, Order
 
@@ -166,25 +165,18 @@ def test_the_autodetector_has_the_steps_that_we_extend():
 
 def test_a_query_has_the_attributes_that_we_inspect():
     names = """
-        alias_map annotation_select annotations base_table combinator combinator_all combined_queries
-        default_cols default_ordering distinct distinct_fields group_by order_by select where
+        alias_map annotation_select annotations combinator combinator_all combined_queries
+        default_cols distinct distinct_fields group_by select selected where
     """
     query = Order.objects.filter(customer__name="a").query
     for name in names.split():
-        assert hasattr(query, name), changed(f"Query.{name}", "queries.py")
-    # These are read with a default, so their loss would switch a refusal off without an error.
+        assert hasattr(query, name), changed(f"Query.{name}", "statements.py")
+    # These are read with a default, so their loss would change a refusal without an error.
     join = query.alias_map[Customer._meta.db_table]
     for name in ("join_fields", "parent_alias", "filtered_relation"):
-        assert hasattr(join, name), changed(f"Join.{name}", "queries.py")
+        assert hasattr(join, name), changed(f"Join.{name}", "statements.py")
     assert isinstance(query, Query)
-    assert UpdateQuery(Order).values == [], changed("UpdateQuery.values", "queries.py")
-
-
-def test_plain_fields_use_our_lookups():
-    lookups = [Field().get_lookup(name) for name in ("exact", "in")]
-    assert lookups == [queries.ClearExact, queries.ClearIn], changed(
-        "Field's lookups", "queries.py"
-    )
+    assert UpdateQuery(Order).values == [], changed("UpdateQuery.values", "statements.py")
 
 
 def test_connections_keep_their_execute_wrappers_in_a_list(database):

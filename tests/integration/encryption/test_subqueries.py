@@ -1,0 +1,182 @@
+"""Ciphertext is followed into statements that name no encrypted column themselves."""
+
+import pickle
+
+import pytest
+from django.core.exceptions import FieldError
+from django.db import connection, models
+from django.db.models import (
+    Case,
+    Count,
+    Exists,
+    ExpressionWrapper,
+    F,
+    FilteredRelation,
+    Max,
+    OuterRef,
+    Q,
+    Subquery,
+    Sum,
+    Value,
+    When,
+)
+from django.db.models.functions import Coalesce, Length, Lower
+from django.db.models.lookups import Exact
+from django.test.utils import CaptureQueriesContext, isolate_apps
+
+from django_outbox.encryption import EncryptedTextField
+from tests.encryptionapp.models import Customer, Everything, Order, Twin
+from tests.support.databases import on_every_database, on_postgresql
+
+pytestmark = pytest.mark.usefixtures("database")
+
+customers, orders, twins = Customer.objects, Order.objects, Twin.objects
+
+
+def numbers():
+    return Everything.objects.values("integer")
+
+
+def notes(**options):
+    return Subquery(customers.filter(pk=OuterRef("customer")).values("notes"), **options)
+
+
+def any_notes():
+    return Subquery(customers.values("notes")[:1])
+
+
+def through_filtered_relation():
+    return orders.annotate(ada=FilteredRelation("customer", condition=Q(customer__name="Ada")))
+
+
+REFUSED = {
+    "aggregate after distinct": lambda: Everything.objects.distinct().aggregate(Max("integer")),
+    "aggregate of a slice": lambda: Everything.objects.all()[:5].aggregate(Sum("integer")),
+    "aggregate of groups": lambda: customers.annotate(Count("orders")).aggregate(Max("notes")),
+    "aggregate of a subquery": lambda: orders.annotate(n=notes()).aggregate(Max("n")),
+    "foreign key in": lambda: orders.exclude(customer__in=numbers()).delete(),
+    "foreign key exact": lambda: orders.exclude(customer=numbers()[:1]).delete(),
+    "reverse relation": lambda: twins.exclude(orders__in=numbers()).delete(),
+    "integer exact": lambda: orders.exclude(number=numbers()[:1]).delete(),
+    "greater than": lambda: orders.filter(number__gt=numbers()[:1]).update(number=0),
+    "in a list": lambda: list(twins.filter(name__in=["a", any_notes()])),
+    "in a range": lambda: list(orders.filter(number__range=(0, Subquery(numbers()[:1])))),
+    "outer column": lambda: list(
+        customers.filter(Exists(twins.filter(name__contains=OuterRef("notes")))).values("pk")
+    ),
+    "function": lambda: list(orders.annotate(n=Length(notes()))),
+    "default": lambda: list(orders.annotate(n=Coalesce(notes(), Value("none")))),
+    "subquery as text": lambda: list(orders.annotate(n=notes(output_field=models.TextField()))),
+    "wrapped as a number": lambda: Everything.objects.aggregate(
+        n=Sum(ExpressionWrapper(F("integer"), models.IntegerField()))
+    ),
+    "condition": lambda: list(
+        Everything.objects.filter(ExpressionWrapper(F("boolean"), models.BooleanField()))
+    ),
+    "subquery as a condition": lambda: list(
+        orders.annotate(n=Case(When(Subquery(Everything.objects.values("boolean")[:1]), then=1)))
+    ),
+    "order by a subquery": lambda: list(orders.order_by(notes())),
+    "order by an alias": lambda: list(orders.alias(n=notes()).order_by(Lower("n"))),
+    "order by a filtered relation": lambda: list(
+        through_filtered_relation().order_by("ada__notes")
+    ),
+    "distinct": lambda: list(orders.values(n=notes()).distinct()),
+    "grouping": lambda: list(orders.values(n=notes()).annotate(Count("pk"))),
+    "selected after grouping": lambda: list(
+        customers.values("name").annotate(n=Count("pk")).values("n", "notes")
+    ),
+    "second part of a union": lambda: list(
+        twins.values("notes").union(customers.values("notes"), all=True)
+    ),
+    "values of a union": lambda: list(customers.union(customers.all()).values("notes")),
+    "update": lambda: twins.update(notes=any_notes()),
+    "insert": lambda: twins.create(notes=any_notes()),
+    "condition of an encrypted value": lambda: customers.update(
+        notes=Case(When(Exact(Lower("notes"), "n"), then=Value("a")), default=F("notes"))
+    ),
+}
+
+
+@on_every_database
+def test_a_statement_that_misuses_ciphertext_is_refused_before_it_runs():
+    accepted = []
+    for name, ask in REFUSED.items():
+        with CaptureQueriesContext(connection) as statements:
+            try:
+                ask()
+            except FieldError as error:
+                if "is encrypted" in str(error) and not any("app_" in s["sql"] for s in statements):
+                    continue
+        accepted.append(name)
+    assert accepted == []
+
+
+@on_every_database
+def test_ciphertext_can_be_passed_on_counted_and_tested_for_null():
+    ada, bea = (
+        customers.create(name="Ada", tax_id="1", notes="same"),
+        customers.create(notes="same"),
+    )
+    orders.bulk_create([Order(number=n, customer=c) for n, c in enumerate([ada, bea, ada])])
+    assert customers.distinct().aggregate(n=Count("tax_id")) == {"n": 1}
+    assert orders.annotate(n=notes()).filter(n__isnull=False).distinct().count() == 3
+    groups = orders.values("customer", n=notes()).annotate(k=Count("pk")).order_by("customer")
+    assert [*groups.values_list("n", "k")] == [("same", 2), ("same", 1)]
+    assert [*customers.annotate(n=Count("tax_id")).order_by("n")] == [bea, ada]
+    known = Case(When(tax_id="1", then=1), default=0)
+    assert [*customers.annotate(n=known).order_by("-n")] == [ada, bea]
+    assert orders.filter(Exists(customers.values("notes"))).count() == 3
+    assert customers.order_by("notes").count() == 2
+    assert len(customers.only("name").union(twins.only("name"))) == 2
+
+
+@on_postgresql
+def test_distinct_on_and_arrays():
+    from django.contrib.postgres.expressions import ArraySubquery
+
+    orders.create(number=1, customer=customers.create(name="Ada", notes="n"))
+    assert [*customers.distinct("name").values_list("notes")] == [("n",)]
+    assert orders.annotate(n=ArraySubquery(customers.values("notes"))).get().n == ["n"]
+    with pytest.raises(FieldError, match="is encrypted"):
+        list(through_filtered_relation().distinct("ada__notes"))
+
+
+@isolate_apps("tests.encryptionapp")
+@on_postgresql
+def test_an_update_of_a_parent_table_is_refused_before_the_child_changes():
+    class Place(models.Model):
+        name = models.TextField()
+        secret = EncryptedTextField()
+
+        class Meta:
+            app_label = "encryptionapp"
+
+    class Shop(Place):
+        rating = models.IntegerField()
+
+        class Meta:
+            app_label = "encryptionapp"
+
+    # The tables do not exist, so any statement would raise another error.
+    with pytest.raises(FieldError, match=r"Place\.name would receive its ciphertext"):
+        Shop.objects.update(rating=1, name=F("secret"))
+
+
+@on_postgresql
+def test_a_query_that_a_release_has_pickled_still_loads():
+    ada = customers.create(name="Ada", notes="n")
+    query = customers.filter(name="Ada", name__in=["Ada"]).values_list("pk", "notes").query
+    pickled = pickle.dumps(query, protocol=0)
+    for module, name, released in (
+        ("lookups", "Exact", "ClearExact"),
+        ("lookups", "In", "ClearIn"),
+        ("expressions", "Col", "EncryptedCol"),
+    ):
+        current = f"django.db.models.{module}\n{name}\n".encode()
+        assert current in pickled
+        old = f"django_outbox.encryption.guards.queries\n{released}\n".encode()
+        pickled = pickled.replace(current, old)
+    rows = customers.all()
+    rows.query = pickle.loads(pickled)
+    assert [*rows] == [{"pk": ada.pk, "notes": "n"}]
