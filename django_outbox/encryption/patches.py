@@ -18,6 +18,7 @@ _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
         "autodetector",
         "guards.statements",
         "guards.overwrites",
+        "guards.upserts",
         "guards.ordering",
         "rest_framework",
         "other_packages.field_maps",
