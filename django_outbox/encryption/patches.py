@@ -20,10 +20,11 @@ _MODULES: Final[dict[Feature, tuple[str, ...]]] = {
         "guards.overwrites",
         "guards.upserts",
         "guards.ordering",
+        "xml_serializer",
         "rest_framework",
         "other_packages.field_maps",
     ),
-    "blind indexes": ("guards.uniqueness",),
+    "blind indexes": ("guards.uniqueness", "column_comments"),
     "events with a subject": ("rest_framework",),  # A serializer may be given an erased value.
 }
 

@@ -12,6 +12,7 @@ USUAL_MODULES = """
     django.contrib.admin.helpers django.contrib.admin.templatetags.admin_list
     django.contrib.admin.views.main django.core.management.commands.makemigrations
     django.core.management.commands.migrate rest_framework.filters rest_framework.serializers
+    django.core.serializers.xml_serializer django.db.backends.postgresql.schema
     django_filters celery.app.task
 """
 
