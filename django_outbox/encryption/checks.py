@@ -396,7 +396,44 @@ def _check_field(field: EncryptedField) -> Iterator[CheckMessage]:
             yield _compares_tokens(field, f"{option}=…")
     if field.db_default is not NOT_PROVIDED:
         text = f"{label_of(field)}: the database would write db_default in plaintext."
-        yield finding("E021", text, "Use default=… instead, which is encrypted in Python.", field)
+        hint = (
+            "Use default=… instead, which is encrypted in Python. If the column is in use, first"
+            " deploy code that has both, because code with only db_default leaves the value out"
+            " of its inserts."
+        )
+        yield finding("E021", text, hint, field)
+    yield from _check_conversions(field)
+
+
+def _check_conversions(field: EncryptedField) -> Iterator[CheckMessage]:
+    """Report conversions of a custom field class that an encrypted field never calls.
+
+    Calling them would change the tags of the values that are already stored.
+    """
+    classes = type(field).__mro__
+    # EncryptedField does not call super() in its database methods.
+    hidden = classes[classes.index(EncryptedField) :]
+    for method, among, replacement in (
+        ("get_prep_value", classes, "to_plaintext"),
+        ("get_db_prep_value", hidden, "to_plaintext"),
+        ("get_db_prep_save", hidden, "to_plaintext"),
+        ("from_db_value", hidden, "from_plaintext"),
+    ):
+        if (owner := _custom_class(among, method)) and not _custom_class(classes, replacement):
+            text = f"{label_of(field)} is encrypted, so {owner.__name__}.{method}() is not called."
+            hint = (
+                f"Do the conversion in {replacement}() of the field's class. See “Custom fields” in"
+                " docs/howto/other-packages.md, which also covers the values that are stored."
+            )
+            yield finding("W295", text, hint, field)
+
+
+def _custom_class(classes: Iterable[type], method: str) -> type | None:
+    """Return the first class that defines the method, apart from Django's and this package's."""
+    for each in classes:
+        if method in vars(each) and not each.__module__.startswith(("django.", "django_outbox.")):
+            return each
+    return None
 
 
 def _check_mongodb(field: EncryptedField) -> Iterator[CheckMessage]:

@@ -260,6 +260,57 @@ def test_factories_graphql_and_tables(tmp_path):
         run(project, READERS, *MIGRATE)
 
 
+PHONE_MODEL = """
+from django.db import models
+from phonenumber_field.modelfields import PhoneNumberField
+from crm.fields import EncryptedPhoneNumberField
+from django_outbox.encryption import BlindIndexField
+
+class Contact(models.Model):
+    phone = {}(region="BE", null=True, blank=True)
+"""
+PHONES = """
+import io
+from django.core.management import call_command
+from django.db import IntegrityError
+from django.forms import modelform_factory
+
+assert not warnings("W295")
+assert Contact.objects.get(phone="0470 12 34 56").phone.country_code == 32
+call_command("outbox_reencrypt", "crm.contact", stdout=io.StringIO())
+assert Contact.objects.get(phone__in=["+32 470 123456"]).phone.as_national == "0470 12 34 56"
+try:
+    Contact.objects.create(phone="0032470123456")
+except IntegrityError:
+    pass
+Form = modelform_factory(Contact, fields=["phone"])
+assert Form({"phone": "0470/12.34.56"}).has_error("phone", "unique")
+assert Form({"phone": "12"}).has_error("phone")
+assert Form({"phone": "0470 65 43 21"}).save().phone.as_e164 == "+32470654321"
+assert Contact(phone="0470 65 43 21").phone.as_e164 == "+32470654321"
+Contact.objects.bulk_create([Contact(phone=None), Contact(phone=""), Contact(phone="n/a")])
+
+call_command("dumpdata", "crm", output="dump.json")
+Contact.objects.all().delete()
+call_command("loaddata", "dump.json")
+stored = [each.phone for each in Contact.objects.defer("phone").order_by("pk")]
+assert stored == ["+32470123456", "+32470654321", None, "", "n/a"], stored
+assert not tables_with("+3247")
+"""
+
+
+def test_a_column_of_phone_numbers_is_encrypted(tmp_path):
+    with small_project(tmp_path, "sqlite", "crm") as project:
+        project.write("crm/fields.py", EXAMPLES["crm/fields.py"])
+        project.write("crm/models.py", PHONE_MODEL.format("PhoneNumberField"))
+        run(project, "Contact.objects.create(phone='0470123456')", *MIGRATE)
+        index = '    phone_index = BlindIndexField("phone", unique=True)'
+        project.write("crm/models.py", PHONE_MODEL.format("EncryptedPhoneNumberField") + index)
+        allowed = 'OUTBOX_ENCRYPTION["ALLOW_PLAINTEXT"] = ["crm.contact.phone"]'
+        project.write("settings.py", SETTINGS + allowed)
+        run(project, PHONES, *MIGRATE)
+
+
 # Packages that serialise rows into a table of their own.
 
 OURS = ["django_outbox", "django_outbox.webhooks"]

@@ -334,6 +334,25 @@ def test_a_default_of_the_database_would_be_in_clear():
     assert check(f=EncryptedDateTimeField(db_default=Now())) == ["E021"]
 
 
+def test_a_conversion_of_a_custom_field_that_is_never_called():
+    class Lowered(models.TextField):
+        def get_prep_value(self, value):
+            return value.lower()
+
+    class Parsed(models.TextField):
+        def from_db_value(self, value, expression, connection):
+            return value.split()
+
+    def field(*bases, **methods):
+        return type("Custom", bases, methods)()
+
+    assert check(f=field(Lowered, EncryptedTextField)) == ["W295"]
+    assert check(f=field(EncryptedTextField, Lowered)) == ["W295"]
+    assert check(f=field(EncryptedTextField, Parsed)) == ["W295"]
+    assert check(f=field(Parsed, EncryptedTextField)) == []
+    assert check(f=field(EncryptedTextField, Lowered, to_plaintext=Lowered.get_prep_value)) == []
+
+
 def test_two_fields_of_one_context():
     found = check(f=EncryptedTextField(context="a.b.c"), g=EncryptedTextField(context="a.b.c"))
     assert found == ["E022"]
