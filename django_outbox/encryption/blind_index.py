@@ -648,7 +648,7 @@ class _NamedIndex(Transform):
         )
 
 
-def _lookups(field: Any) -> dict[str, type[Lookup[Any]] | None]:
+def lookups_of(field: Any) -> dict[str, type[Lookup[Any]] | None]:
     """Return the field's lookups. For the name of an index, None makes Django ask for a transform."""
     lookups: dict[str, type[Lookup[Any]] | None] = {"isnull": IsNull}
     if field.blind_index is not None:
@@ -661,7 +661,7 @@ def _lookups(field: Any) -> dict[str, type[Lookup[Any]] | None]:
 def lookup_for(field: Any, name: str) -> type[Lookup[Any]] | None:
     """Return the lookup class for an encrypted field, or raise ``FieldError`` if unsupported."""
     limited = {"exact": _ExactNone, "iexact": _IExactNone, "df": _Changed, "ndf": _Unchanged}
-    lookups = {**limited, **_lookups(field)}
+    lookups = {**limited, **lookups_of(field)}
     if name not in lookups:
         raise _unsupported(field, name)
     return lookups[name]
@@ -690,7 +690,7 @@ def _unsupported(field: Any, name: str) -> FieldError:
         )
     return FieldError(
         f"{label_of(field)} is encrypted and does not support the lookup {name!r}."
-        f" Supported lookups: {', '.join(_lookups(field))}.{advice}"
+        f" Supported lookups: {', '.join(lookups_of(field))}.{advice}"
     )
 
 

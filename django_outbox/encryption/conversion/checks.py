@@ -13,6 +13,7 @@ from django.db.models import Value
 from django.db.models.lookups import Contains
 
 from django_outbox.encryption import conf, crypto
+from django_outbox.encryption.blind_index import lookups_of
 from django_outbox.encryption.checks import finding
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
 from django_outbox.encryption.field_types import EncryptedBinaryField
@@ -49,12 +50,23 @@ def check_setting(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
 
 
 def check_deployment(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
-    """Warn of the columns that are not being encrypted. This runs with ``check --deploy``."""
+    """Warn of the columns that are not being encrypted, and name the queries that they have lost.
+
+    This runs with ``check --deploy``.
+    """
+    fields = {field.seal_context.lower(): field for field in encrypted_fields()}
     hint = f"Once no process has the plain field, move the column to ALLOW_PLAINTEXT. {_GUIDE}"
-    return [
-        finding("W006", f"{context} is written as plaintext ({_SETTING}).", hint)
-        for context in _listed()
-    ]
+    found = []
+    for context in _listed():
+        text = f"{context} is written as plaintext ({_SETTING})."
+        if field := fields.get(context):  # The check E027 reports any other name.
+            text += (
+                " Even so, these queries on it already raise FieldError: sorting, grouping,"
+                " distinct(), aggregates, database functions, comparisons with other columns, and"
+                f" filters with any lookup other than {', '.join(lookups_of(field))}."
+            )
+        found.append(finding("W006", text, hint))
+    return found
 
 
 def check_plaintext(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:

@@ -298,6 +298,14 @@ def test_the_setting_is_checked_and_a_deployment_is_warned_of_it(rings):
         assert ("django_outbox_encryption.W006" in [each.id for each in found]) is deploy
 
 
+def test_the_warning_for_a_deployment_names_the_lookups_that_remain(rings):
+    rings(WRITE_PLAINTEXT=["encryptionapp.customer.notes", "encryptionapp.customer.tax_id"])
+    notes, tax_id = (each.msg for each in checks.check_deployment())
+    assert "sorting" in notes
+    assert notes.endswith("other than isnull.")
+    assert tax_id.endswith("other than isnull, exact, in.")
+
+
 def test_plaintext_that_no_setting_allows_is_searched_for_at_both_ends(rings, monkeypatch):
     monkeypatch.setattr(checks, "_ROWS", 1)
     rows = [Customer.objects.create() for _ in range(3)]
