@@ -100,6 +100,15 @@ class MessageAction:
                 done.in_flight,
             )
             parts.append(text % done.in_flight)
+        if done.forgotten:
+            text = ngettext(
+                "%d is so old that a consumer may have forgotten handling it. It went only to"
+                " consumers that had failed on it or were added later.",
+                "%d are so old that a consumer may have forgotten handling them. They went only to"
+                " consumers that had failed on them or were added later.",
+                done.forgotten,
+            )
+            parts.append(text % done.forgotten)
         return with_skipped(" ".join(parts), done.others)
 
 
@@ -142,7 +151,7 @@ ACTIONS = {
             gettext_lazy("Replay"),
             gettext_lazy(
                 "Published messages are sent again to every consumer with their original"
-                " message ids. A consumer skips a message that is still recorded in its inbox."
+                " message ids. A consumer skips a message that it has already handled."
                 " Deliveries that have failed run again, even if they were then discarded."
                 " A replayed Celery task runs again, so a filter includes Celery tasks only if"
                 " it selects them by message id, correlation id or topic."
@@ -245,16 +254,22 @@ class BulkOnMessages(MessagesBulkAction):
 
     def _change(self, step: Step, among: OutboxMessageQuerySet, ids: list[int]) -> None:
         def record(done: Changed) -> None:
-            skipped = done.in_flight + done.others
-            step.record(done.changed, skipped, after=max(ids), in_flight=done.in_flight)
+            step.record(
+                done.changed,
+                done.in_flight + done.others + done.forgotten,
+                after=max(ids),
+                in_flight=done.in_flight,
+                forgotten=step.plan.get("forgotten", 0) + done.forgotten,
+            )
 
         chunk = among.filter(pk__in=ids)
         ACTIONS[self.name].action.apply(chunk, reason=step.plan["reason"], record=record)
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many messages were changed and skipped."""
-        in_flight = (entry.plan or {}).get("in_flight", 0)
-        return ACTIONS[self.name].report(Changed(entry.count, in_flight, entry.skipped - in_flight))
+        in_flight, forgotten = ((entry.plan or {}).get(it, 0) for it in ("in_flight", "forgotten"))
+        others = entry.skipped - in_flight - forgotten
+        return ACTIONS[self.name].report(Changed(entry.count, in_flight, others, forgotten))
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL path of the message list, from which this action is started."""

@@ -326,6 +326,12 @@ class InboxTable:
         is_known = rows.filter(consumer=consumer, message_id=message.id).exists()
         return is_known or bool(processed_unbound(self.alias, consumer, [message]))
 
+    def among(self, consumer: str, message_ids: Collection[UUID]) -> list[UUID]:
+        """Return those of the message ids that have an inbox row."""
+        rows = ProcessedMessage.objects.using(self.alias)
+        found = rows.filter(consumer=consumer, message_id__in=list(message_ids))
+        return list(found.values_list("message_id", flat=True))
+
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Insert the inbox row, in the caller's transaction if one is open. Skip it if it exists."""
         database = database_for(self.alias)
@@ -359,6 +365,11 @@ class InboxCache:
         except Exception as error:  # Each cache backend raises its own errors.
             reason = f"the cache of OUTBOX['CONSUMERS']['SEEN_IN'] raised {class_name(error)}"
             raise PostponeMessage(timedelta(seconds=5), reason) from error
+
+    def among(self, consumer: str, message_ids: Collection[UUID]) -> list[UUID]:
+        """Return those of the message ids that are in the cache."""
+        keys = {self._key(consumer, each): each for each in message_ids}
+        return [keys[each] for each in self.cache.get_many(list(keys))]
 
     def add(self, consumer: str, row: Mapping[str, object]) -> None:
         """Record in the cache, for the inbox's retention period, that the consumer has processed a
@@ -398,10 +409,7 @@ def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
     A consumer with ``drop_stale`` still skips a message as stale if it has seen a higher sequence
     for the same aggregate.
     """
-    by_tenant: dict[str | None, list[Message]] = defaultdict(list)
-    for message in messages:
-        by_tenant[tenant_of(message)].append(message)
-    for group in by_tenant.values():
+    for group in _by_tenant(messages):
         # The worker reports an unknown tenant when it gets the message.
         with suppress(UnknownTenant), in_tenant_of(group[0]):
             alias, name = inbox_alias(consumer), inbox_name(consumer)
@@ -416,6 +424,24 @@ def forget(consumer: Consumer, messages: Sequence[Message]) -> None:
                 each for message in received for each in (message.id, message.unbound_id) if each
             }
             inbox_for(alias, consumer.mode).remove(name, ids)
+
+
+def remembered(consumer: Consumer, messages: Sequence[Message]) -> set[UUID]:
+    """Return the ids of those messages from the outbox that the consumer's inbox records."""
+    found: set[UUID] = set()
+    for group in _by_tenant(messages):
+        with suppress(UnknownTenant), in_tenant_of(group[0]):
+            ids = {each.identified().id: each.id for each in group}
+            inbox = inbox_for(inbox_alias(consumer), consumer.mode)
+            found.update(ids[each] for each in inbox.among(inbox_name(consumer), ids))
+    return found
+
+
+def _by_tenant(messages: Sequence[Message]) -> Iterable[list[Message]]:
+    groups: dict[str | None, list[Message]] = defaultdict(list)
+    for message in messages:
+        groups[tenant_of(message)].append(message)
+    return groups.values()
 
 
 def processed_unbound(alias: str, consumer: str, messages: Sequence[Message]) -> set[UUID]:

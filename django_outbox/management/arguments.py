@@ -320,14 +320,16 @@ class ActionCommand(OutboxCommand):
             f"messages.{self.action.name}", which, reason=options.get("reason", "")
         ) as entry:
             done = self.apply(search, progress.counting_in(entry), options)
-            entry.count, entry.skipped = done.changed, done.in_flight
+            entry.count, entry.skipped = done.changed, done.in_flight + done.forgotten
         progress.end()
-        if not done.changed and not done.in_flight:
+        if not (done.changed or done.in_flight or done.forgotten):
             self._say_nothing_matches(selection, options)
             return
         self.stdout.write(
             f"{self.done} {message_count_text(done.changed)} ({selection.describe()})."
         )
+        if done.forgotten:
+            self.stdout.write(f"Skipped {forgotten_text(done.forgotten)}")
         if done.in_flight:
             raise CommandError(
                 f"Skipped {message_count_text(done.in_flight)} that a relay is publishing. Run"
@@ -357,17 +359,24 @@ class ActionCommand(OutboxCommand):
         """
         return found
 
+    def forgotten(self, ids: list[int], options: dict[str, Any]) -> set[int]:
+        """Return those of these primary keys that ``Changed.forgotten`` would count."""
+        return set()
+
     def _preview(self, selection: Selection, search: Search, options: dict[str, Any]) -> None:
         found: Counter[MessageGroup] = Counter()
-        in_flight = 0
+        in_flight = forgotten = 0
         for batch in search.batches():
+            skipped = self.forgotten([match.id for match in batch.matches], options)
             for match in batch.matches:
                 if match.is_in_flight:
                     in_flight += 1
+                elif match.id in skipped:
+                    forgotten += 1
                 else:
                     error = match.error.partition("\n")[0].strip()
                     found[MessageGroup(match.status, match.topic, error)] += 1
-        if not found and not in_flight:
+        if not (found or in_flight or forgotten):
             self._say_nothing_matches(selection, options)
             return
         groups = self.groups(found, options)
@@ -375,6 +384,8 @@ class ActionCommand(OutboxCommand):
         self.stdout.write(f"Would {self.action.name} {number} ({selection.describe()}).")
         for line in largest_groups(groups):
             self.stdout.write(line)
+        if forgotten:
+            self.stdout.write(f"Would skip {forgotten_text(forgotten)}")
         if in_flight:
             self.stdout.write(
                 f"Would skip {message_count_text(in_flight)} that a relay is publishing."
@@ -445,6 +456,15 @@ class ProgressLine(AbstractContextManager["ProgressLine"]):
         else:
             self._next = monotonic() + _PROGRESS
             self._stream.write(f"{text} so far.")
+
+
+def forgotten_text(number: int) -> str:
+    """Return the number of messages that a replay skips because of their age, and what to do about it."""
+    return (
+        f"{message_count_text(number)} older than OUTBOX['RETENTION']['processed'], which a consumer"
+        " may have handled although its inbox has no record. Consumers that failed on them or were"
+        " added later are not skipped. To run another consumer anyway, add --consumer NAME --force."
+    )
 
 
 def largest_groups(groups: Counter[MessageGroup]) -> Iterator[str]:

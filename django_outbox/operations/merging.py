@@ -115,6 +115,10 @@ def _merge(source: Stored, target: Stored) -> int:
         with hook.activate(tenant) if hook else nullcontext():
             if tenant == tenants[0] or (hook and hook.is_shared(OutboxMessage)):
                 _move_inbox(source.destination.name, consumer_named(target.destination.name))
+    # A replay must not take the target for a consumer that was added after the source's messages.
+    kept = stored_consumers(source.deliveries.db).filter(pk=target.destination.pk)
+    since = source.destination.created_at
+    kept.filter(created_at__gt=since).update(created_at=since)
     moved = _move_deliveries(source, target)
     remove(source, with_deliveries=True)
     return moved

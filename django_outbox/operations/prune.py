@@ -1,6 +1,7 @@
 """Delete finished messages, inbox rows and other records whose retention period has ended.
 
-Pending messages are never deleted, and neither are messages that a delivery needs. Only one process prunes a database at a time. It skips locked
+Pending messages are never deleted, and neither are messages that a delivery needs. The records that keep an
+effect from being repeated stay as long as their message. Only one process prunes a database at a time. It skips locked
 rows and uses short transactions, so it does not block relays, producers or consumers. An
 interruption does not undo completed deletions. If an archive is configured, messages are archived
 before they are deleted.
@@ -11,7 +12,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
-from datetime import datetime, timedelta
+from datetime import timedelta
 from itertools import count
 from time import monotonic
 from typing import Any
@@ -41,6 +42,7 @@ from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import first_within
 from django_outbox.models import (
+    CallState,
     ConsumerProcess,
     Delivery,
     DeliveryStatus,
@@ -56,6 +58,8 @@ from django_outbox.models import (
 )
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
+from django_outbox.operations.inbox_retention import outboxes_of_inbox, still_stored
+from django_outbox.operations.walking import Walk, read_in_order
 from django_outbox.signals import send_messages_pruned
 from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import current_tenant
@@ -77,7 +81,10 @@ _DELIVERY_STATUSES = {
     "discarded": DeliveryStatus.DISCARDED,
     "dead": DeliveryStatus.DEAD,
 }
-_MILLISECOND = timedelta(milliseconds=1)
+#: If this many expired rows of a table must stay, calls with a limit inspect them only once in so many seconds.
+_MANY_KEPT, _REST = 250_000, 3600.0
+#: Where the next call with a limit continues, by ``_DueRows.key``. It might otherwise never get past the kept rows.
+_walks: dict[tuple[object, ...], Walk] = {}
 _NONE = Q(pk__in=())
 _INBOX = (ProcessedMessage, ExternalCall, StoredResponse, TaskRun)
 
@@ -105,6 +112,8 @@ class Pruned:
     deliveries: int = 0
     others: Mapping[str, int] = field(default_factory=dict, hash=False)
     """The numbers of rows of other tables by name, such as those of the audit log and of webhooks."""
+    kept: int = field(default=0, compare=False)
+    """The number of expired rows that were inspected, but are still needed."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,12 +123,32 @@ class _DueRows:
     name: str
     due: QuerySet[Any]
     archive: ArchiveInUse | None = None
-    resumes_at: str = ""
-    """The ordering column at which each chunk continues, or an empty string to start from the
-    beginning.
+    column: str = ""
+    """The column by which ``due`` is ordered, if some of the rows may have to stay.
 
-    It is set if many old rows must be kept, so that each chunk does not scan past them again.
+    No statement then inspects more than a chunk of them.
     """
+    unneeded: Q | None = None
+    """The condition for the rows that need not stay."""
+    outboxes: tuple[str, ...] = ()
+    """The databases in which a row's message must no longer exist."""
+    status: str = ""
+    """What distinguishes the rows from others with the same name."""
+
+    @property
+    def key(self) -> tuple[object, ...]:
+        """What identifies these rows from one call of ``prune()`` to the next."""
+        return self.due.db, current_tenant(), self.name, self.status
+
+    def among(self, ids: list[Any]) -> QuerySet[Any]:
+        """Return those of the rows with these ids that may be deleted."""
+        rows = self.due.filter(database_for(self.due.db).has_pk_in(ids)).order_by("pk")
+        if self.outboxes:
+            messages = dict(rows.values_list("pk", "message_id"))
+            stored = still_stored(set(messages.values()), self.outboxes)
+            free = [pk for pk, message_id in messages.items() if message_id not in stored]
+            rows = rows.filter(pk__in=free)
+        return rows if self.unneeded is None else rows.filter(self.unneeded)
 
 
 def prune(
@@ -149,29 +178,37 @@ def prune(
     counts = Counter[str]()
     others_at_work, is_complete, partitions = False, True, 0
 
+    walks = {} if dry_run or (max_seconds is None and max_chunks is None) else _walks
+    visited: set[tuple[object, ...]] = set()
+    doomed: list[QuerySet[Any]] = []  # The messages that a dry run has counted.
+    kept = 0
+
     def delete(rows: _DueRows) -> bool:
         """Delete the rows in chunks and count them. Return False if a limit was reached first."""
+        nonlocal kept
         if dry_run:
-            counts[rows.name] += rows.due.count()
+            counts[rows.name] += _count(rows, chunk, doomed)
             return True
-        every_row = rows.due
+        visited.add(rows.key)
+        walk = walks.get(rows.key)
+        if walk is None or monotonic() > walk.rests_until:
+            walk = Walk(rows.column)
         for _ in count() if max_chunks is None else range(max_chunks):
-            if ends is not None and monotonic() >= ends:
+            if walk.is_finished or (ends is not None and monotonic() >= ends):
                 break
-            if rows.resumes_at:
-                first = _first_values(rows.due, rows.resumes_at, 1)
-                if not first:
-                    return True
-                # SQLite compares times as text, and stores fewer digits than a parameter has.
-                start = first[0] - _MILLISECOND if isinstance(first[0], datetime) else first[0]
-                rows = replace(rows, due=every_row.filter(**{f"{rows.resumes_at}__gte": start}))
-            gone, may_find_more = _delete_chunk(rows, chunk)
+            if rows.column:
+                kept -= walk.kept
+                gone = _delete_next(rows, walk, chunk)
+                kept += walk.kept
+            else:
+                gone, has_more = _delete_chunk(rows, rows.due, chunk)
+                walk.is_finished = not (gone and has_more)
+            if walk.kept >= chunk:
+                walks[rows.key] = walk
             counts[rows.name] += gone
             if progress is not None:
                 progress(counts.total())
-            if gone == 0 or not may_find_more:
-                return True
-        return False
+        return walk.is_finished
 
     def prune_database(alias: str) -> None:
         nonlocal others_at_work, is_complete, partitions
@@ -194,6 +231,7 @@ def prune(
                 is_message = due_rows.due.model is OutboxMessage
                 rows = _not_needed(due_rows, dry_run) if is_message and delivers else due_rows
                 if dry_run and is_message:
+                    doomed.append(rows.due.filter(rows.unneeded or Q()))
                     # Do not count rows that would be removed by dropping their partition.
                     rows = replace(rows, due=rows.due.exclude(dropped))
                 is_complete &= delete(rows)
@@ -203,6 +241,8 @@ def prune(
     finally:
         if not dry_run:
             send_messages_pruned(dict(counts))
+    if is_complete:
+        _forget(walks, visited)
     others = {
         name: counts.pop(name) for name in (*prunable.expired_rows, "failures") if name in counts
     }
@@ -212,7 +252,17 @@ def prune(
         others_at_work=others_at_work,
         is_complete=is_complete,
         others=others,
+        kept=kept,
     )
+
+
+def _forget(walks: dict[tuple[object, ...], Walk], finished: set[tuple[object, ...]]) -> None:
+    """Let the next call start from the beginning of these tables, or rest if that would take long."""
+    for key in finished & walks.keys():
+        if walks[key].kept < _MANY_KEPT:
+            del walks[key]
+        else:
+            walks[key].rests_until = min(walks[key].rests_until, monotonic() + _REST)
 
 
 def _in_each_database(work: Callable[[str], None]) -> None:
@@ -312,17 +362,19 @@ def _drop_months(months: Partitions, is_archived: bool, *, dry_run: bool) -> lis
 
 
 def _due_deliveries(alias: str) -> Iterator[_DueRows]:
-    for expired in _expired_deliveries():
+    for status, expired in _expired_deliveries():
         due = Delivery.objects.using(alias).filter(expired).order_by("finished_at")
-        yield _DueRows("deliveries", due, resumes_at="finished_at")
+        yield _DueRows(
+            "deliveries", due, column="finished_at", unneeded=may_be_pruned(), status=status
+        )
 
 
-def _expired_deliveries() -> Iterator[Q]:
-    """Yield a condition for the expired deliveries of each status."""
+def _expired_deliveries() -> Iterator[tuple[str, Q]]:
+    """Yield each status of deliveries that can expire, with a condition for those that have."""
     for name, status in _DELIVERY_STATUSES.items():
         age: timedelta | None = getattr(outbox_settings().retention, name)
         if age is not None:
-            yield Q(may_be_pruned(), status=status, finished_at__lt=DatabaseNow() - age)
+            yield status, Q(status=status, finished_at__lt=DatabaseNow() - age)
 
 
 def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
@@ -340,10 +392,10 @@ def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:
                 status=DeliveryStatus.DEAD, finished_at__lt=DatabaseNow() - age
             )
     elif dry_run:
-        for expired in _expired_deliveries():
-            deliveries = deliveries.exclude(expired)
-    resumes_at = "published_at" if messages.name == "published" else "id"
-    return replace(messages, due=messages.due.filter(has_none(deliveries)), resumes_at=resumes_at)
+        for _, expired in _expired_deliveries():
+            deliveries = deliveries.exclude(expired & may_be_pruned())
+    column = "published_at" if messages.name == "published" else "id"
+    return replace(messages, column=column, unneeded=has_none(deliveries))
 
 
 def _due_rows(
@@ -376,10 +428,16 @@ def _due_rows(
             if (due := expired(alias)) is not None:
                 yield _DueRows(name, due)
     if retention.processed is not None:
+        outboxes = outboxes_of_inbox(alias)
         processed = ProcessedMessage.objects.using(alias).older_than(retention.processed)
-        yield _DueRows("processed", processed.order_by("processed_at"))
         calls = ExternalCall.objects.using(alias).older_than(retention.processed)
-        yield _DueRows("external_calls", calls.order_by("updated_at"))
+        processed, calls = processed.order_by("processed_at"), calls.order_by("updated_at")
+        yield _DueRows("processed", processed, column="processed_at", outboxes=outboxes)
+        for state in (CallState.SUCCEEDED, CallState.FAILED):  # The index begins with the state.
+            due = calls.filter(state=state)
+            yield _DueRows(
+                "external_calls", due, column="updated_at", outboxes=outboxes, status=state
+            )
     if retention.published is not None:
         runs = TaskRun.objects.using(alias).older_than(retention.published)
         yield _DueRows("task_runs", runs.order_by("last_attempted_at"))
@@ -396,32 +454,47 @@ def _older_than(status: Status, age: timedelta) -> dict[str, Any]:
     return {f"{column}__lt": DatabaseNow() - age}
 
 
-def _first_values(due: QuerySet[Any], column: str, most: int) -> list[Any]:
-    """Return the values of ``column`` in the first ``most`` rows of the queryset.
+def _count(rows: _DueRows, chunk: int, doomed: list[QuerySet[Any]]) -> int:
+    """Return the number of rows that pruning would delete after the messages in ``doomed``."""
+    if not rows.outboxes:
+        return rows.due.filter(rows.unneeded or Q()).count()
+    walk, number = Walk(rows.column), 0
+    while not walk.is_finished:
+        found = rows.due.filter(pk__in=walk.read(rows.due, chunk))
+        ids = list(found.values_list("message_id", flat=True))
+        stored = still_stored(ids, rows.outboxes)
+        for messages in doomed:
+            stored -= set(messages.filter(message_id__in=ids).values_list("message_id", flat=True))
+        number += sum(each not in stored for each in ids)
+        walk.advance(chunk, 0)
+    return number
 
-    The query uses an index even if the table's statistics are out of date.
-    """
-    database = database_for(due.db)
-    with database.transaction() as cursor:
-        database.walk_indexes(cursor)
-        return list(due.values_list(column, flat=True)[:most])
+
+def _delete_next(rows: _DueRows, walk: Walk, chunk: int) -> int:
+    """Inspect the next chunk of expired rows, delete those that are not needed, and return their number."""
+    ids = walk.read(rows.due, chunk)
+    gone, has_more = _delete_chunk(rows, rows.among(ids), chunk + 1) if ids else (0, False)
+    if not (gone and has_more):  # An archive may have taken only a part of the chunk.
+        walk.advance(chunk, gone)
+    return gone
 
 
-def _delete_chunk(rows: _DueRows, chunk: int) -> tuple[int, bool]:
-    """Delete one chunk of expired rows. Return their number and whether more may remain."""
-    if rows.due.model is Delivery:
-        due = _first_values(rows.due, "pk", chunk)
-        return store_for(rows.due.db).delete_by_id(due), len(due) == chunk
+def _delete_chunk(rows: _DueRows, due: QuerySet[Any], most: int) -> tuple[int, bool]:
+    """Delete the first ``most`` rows of ``due``. Return their number and whether more may remain."""
+    if due.model is Delivery:
+        ids = read_in_order(due.values_list("pk", flat=True)[:most])
+        return store_for(due.db).delete_by_id(ids), len(ids) == most
+    rechecks = rows.unneeded is not None
     if rows.archive is None:
-        gone = _delete_rows(rows.due, chunk, rechecks=bool(rows.resumes_at))
-        return gone, gone == chunk
+        gone = _delete_rows(due, most, rechecks=rechecks)
+        return gone, gone == most
     # The archive may be slow, so no transaction is open while it runs. A row that changes in the
     # meantime no longer matches the filter and is not deleted.
-    sizes = list(rows.due.values_list("pk", "size")[:chunk])
+    sizes = list(due.values_list("pk", "size")[:most])
     ids = first_within(sizes, ARCHIVE_BYTES)
-    archived = rows.archive.keep(rows.due.filter(pk__in=ids))
-    gone = _delete_rows(rows.due.filter(pk__in=archived), chunk, rechecks=bool(rows.resumes_at))
-    return gone, len(sizes) == chunk or len(ids) < len(sizes)
+    archived = rows.archive.keep(due.filter(pk__in=ids))
+    gone = _delete_rows(due.filter(pk__in=archived), most, rechecks=rechecks)
+    return gone, len(sizes) == most or len(ids) < len(sizes)
 
 
 def _delete_rows(due: QuerySet[Any], most: int, *, rechecks: bool) -> int:

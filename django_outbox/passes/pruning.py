@@ -20,7 +20,7 @@ from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
-from django_outbox.operations.prune import Pruned, prune
+from django_outbox.operations.prune import CHUNK, Pruned, prune
 from django_outbox.operations.pruner import CHUNKS_PER_STEP
 from django_outbox.passes.running import connection_to
 
@@ -116,5 +116,5 @@ def _step(outbox: Outbox, max_seconds: float) -> tuple[Pruned, bool]:
             extra={"event": "prune_failed", "error": class_name(error)},
         )
         return Pruned(is_complete=False), False
-    # A step that ran out of time before it deleted anything would be repeated forever.
-    return report, not report.is_complete and any(deleted)
+    # A step that ran out of time before it got anywhere would be repeated forever.
+    return report, not report.is_complete and (any(deleted) or report.kept >= CHUNK)

@@ -11,6 +11,7 @@ from django.db import IntegrityError, connection, transaction
 
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.limits import offset_for
 from django_outbox.deliveries.table import NewDelivery
@@ -27,6 +28,12 @@ from django_outbox.models import (
 )
 from tests.support import deliveries
 from tests.support.databases import on_every_database, on_postgresql
+
+
+@pytest.fixture(autouse=True)
+def own_consumers():
+    with isolated_registry():
+        yield
 
 
 def rewind(model, rows=1):

@@ -33,7 +33,7 @@ from django_outbox.models import (
     Pause,
 )
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.messages.replay_to_consumer import messages_of
+from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.states import with_state
 from django_outbox.operations.messages.story import story_of
 from django_outbox.operations.monitoring.status import collect_status

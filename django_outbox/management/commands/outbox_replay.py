@@ -9,16 +9,19 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q
 
+from django_outbox.databases.base import chunks
 from django_outbox.management.arguments import ActionCommand, MessageGroup, outbox_errors_in_words
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
+from django_outbox.operations.messages.forgotten import forgotten_among
 from django_outbox.operations.messages.replay_to_consumer import (
     destination_of,
     forced_consumer,
+    forgotten_by,
     kinds_for,
     replay_to_consumer,
 )
 from django_outbox.operations.messages.search import Search
-from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.selection import Selection, every_message
 
 
 class Command(ActionCommand):
@@ -87,7 +90,15 @@ class Command(ActionCommand):
             search, name, queue=queue, force=options["force"], progress=progress
         )
         self._say_not_taken(sent.not_taken, name)
-        return Changed(sent.sent)
+        return Changed(sent.sent, forgotten=sent.forgotten)
+
+    def forgotten(self, ids: list[int], options: dict[str, Any]) -> set[int]:
+        name, queue, found = options["new_consumer"], options["queue"], set[int]()
+        for chunk in () if options["force"] else chunks(ids):
+            rows = every_message().filter(id__in=chunk)
+            skipped = forgotten_by(name, queue, rows) if name else forgotten_among(rows).ids
+            found.update(rows.filter(message_id__in=skipped).values_list("id", flat=True))
+        return found
 
     def groups(
         self, found: Counter[MessageGroup], options: dict[str, Any]

@@ -29,7 +29,7 @@ from django_outbox.operations.dead_letters.actions import (
 )
 from django_outbox.operations.messages.changes import CHUNK, discard_line
 from django_outbox.operations.messages.deliveries import operable_destinations
-from django_outbox.operations.messages.replay_to_consumer import messages_of
+from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
 

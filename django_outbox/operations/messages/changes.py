@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias
+from uuid import UUID
 
 from django.db.models import Q, QuerySet
 
@@ -15,6 +17,7 @@ from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessageQuerySet, Status
+from django_outbox.operations.messages.forgotten import Forgotten, forgotten_among
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 
@@ -38,6 +41,11 @@ class Changed:
     """The number of messages skipped because a relay is publishing them."""
     others: int = 0
     """The number of messages skipped because the operation does not apply to their state."""
+    forgotten: int = 0
+    """The number of old messages that a replay skipped because an inbox may have forgotten them.
+
+    They are still delivered to the consumers that have failed on them or were added later.
+    """
 
 
 #: A callback that is called inside each chunk's transaction. If it raises an exception, the chunk is undone.
@@ -127,6 +135,8 @@ class Action:
     reruns_tasks: bool = False
     """Whether the action runs a Celery task again. Task messages are not deduplicated by an inbox.
     """
+    relies_on_inbox: bool = False
+    """Whether the action would repeat effects that an inbox has forgotten, and so skips their messages."""
 
     def takes_from(self, selection: Selection) -> Q:
         """Return the condition for the messages of this selection that the action changes.
@@ -162,33 +172,45 @@ class Action:
         Locks are held only briefly, and an interruption does not undo completed chunks. If the
         database aborts a transaction, the chunk is retried.
         """
-        changed = in_flight = seen = 0
+        changed = in_flight = forgotten = seen = 0
         database = database_for(every_message().db)
+
+        def change(ids: list[int], skipped: set[UUID]) -> Changed:
+            rows = every_message().filter(id__in=ids).exclude(message_id__in=skipped)
+            # Do not run at the same time as a claim. If a claim skipped these locked rows and this
+            # transaction then rolled back, they would be published after their successors.
+            with database.transaction_between_claims():
+                # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
+                counts = self.change(rows, reason), len(rows.in_flight().values_list("id"))
+                others = max(len(ids) - sum(counts) - len(skipped), 0)
+                done = Changed(*counts, others, len(skipped))
+                if record is not None:
+                    record(done)
+                return done
+
         for ids in id_chunks(messages, chunk):
             rows = every_message().filter(id__in=ids)
-
-            def work(rows: OutboxMessageQuerySet = rows, size: int = len(ids)) -> tuple[int, int]:
-                # Do not run at the same time as a claim. If a claim skipped these locked rows and this
-                # transaction then rolled back, they would be published after their successors.
-                with database.transaction_between_claims():
-                    # Not count(): django-mongodb-backend 6 counts with a stage that transactions refuse.
-                    counts = self.change(rows, reason), len(rows.in_flight().values_list("id"))
-                    if record is not None:
-                        record(Changed(*counts, max(size - sum(counts), 0)))
-                    return counts
-
-            changed_now, in_flight_now = database.retrying(work)
-            changed, in_flight = changed + changed_now, in_flight + in_flight_now
+            old = forgotten_among(rows) if self.relies_on_inbox else Forgotten()
+            done = database.retrying(partial(change, ids, old.ids))
+            old.deliver_owed(database.alias)
+            changed += done.changed
+            in_flight += done.in_flight
+            forgotten += done.forgotten
             seen += len(ids)
             if progress is not None:
                 progress(seen)
         if changed:
             database.wake_relays()
-        return Changed(changed, in_flight, seen - changed - in_flight)
+        return Changed(changed, in_flight, seen - changed - in_flight - forgotten, forgotten)
 
 
 REQUEUE = Action("requeue", _requeue, lifecycle.CAN_REQUEUE, UNPUBLISHED, is_for_tried=True)
 DISCARD = Action("discard", _discard, Q(status__in=UNPUBLISHED), UNPUBLISHED)
 REPLAY = Action(
-    "replay", _replay, Q(status=Status.PUBLISHED), (Status.PUBLISHED,), reruns_tasks=True
+    "replay",
+    _replay,
+    Q(status=Status.PUBLISHED),
+    (Status.PUBLISHED,),
+    reruns_tasks=True,
+    relies_on_inbox=True,
 )

@@ -13,9 +13,7 @@ from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from functools import partial
-
-from django.db.models import TextField
-from django.db.models.functions import Cast
+from uuid import UUID
 
 from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.conf import outbox_settings
@@ -28,8 +26,6 @@ from django_outbox.consumers.registry import (
     is_registered,
 )
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.claims import MESSAGE_COLUMNS
-from django_outbox.databases.clock import as_utc
 from django_outbox.deliveries.destinations import (
     database_publishers,
     has_deliveries,
@@ -40,16 +36,15 @@ from django_outbox.deliveries.destinations import (
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.exceptions import NoQueueOfConsumer, ReplayStopped, UnknownConsumer
 from django_outbox.messages import Message
-from django_outbox.messages.batches import parts_by_size
 from django_outbox.messages.routing import EVENT_KINDS, Kind, subscribes
 from django_outbox.models import OutboxMessageQuerySet
 from django_outbox.operations.messages.changes import CHUNK, Messages, Progress, id_chunks
+from django_outbox.operations.messages.forgotten import consumer_or_default, forgotten_among
+from django_outbox.operations.messages.loading import in_parts
 from django_outbox.operations.messages.selection import every_message
 from django_outbox.publishers.base import Outcome, Receipt
 from django_outbox.publishers.broker import Destination
 from django_outbox.publishers.registry import configured_brokers, publisher_for
-
-_COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
 
 
 def destination_of(name: str, queue: str = "") -> AbstractContextManager[Destination]:
@@ -180,6 +175,8 @@ class Sent:
     sent: int = 0
     not_taken: int = 0
     """The number of messages skipped because the consumer does not handle their topic."""
+    forgotten: int = 0
+    """The number of old messages skipped because the consumer's inbox may have forgotten them."""
 
 
 def replay_to_consumer(
@@ -201,42 +198,43 @@ def replay_to_consumer(
     the messages that they have already processed.
 
     With ``force``, the messages are first removed from the consumer's inbox, so that its handler runs again.
+    Without it, old messages are skipped if the inbox may have forgotten them.
 
     :raises NoQueueOfConsumer: If the consumer's queue cannot be determined.
     :raises UnknownConsumer: If ``force`` is set and this project does not declare the consumer.
     :raises ReplayStopped: At the first message that the broker does not confirm.
     """
-    sent = seen = not_taken = 0
-    most = outbox_settings().batch_bytes
+    sent = seen = not_taken = forgotten = 0
     kinds = kinds_for(name, queue)
     forced = forced_consumer(name, queue) if force else None
     with destination_of(name, queue) as destination:
         for ids in id_chunks(messages, chunk):
-            rows = every_message().published().filter(kind__in=kinds, id__in=ids).order_by("id")
-            # Load no more bytes at a time than a relay does in one claim.
-            for part in parts_by_size(rows.values_list("id", "size"), most):
-                found = messages_of(rows.filter(id__in=part))
+            rows = every_message().published().filter(kind__in=kinds, id__in=ids)
+            skipped = set() if force else forgotten_by(name, queue, rows)
+            for found in in_parts(rows):
                 taken = [message for message in found if destination.takes(message.topic)]
+                wanted = [message for message in taken if message.id not in skipped]
                 if forced is not None:
-                    forget(forced, taken)
-                _send(destination, taken, sent)
-                sent, not_taken = sent + len(taken), not_taken + len(found) - len(taken)
+                    forget(forced, wanted)
+                _send(destination, wanted, sent)
+                sent += len(wanted)
+                not_taken += len(found) - len(taken)
+                forgotten += len(taken) - len(wanted)
             seen += len(ids)
             if progress is not None:
                 progress(seen)
-    return Sent(sent, not_taken)
+    return Sent(sent, not_taken, forgotten)
 
 
-def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
-    """Return the messages of these rows, as a relay would pass them to a publisher."""
-    source = outbox_settings().source
-    # Read the payload as text, so that it is sent exactly as it is stored.
-    with_body = rows.annotate(body=Cast("payload", TextField()))
-    messages = []
-    for row in with_body.values(*_COLUMNS, "body"):
-        message_id, created_at = row.pop("message_id"), as_utc(row.pop("created_at"))
-        messages.append(Message(id=message_id, created_at=created_at, source=source, **row))
-    return messages
+def forgotten_by(name: str, queue: str, rows: OutboxMessageQuerySet) -> set[UUID]:
+    """Return the ids of the old messages that the consumer may have handled, but does not remember."""
+    try:
+        consumer = forced_consumer(name, queue)
+    except UnknownConsumer:
+        if queue or not _patterns_in_database(name):
+            return set()  # Its inbox belongs to another service.
+        consumer = consumer_or_default(name)
+    return forgotten_among(rows, consumer).ids
 
 
 def _send(destination: Destination, messages: list[Message], sent_before: int) -> None:

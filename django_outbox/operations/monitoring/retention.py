@@ -15,6 +15,7 @@ from django_outbox.databases.features import uses_sql
 from django_outbox.databases.partitioning import partitions_of
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, ProcessedMessage
+from django_outbox.operations.inbox_retention import still_stored
 
 #: A row may outlive its retention period by that period again, within these limits. With the default
 #: retention, that is enough for a job that runs once a week.
@@ -22,7 +23,7 @@ _LEAST_SLACK, _MOST_SLACK = timedelta(days=2), timedelta(days=8)
 #: In a partitioned table, a message also waits for the end of its month, and a week more if another
 #: row keeps its partition.
 _PARTITION_SLACK: Final = timedelta(days=38)
-#: The number of oldest messages among which one is looked for that no delivery needs.
+#: The number of oldest rows among which one is looked for that is not needed any more.
 _INSPECTED: Final = 1_000
 
 
@@ -61,5 +62,9 @@ def _inbox_row(alias: str, age: timedelta) -> datetime | None:
     # The outage of another database must not make the whole status unavailable.
     if alias_for(ProcessedMessage) != alias or not has_table(ProcessedMessage, alias):
         return None
+    if partitions_of(alias, OutboxMessage._meta.db_table):
+        age += _PARTITION_SLACK
     old = ProcessedMessage.objects.db_manager(alias).older_than(age).order_by("processed_at")
-    return old.values_list("processed_at", flat=True).first()
+    rows = list(old.values_list("processed_at", "message_id")[:_INSPECTED])
+    needed = still_stored([each for _, each in rows], [alias])
+    return next((processed_at for processed_at, each in rows if each not in needed), None)

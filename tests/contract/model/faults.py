@@ -132,9 +132,7 @@ FAULTS = {
     "replay-revives-discarded-deliveries": Fault(
         "worker", "rows.exclude(status=DeliveryStatus.DISCARDED, started_at=None)", "rows"
     ),
-    "pruning-ignores-deliveries": Fault(
-        "worker", "messages.due.filter(has_none(deliveries))", "messages.due"
-    ),
+    "pruning-ignores-deliveries": Fault("worker", "unneeded=has_none(deliveries)", "unneeded=None"),
     "released-deliveries-forget-their-start": Fault(
         "forwarder", "delivery.was_attempted or delivery.may_have_run", "delivery.may_have_run"
     ),

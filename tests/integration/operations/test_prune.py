@@ -119,11 +119,11 @@ def test_what_is_left_when_time_is_up_is_said(database):
 def test_a_dry_run_counts_and_deletes_nothing(database):
     aged(Status.PUBLISHED, 30)
     ProcessedMessage.objects.create(
-        consumer="c", message_id=stored().message_id, processed_at=NOW - timedelta(days=30)
+        consumer="c", message_id=uuid4(), processed_at=NOW - timedelta(days=30)
     )
     pruned = prune(dry_run=True)
     assert (pruned.published, pruned.processed) == (1, 1)
-    assert OutboxMessage.objects.count() == 2
+    assert OutboxMessage.objects.count() == 1
 
 
 @on_postgresql_and_mysql

@@ -1,0 +1,36 @@
+"""Load rows of the outbox as the messages that a relay would publish."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from django.db.models import TextField
+from django.db.models.functions import Cast
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.claims import MESSAGE_COLUMNS
+from django_outbox.databases.clock import as_utc
+from django_outbox.messages import Message
+from django_outbox.messages.batches import parts_by_size
+from django_outbox.models import OutboxMessageQuerySet
+
+_COLUMNS = tuple(column for column in MESSAGE_COLUMNS if column != "payload")
+
+
+def in_parts(rows: OutboxMessageQuerySet) -> Iterator[list[Message]]:
+    """Yield the messages in order, and load no more bytes at a time than a relay does in one claim."""
+    rows = rows.order_by("id")
+    for part in parts_by_size(rows.values_list("id", "size"), outbox_settings().batch_bytes):
+        yield messages_of(rows.filter(id__in=part))
+
+
+def messages_of(rows: OutboxMessageQuerySet) -> list[Message]:
+    """Return the messages of these rows, as a relay would pass them to a publisher."""
+    source = outbox_settings().source
+    # Read the payload as text, so that it is sent exactly as it is stored.
+    with_body = rows.annotate(body=Cast("payload", TextField()))
+    messages = []
+    for row in with_body.values(*_COLUMNS, "body"):
+        message_id, created_at = row.pop("message_id"), as_utc(row.pop("created_at"))
+        messages.append(Message(id=message_id, created_at=created_at, source=source, **row))
+    return messages
