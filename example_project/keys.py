@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import base64
 import os
+import re
 from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from io import StringIO
 from pathlib import Path
 
 import environ
+
+#: A line whose value is followed by a space and ``#``, outside its quotes.
+_WITH_COMMENT = re.compile(r"""^([^=#]+=(?:'[^']*'|"(?:\\.|[^"\\])*"|(?!['"]).*?))\s+#.*""")
 
 RINGS = ("OUTBOX_KEYRING", "OUTBOX_INDEX_KEYRING")
 
@@ -31,9 +35,10 @@ def read_variables(path: Path) -> None:
     """Put the variables of a file into the environment, if the file exists.
 
     django-environ alone would skip the first line of a file that begins with a byte order mark, and keep
-    spaces at the end of a line.
+    spaces and comments at the end of a line. Its ``parse_comments`` would cut a password at any ``#``.
     """
     if path.is_file():
         raw = path.read_bytes()
         text = raw.decode("utf-16" if raw.startswith((BOM_UTF16_LE, BOM_UTF16_BE)) else "utf-8-sig")
-        environ.Env.read_env(StringIO("\n".join(line.strip() for line in text.splitlines())))
+        lines = (_WITH_COMMENT.sub(r"\1", line.strip()) for line in text.splitlines())
+        environ.Env.read_env(StringIO("\n".join(lines)))

@@ -64,3 +64,21 @@ def test_the_example_reads_every_line_of_its_env_file(encoding, tmp_path, monkey
     (tmp_path / ".env").write_bytes("DEBUG=off \r\nSECRET_KEY=é\r\n".encode(encoding))
     read_variables(tmp_path / ".env")
     assert environ.Env.ENVIRON == {"DEBUG": "off", "SECRET_KEY": "é"}
+
+
+@pytest.mark.parametrize(
+    ("written", "value"),
+    [
+        ("shop.sqlite3  # the copy # for Monday", "shop.sqlite3"),
+        ("pass#word", "pass#word"),
+        ("pass#word\t# old", "pass#word"),
+        ("'a # b'", "a # b"),
+        ('"a \\" # b" # it\'s "quoted"', 'a " # b'),
+        (" # none", ""),
+    ],
+)
+def test_a_comment_is_no_part_of_a_value_in_the_env_file(written, value, tmp_path, monkeypatch):
+    monkeypatch.setattr(environ.Env, "ENVIRON", {})
+    (tmp_path / ".env").write_text(f"# OTHER=1 # unused\nNAME={written}\n")
+    read_variables(tmp_path / ".env")
+    assert {"NAME": value} == environ.Env.ENVIRON
