@@ -57,14 +57,16 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in _HOMES:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    if name in ("cancel", "enqueue", "enqueue_many"):
-        from django_outbox.startup.lazy import function_with_models
+if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
 
-        return function_with_models(_HOMES[name], name)
-    return getattr(import_module(_HOMES[name]), name)
+    def __getattr__(name: str) -> Any:
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        if name in ("cancel", "enqueue", "enqueue_many"):
+            from django_outbox.startup.lazy import function_with_models
+
+            return function_with_models(_HOMES[name], name)
+        return getattr(import_module(_HOMES[name]), name)
 
 
 def __dir__() -> list[str]:

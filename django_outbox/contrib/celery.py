@@ -1,4 +1,4 @@
-"""The Celery integration, for use in a project's ``celery.py``.
+"""The Celery integration, for use in a project's ``celery.py`` and in its tasks.
 
 See docs/howto/celery.md and docs/howto/celery-calls.md.
 """
@@ -8,11 +8,19 @@ from django_outbox.brokers.celery.calls.keys import cancel_task, send_with_key
 from django_outbox.brokers.celery.calls.task_classes import OutboxTask
 from django_outbox.brokers.celery.events.queues import add_consumer_queue, use_topology_queues
 from django_outbox.brokers.celery.events.receiver import install
+from django_outbox.brokers.celery.task import ConsumerMixin, ConsumerTask
 from django_outbox.brokers.celery.wakeups.periodic import add_periodic_tasks
+from django_outbox.exceptions import PostponeConsumer, PostponeMessage, RejectMessage, RetryMessage
 
 __all__ = [
+    "ConsumerMixin",
+    "ConsumerTask",
     "OutboxCelery",
     "OutboxTask",
+    "PostponeConsumer",
+    "PostponeMessage",
+    "RejectMessage",
+    "RetryMessage",
     "add_consumer_queue",
     "add_periodic_tasks",
     "cancel_task",

@@ -57,7 +57,9 @@ __all__ = [
 ]
 
 
-def __getattr__(name: str) -> Any:
-    if name != "Worker":
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return import_module("django_outbox.transports.worker").Worker
+if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name != "Worker":
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return import_module("django_outbox.transports.worker").Worker

@@ -87,3 +87,11 @@ class InvoiceIssued:
 
 def an_event_type_stays_the_class_it_was() -> None:
     assert_type(InvoiceIssued(), InvoiceIssued)
+
+
+def misspelt_names() -> None:
+    from django_outbox import enqeue  # type: ignore[attr-defined]
+    from django_outbox.consumers import consumr  # type: ignore[attr-defined]
+    from django_outbox.encryption import EncryptedTxtField  # type: ignore[attr-defined]
+
+    del enqeue, consumr, EncryptedTxtField

@@ -24,7 +24,9 @@ if TYPE_CHECKING:
 __all__ = ["OutboxCollector", "ProcessMetrics", "install", "uninstall"]
 
 
-def __getattr__(name: str) -> Any:
-    if name not in __all__:
-        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    return getattr(import_module("django_outbox.contrib.prometheus.metrics"), name)
+if not TYPE_CHECKING:  # A type checker would otherwise accept any name.
+
+    def __getattr__(name: str) -> Any:
+        if name not in __all__:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module("django_outbox.contrib.prometheus.metrics"), name)
