@@ -9,7 +9,7 @@ name would share their inbox rows and skip each other's messages.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -136,6 +136,13 @@ class Consumer:
 
     The built-in consumer that runs Django tasks uses it to give each task its own options. The
     function must not raise or use the database.
+    """
+    options_loader: Callable[[Message], Callable[[], object] | None] | None = field(
+        default=None, repr=False
+    )
+    """A function that returns None if ``options_of`` knows the deployed options for a message.
+
+    Otherwise, it returns a function that imports the code which declares them. Neither may raise.
     """
     attempt_class: Callable[..., Any] | None = field(default=None, repr=False)
     """The subclass of ``Attempt`` that runs a Django task or a Celery task, or None for a function."""
@@ -390,14 +397,7 @@ def consumer(
             name, 'no topic was given. Pass at least one, as in @consumer("invoice.issued", …).'
         )
 
-    classes = tuple(each for each in patterns if isinstance(each, type))
-    topics = tuple(each for each in patterns if not isinstance(each, type))
-    if classes and topics:
-        raise InvalidConsumer(
-            name, "names both classes and topics. Name only classes, or only topics."
-        )
-    if classes:
-        topics = tuple(sorted({each.topic for kind in classes for each in event_types_of(kind)}))
+    topics, classes = read_topics(name, patterns)
 
     def register(handler: F) -> F:
         options = _options(name, max_attempts, retry, timeout)
@@ -426,6 +426,25 @@ def consumer(
         return handler
 
     return register
+
+
+def read_topics(
+    name: str, written: Sequence[object]
+) -> tuple[tuple[str, ...], tuple[type[Any], ...]]:
+    """Return the topic patterns and the event classes of a consumer that names one or the other."""
+    classes = tuple(each for each in written if isinstance(each, type))
+    topics = tuple(each for each in written if isinstance(each, str))
+    for each in written:
+        if not isinstance(each, str | type):
+            problem = f"a topic must be a string or an event class, not {type(each).__name__}."
+            raise InvalidConsumer(name, problem)
+    if classes and topics:
+        raise InvalidConsumer(
+            name, "names both classes and topics. Name only classes, or only topics."
+        )
+    if classes:
+        topics = tuple(sorted({each.topic for kind in classes for each in event_types_of(kind)}))
+    return topics, classes
 
 
 def consumers_for(topic: str) -> list[Consumer]:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
@@ -41,7 +41,7 @@ from django_outbox.brokers.celery.state import attempt_number
 from django_outbox.causes import Cause
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.options import AttemptOptions, Exceptions, takes_arguments
-from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mode
+from django_outbox.consumers.registry import Consumer, EarlyReturn, Handler, Mode, read_topics
 from django_outbox.consumers.retry_schedules import Schedule, read_schedule
 from django_outbox.databases.errors import is_disk_full, is_retryable, lost_connection
 from django_outbox.encryption.exceptions import is_about_erased, provider_outage
@@ -121,7 +121,8 @@ class ConsumerMixin:
     consumer_name: str = ""
     #: The topic patterns that the task handles. With ``OUTBOX["CELERY"]["APP"]``, the task gets every
     #: such event. If it is empty, the task handles whatever a ``CeleryPublisher`` sends it.
-    topics: tuple[str, ...] | list[str] = ()
+    #: If it names event classes instead, ``message.event`` is an instance of one of them.
+    topics: Sequence[str | type[Any]] = ()
     mode: Mode | str = Mode.TRANSACTIONAL
     drop_stale: bool = False
     #: How many times a message is tried before it is dead-lettered. The default is ``max_retries +
@@ -205,9 +206,14 @@ class ConsumerMixin:
         """The ``Consumer`` that represents this task, with ``run`` as its handler."""
         from django_outbox.brokers.celery.attempt import EventAttempt
 
+        name, topics = self.consumer_name or self.name, cast("object", self.topics)
+        if not isinstance(topics, Iterable):
+            raise ImproperlyConfiguredOutbox("topics must be a list of patterns or event classes.")
+        patterns, classes = read_topics(name, tuple(topics))
         return Consumer(
-            name=self.consumer_name or self.name,
-            patterns=tuple(self.topics),
+            name=name,
+            patterns=patterns,
+            event_classes=classes,
             handler=_handler_for(self.run),
             mode=Mode(self.mode),
             drop_stale=self.drop_stale,

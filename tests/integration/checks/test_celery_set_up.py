@@ -3,16 +3,21 @@
 import sys
 from types import SimpleNamespace
 
+import pydantic
 import pytest
 from celery import Celery, Task, signals
 from django.core import checks
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.wakeups import periodic
+from django_outbox.brokers.celery.wakeups.routes import queue_names
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
+from django_outbox.contrib.celery import ConsumerTask
+from django_outbox.event_types import event_type
 from tests.support import celery_shop
 from tests.support.celery_shop import shop
-from tests.support.deliveries import book
+from tests.support.deliveries import book, booked, send
+from tests.support.registries import forget_event_type
 
 __all__ = ["shop"]
 
@@ -143,3 +148,68 @@ def test_a_router_that_reads_arguments_does_not_stop_the_calls_of_beat(shop, nam
     shop.app.amqp.router.routes = [lambda name, args, kwargs, *_, **__: kwargs["region"]]
     shop.app.tasks[name].apply_async(kwargs={"max_seconds": 4})
     assert [each.headers["task"] for each in shop.take()] == [name]
+
+
+@pytest.mark.parametrize(
+    ("name", "value", "advice"),
+    [
+        ("retry", [900], "retry_schedule"),
+        ("timeout", 5, "time_limit"),
+        ("batch", 10, "@consumer"),
+        ("open", False, "@consumer"),
+        ("max_attempt", 1, "max_attempts?"),
+        ("MAX_RATE", "1/s", "max_rate?"),
+        ("max_concurency", 1, "max_concurrency?"),
+        ("on_giveup", print, "on_give_up?"),
+        ("timelimit", 5, "time_limit?"),
+    ],
+)
+def test_an_option_that_a_task_ignores_is_reported(shop, name, value, advice):
+    shop.task(**{name: value})(book)
+    text = reported()["django_outbox.W266"]
+    assert f"'ledger' has {name}," in text
+    assert advice in text
+
+
+def test_the_attributes_of_a_project_and_of_celery_are_not_reported(shop):
+    class Own(ConsumerTask):
+        model, team, topic, max_age, customer_name = "Invoice", "stock", "news", 5, "ada"
+
+        def retry(self, *args, **kwargs):
+            return super().retry(*args, **kwargs)
+
+    of_celery = {"retry_backoff": 2, "retry_jitter": False, "retry_kwargs": {}, "rate_limit": "1/s"}
+    shop.task(base=Own, autoretry_for=[OSError], max_retries=2, time_limit=5, **of_celery)(book)
+    assert "django_outbox.W266" not in reported()
+
+
+@pytest.mark.parametrize("topics", [dict, [dict], [5], [dict, "order.*"]])
+def test_topics_that_are_neither_patterns_nor_event_classes_are_an_error(shop, topics):
+    shop.task(topics=topics)(book)
+    assert "'ledger' is invalid" in reported()["django_outbox.E214"]
+
+
+def test_a_task_that_names_an_event_class_gets_its_instances(shop):
+    @event_type("parcel.sent")
+    class ParcelSent(pydantic.BaseModel):
+        n: int
+
+    got = []
+    try:
+        shop.task(topics=[ParcelSent])(lambda message: got.append(message.event))
+        assert not {"django_outbox.W213", "django_outbox.E214"} & reported().keys()
+        send(7, topic="parcel.sent")
+        shop.work()
+    finally:
+        forget_event_type("parcel.sent", 1)
+    assert got == [ParcelSent(n=7)]
+
+
+@pytest.mark.parametrize("route", [{"priority": 3}, {"routing_key": "other"}])
+def test_a_route_without_a_queue_leads_to_the_default_queue(shop, route):
+    shop.app.conf.task_routes = {"ledger": route}
+    shop.task()(book)
+    assert queue_names("ledger") == [shop.queue]
+    send(1)
+    shop.work()
+    assert booked() == [1]

@@ -17,6 +17,7 @@ from django.core import checks
 from django.core.checks import CheckMessage
 
 from django_outbox.brokers.celery.checks import events_unread, outbox_app
+from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.consumers.registry import InvalidConsumer, all_consumers, registry_problems
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
@@ -216,6 +217,8 @@ def check_task_options(**kwargs: Any) -> Iterator[CheckMessage]:
                     yield invalid_task(name, str(error))
                 if task.max_concurrency or task.max_rate:
                     yield limit_ignored(name)
+                if not celery_app_path():
+                    yield from check_task(task)
 
 
 def check_own_tasks(**kwargs: Any) -> Iterator[CheckMessage]:

@@ -10,6 +10,7 @@ from typing import Any
 from django.core import checks
 from django.core.checks import CheckMessage
 
+from django_outbox.brokers.celery.ignored_options import check_task
 from django_outbox.conf import DATABASE_PUBLISHER, outbox_settings
 from django_outbox.consumers.registry import registry_problems
 from django_outbox.deliveries.destinations import routed_consumers
@@ -39,7 +40,9 @@ def check_set_up(**kwargs: Any) -> Iterator[CheckMessage]:
     yield from map(invalid_task, found.invalid)
     tasks = dict(sorted(app.tasks.items()))
     for name, task in tasks.items():
-        if getattr(task, "topics", None) and not isinstance(task, ConsumerMixin):
+        if isinstance(task, ConsumerMixin):
+            yield from check_task(task)
+        elif getattr(task, "topics", None):
             yield no_events(
                 name, "names topics, but is not a consumer task", "Add base=ConsumerTask."
             )

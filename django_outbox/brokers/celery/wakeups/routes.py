@@ -62,7 +62,7 @@ def routing_of(app: Any, job: Job) -> Routing:
     queues = router.queues
     options = dict(router.route(options, name, (), job.address, task))
     options.setdefault("priority", conf.task_default_priority)
-    queue = _queue_name(queues, options)
+    queue = _queue_name(router, options)
     # Only the broker knows for certain where a routing key leads, and the limits of Django tasks are
     # known only once they are imported.
     is_certain = queue in queues and options.get("routing_key") in (None, queues[queue].routing_key)
@@ -103,7 +103,7 @@ def destination_of(task: Any, options: Mapping[str, Any]) -> tuple[str, int | No
     """Return the queue and the priority of a call to one of our tasks with these options."""
     router = router_of(task.app)
     routed = router.route({**_options_of(task), **options}, task.name, (), {}, task)
-    return _queue_name(router.queues, routed), routed.get("priority")
+    return _queue_name(router, routed), routed.get("priority")
 
 
 def router_of(app: Any) -> Any:
@@ -160,10 +160,16 @@ def _own_options(app: Any, job: Job) -> dict[str, Any]:
     return options | (_time_limits(app, job) if job.work is Work.CONSUMER else {})
 
 
-def _queue_name(queues: Mapping[str, Any], options: Mapping[str, Any]) -> str:
+def _queue_name(router: Any, options: Mapping[str, Any]) -> str:
+    if not (options.get("queue") or options.get("exchange")):  # A route may give only a priority.
+        default = router.queues[router.app.conf.task_default_queue]
+        key = options.get("routing_key")
+        if not key or default.exchange.type == "direct":  # Celery then ignores the key.
+            return str(default.name)
+        options = {"exchange": default.exchange, "routing_key": key}
     if options.get("routing_key") and options.get("exchange"):  # These win over the queue.
         address = getattr(options["exchange"], "name", options["exchange"]), options["routing_key"]
-        for each in queues.values():
+        for each in router.queues.values():
             if (each.exchange.name, each.routing_key) == address:
                 return str(each.name)
     return str(getattr(options.get("queue"), "name", ""))

@@ -1,0 +1,67 @@
+"""Warn about attributes of a consumer task that were meant as options.
+
+Celery makes any keyword of its decorator an attribute, and projects use that for their own purposes.
+So only the options of ``@consumer`` and names that are nearly those of an option are reported.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from difflib import get_close_matches
+from typing import Any, Final
+
+from django.core import checks
+
+#: The options that only ``@consumer`` has, each with what to do instead.
+_OF_FUNCTIONS: Final = {
+    "retry": "Use retry_schedule.",
+    "timeout": "Use time_limit or soft_time_limit.",
+    "batch": "A task gets one event at a time. For batches, use @consumer.",
+    "open": "A task gets decrypted payloads. To keep them encrypted, use @consumer.",
+    "patterns": "Use topics.",
+}
+_OPTIONS: Final = (
+    "consumer_name",
+    "topics",
+    "mode",
+    "drop_stale",
+    "max_attempts",
+    "retry_schedule",
+    "retry_on",
+    "fail_on",
+    "outage_on",
+    "on_give_up",
+    "max_concurrency",
+    "max_rate",
+    "database",
+    "max_retries",
+    "time_limit",
+    "soft_time_limit",
+)
+#: How similar a name must be to an option, from 0 to 1, and the ordinary words that are that similar.
+_SIMILARITY: Final = 0.83
+_ORDINARY: Final = ("model", "customer_name", "max_date")
+
+
+def check_task(task: Any) -> Iterator[checks.Warning]:
+    """Yield a warning for each attribute of this consumer task that looks like an option, but is none."""
+    own: dict[str, object] = {}
+    for base in reversed(type(task).__mro__):
+        if base.__module__.partition(".")[0] not in ("builtins", "celery", "django_outbox"):
+            own |= {name: value for name, value in vars(base).items() if value is not None}
+    unset = [each for each in _OPTIONS if each not in own]
+    for name in sorted(own):
+        if name in _OF_FUNCTIONS:
+            if not callable(getattr(type(task), name)):
+                yield option_ignored(task.name, name, _OF_FUNCTIONS[name])
+        elif name not in (*_OPTIONS, *_ORDINARY) and not name.startswith("_"):
+            for meant in get_close_matches(name.lower(), unset, n=1, cutoff=_SIMILARITY):
+                yield option_ignored(task.name, name, f"Did you mean {meant}?")
+
+
+def option_ignored(task: str, option: str, advice: str) -> checks.Warning:
+    return checks.Warning(
+        f"The Celery task {task!r} has {option}, which is not an option of a consumer task.",
+        hint=f"{advice} If the attribute is your own, rename it or silence this check.",
+        id="django_outbox.W266",
+    )
