@@ -715,6 +715,8 @@ class Database(ABC):
             f"database {self.alias!r} in the time zone {zone}. Displayed times and date "
             "filters will be wrong."
         )
+        if settings.USE_TZ:
+            problem += " max_rate, max_concurrency and PostponeConsumer will wait for hours, or not at all."
         return [(problem, "Remove TIME_ZONE from this entry of DATABASES, and set USE_TZ = True.")]
 
     def server_problems(self) -> list[tuple[str, str]]:

@@ -206,6 +206,8 @@ class ClaimedDelivery:
     """Whether an operator had asked to stop the delivery before this claim, so it must not start."""
     may_be_held: bool = False
     """Whether its consumer, or any Django task if it is one, waits after ``PostponeConsumer``."""
+    was_limited: bool = False
+    """Whether an earlier claim has stored limits for its consumer."""
     may_have_run: bool = False
     """Whether the handler, publisher or endpoint may have been given the message under this lease.
 

@@ -15,6 +15,7 @@ See docs/decisions/limits.md.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from datetime import datetime, timedelta
 from math import inf
 from time import monotonic, sleep
@@ -103,6 +104,13 @@ def limits_of(quota: Quota) -> SharedLimits:
     return SharedLimits(quota.max_concurrency, quota.max_rate or None)
 
 
+def governs_any(quota: Quota) -> bool:
+    """Return whether a task's own lanes have open deliveries. Without a limit, new calls go elsewhere."""
+    lanes = quota.lane_offset - _PRIORITIES // 2, quota.lane_offset + _PRIORITIES // 2
+    rows = Delivery.objects.using(quota._state.db).open()
+    return rows.filter(destination_id=quota.destination_id, niceness__range=lanes).exists()
+
+
 def taken_places(quota: Quota) -> dict[str, list[int]]:
     """Return those of the quota's places whose claim still has a lease."""
     ids = [pk for each in quota.places.values() for pk in each]
@@ -133,9 +141,11 @@ class Limiter:
         Unless the worker ``may_wait``, nothing is claimed ahead of its start.
         """
         early = EARLY if may_wait else timedelta(0)
+        recheck: Callable[[], None] | None = None
 
         def take(quota: Quota, now: datetime) -> list[ClaimedDelivery]:
-            self._limits, began = NO_LIMITS, monotonic()
+            nonlocal recheck
+            self._limits, began, recheck = NO_LIMITS, monotonic(), None
             is_too_early = early < self._next_start(quota, now) - now <= EARLY
             if is_too_early or now < self._moment(quota.not_before):
                 self.is_refused = True
@@ -144,10 +154,13 @@ class Limiter:
             # Only its message tells the limits of a task, so the claim comes before the decision.
             if not (claimed := self._store.claim(self._lane, rows, size, lease)):
                 return []
-            limits = self._consumer.options_for(claimed[0].message).limits
-            quota.max_concurrency, quota.max_rate = limits.max_concurrency, limits.max_rate or ""
+            message, before = claimed[0].message, limits_of(quota)
+            self._adopt_limits(quota, message)
             start = self._next_start(quota, now)
-            if _is_full(quota) or start > now + early:
+            must_wait = _is_full(quota) or start > now + early
+            if must_wait or (quota.started_at and limits_of(quota) != before):
+                recheck = self._recheck_of(message)
+            if must_wait or recheck:
                 self._store.release(claimed)
                 claimed = []
             else:
@@ -158,16 +171,47 @@ class Limiter:
             return claimed
 
         try:
-            return self._change(offset_of(self._lane), take)
+            claimed = self._change(offset_of(self._lane), take)
         except DatabaseError as error:
             if not is_void_plan(error):
                 raise
-            return self._change(offset_of(self._lane), take)  # The store no longer prepares it.
+            claimed = self._change(offset_of(self._lane), take)  # The store no longer prepares it.
+        if recheck:
+            recheck()
+        return claimed
+
+    def _adopt_limits(self, quota: Quota, message: Message | None) -> None:
+        limits = self._consumer.options_for(message).limits
+        quota.max_concurrency, quota.max_rate = limits.max_concurrency, limits.max_rate or ""
+
+    def _recheck_of(self, message: Message | None) -> Callable[[], None] | None:
+        """Return a function that replaces a task's stored limits with those of the deployed code.
+
+        Return None if they are already known. The function imports the task outside a counted
+        attempt, so it is only for limits that keep a task waiting or differ from those of the last claim.
+        """
+        find = self._consumer.options_loader
+        if not (message and find and (load := find(message))):
+            return None
+
+        def correct(quota: Quota, now: datetime) -> None:
+            self._adopt_limits(quota, message)
+            self._set_not_before(quota, now)
+
+        def resolve() -> None:
+            load()
+            self._change(offset_of(self._lane), correct)
+            self.is_refused = True
+
+        return resolve
 
     def admit(self, gate: DeliveryGate, claimed: list[ClaimedDelivery]) -> list[ClaimedDelivery]:
         """Return the deliveries of an ordinary claim that no limit concerns, and give back the others."""
         is_held = any(each.may_be_held for each in claimed)
         if not self._consumer.has_outages_by_topic:
+            if claimed and claimed[0].was_limited:  # The status would still name the removed limit.
+                with suppress(DatabaseError):  # The next claim tries again.
+                    self._change(0, lambda quota, now: self._adopt_limits(quota, None))
             if is_held:
                 gate.release(claimed)
                 self.is_refused = True

@@ -84,7 +84,9 @@ anchor.id, anchor.destination_id, {failures}, anchor.ordering_key, anchor.blocks
 anchor.was_interrupted, {was_attempted}, {since_unroutable},
 anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_running,
 anchor.stop_requested_at IS NOT NULL,
-(SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now}
+(SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now},
+(SELECT max_rate <> '' OR max_concurrency IS NOT NULL FROM {quotas}
+    WHERE destination_id = anchor.destination_id AND lane_offset = 0)
 """
 _PATTERNS: Final = "SELECT id, name, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
@@ -301,7 +303,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
     message_rows = [
-        (row[0], row[2] + 1, 0, None, "", *row[12:]) for row in by_id.values() if row[12]
+        (row[0], row[2] + 1, 0, None, "", *row[13:]) for row in by_id.values() if row[13]
     ]
     messages = {each.row_id: each.message for each in claimed_rows(message_rows)}
     deliveries = []
@@ -324,6 +326,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             is_started=bool(row[9]),
             is_stopped=bool(row[10]),
             may_be_held=bool(row[11]),
+            was_limited=bool(row[12]),
         )
         deliveries.append(delivery)
     return deliveries

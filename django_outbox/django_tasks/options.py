@@ -9,9 +9,11 @@ from __future__ import annotations
 import difflib
 import sys
 from collections.abc import Callable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import field, fields, make_dataclass
 from datetime import UTC, datetime, timedelta
 from functools import cache
+from importlib import import_module
 from typing import Any, Final, TypeVar
 
 from django.core.signals import setting_changed
@@ -233,6 +235,20 @@ def options_of_message(message: Message) -> AttemptOptions:
         return _overridden(AttemptOptions.read(**stored), path, backend)
     except Exception:  # The message is malformed, which its attempt reports.
         return _NONE
+
+
+def options_loader(message: Message) -> Callable[[], object] | None:
+    """Return a function that imports the module of the message's task, or None if it is imported."""
+
+    def load() -> None:
+        with suppress(Exception, SystemExit):  # The task's attempt reports it.
+            import_module(module)
+
+    try:
+        module = message.payload["task"].rpartition(".")[0]
+    except Exception:  # The message is malformed, which its attempt reports.
+        return None
+    return None if module in sys.modules else load
 
 
 def longest_timeout() -> float:

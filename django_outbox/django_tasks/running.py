@@ -56,7 +56,7 @@ from django_outbox.django_tasks.deliveries import (
     success_statement,
 )
 from django_outbox.django_tasks.expiring import expire_if_late
-from django_outbox.django_tasks.options import options_of_message
+from django_outbox.django_tasks.options import options_loader, options_of_message
 from django_outbox.django_tasks.results import build_result, encrypt_value, error_entry, runs_alias
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import (
@@ -110,6 +110,7 @@ def register_consumer() -> None:
                 attempt_class=TaskAttempt,
                 prepare=_decode_ahead,
                 options_of=options_of_message,
+                options_loader=options_loader,
                 has_outages_by_topic=True,
                 on_give_up=_react,
             )

@@ -237,3 +237,16 @@ def test_a_worker_that_stops_before_the_handler_uses_neither_a_start_nor_a_place
     send(0), publish(), claim_and_stop()
     consume()
     assert booked() == [0]
+
+
+@on_every_database
+def test_the_status_forgets_a_limit_that_was_removed():
+    with isolated_registry():
+        ledger(max_rate="1/h")
+        send(*range(5))
+        consume()
+    ledger()
+    pass_minutes(1)
+    consume("--max-messages", "1")
+    assert len(booked()) == 2
+    assert "at_limit" not in [each.code for each in problems()]

@@ -11,7 +11,7 @@ from django.db import connections
 
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases.clock import as_moment
-from django_outbox.deliveries.limits import limits_of, taken_places
+from django_outbox.deliveries.limits import governs_any, limits_of, taken_places
 from django_outbox.models import Quota
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
@@ -43,7 +43,7 @@ def reached_limits(stats: Stats, alias: str) -> Iterator[LimitSeen]:
         states = ("due", "blocked", "postponed") if held else ("due", "blocked")
         counts = [tallies[each].count for each in states]
         backlog = Count(sum(it.number for it in counts), any(it.is_estimate for it in counts))
-        if not backlog.number:
+        if not backlog.number or (quota.task and not held and not governs_any(quota)):
             continue
         if held:
             limit = ""
