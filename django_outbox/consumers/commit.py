@@ -1,6 +1,6 @@
 """The transaction in which a consumer's handler runs.
 
-It distinguishes an error in an ``on_commit`` callback from a failed commit.
+It distinguishes an error in an ``on_commit`` callback from a failed commit, and logs conflicts.
 """
 
 from __future__ import annotations
@@ -16,7 +16,13 @@ from django_outbox.consumers.lost_connections import count_lost_connection
 from django_outbox.consumers.registry import Consumer
 from django_outbox.consumers.sessions import note_failure
 from django_outbox.databases import Database, compat
-from django_outbox.databases.errors import lost_connection
+from django_outbox.databases.errors import (
+    is_deadlock,
+    is_lock_timeout,
+    is_retryable,
+    is_serialization_failure,
+    lost_connection,
+)
 from django_outbox.exceptions import is_interrupt
 from django_outbox.logs import Traceback, class_name, raised_at
 from django_outbox.logs.safety import get_logger
@@ -98,6 +104,51 @@ def effect_transaction(
                 "message_id": str(messages[0].id),
                 "topic": messages[0].topic,
                 "error": class_name(error),
+                "raised_at": raised_at(error),
+            },
+        )
+
+
+class ReportingConflicts:
+    """Logs a conflict that has rolled the block's transaction back, such as a deadlock.
+
+    The transaction is repeated without counting an attempt, so nothing else shows why a consumer is slow.
+    """
+
+    __slots__ = ("_consumer", "_message", "is_in_handler")
+
+    def __init__(self, consumer: Consumer, messages: Sequence[Message]) -> None:
+        self._consumer, self._message = consumer.name, messages[0]
+
+    def __enter__(self) -> None:
+        self.is_in_handler = False
+        """Whether the handler has begun. Before that, waiting for another worker's inbox row is normal."""
+
+    def __exit__(self, _kind: object, error: BaseException | None, _traceback: object) -> None:
+        if error is None or not is_retryable(error):
+            return
+        if is_deadlock(error):
+            reason = "a deadlock"
+        elif not self.is_in_handler:
+            return
+        elif is_serialization_failure(error):
+            reason = "a serialization failure"
+        else:
+            reason = "a lock timeout" if is_lock_timeout(error) else "a conflict"
+        logger.warning(
+            "%s: the transaction for %s (%r) was rolled back by %s at %s. If this happens often, make all"
+            " transactions change their rows in the same order, or lock a common row first.",
+            self._consumer,
+            self._message.id,
+            self._message.topic,
+            reason,
+            raised_at(error),
+            extra={
+                "event": "transaction_conflict",
+                "consumer": self._consumer,
+                "message_id": str(self._message.id),
+                "topic": self._message.topic,
+                "reason": reason,
                 "raised_at": raised_at(error),
             },
         )

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
-from django_outbox.consumers.commit import BeforeCommit, effect_transaction
+from django_outbox.consumers.commit import BeforeCommit, ReportingConflicts, effect_transaction
 from django_outbox.consumers.guard import RefusingUndoneErasure, restoring_state
 from django_outbox.consumers.inbox import (
     inbox_alias,
@@ -58,12 +58,12 @@ def apply_once(
     known = processed_unbound(database.alias, inbox_name(consumer), messages)
     if len(known) == len(messages):
         return [Processed.DUPLICATE] * len(messages)
-    retries = database.retries()
+    retries, conflicts = database.retries(), ReportingConflicts(consumer, messages)
     try:
         with RefusingUndoneErasure():
             while True:  # The transaction is repeated after a deadlock.
                 transaction = effect_transaction(database, consumer, messages, before_commit)
-                with retries, transaction as handled:
+                with retries, conflicts, transaction as handled:
                     outcomes = record(database, consumer, messages, known, max_wait)
                     new = [
                         messages[n]
@@ -72,7 +72,7 @@ def apply_once(
                     ]
                     if effect is None or not new:
                         return _as_erased(outcomes)
-                    savepoint = database.begin_effect()
+                    savepoint, conflicts.is_in_handler = database.begin_effect(), True
                     with (
                         effect.prepared(consumer, new) as handler,
                         CountingLosses(consumer.name, database.alias, new),

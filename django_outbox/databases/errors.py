@@ -191,6 +191,14 @@ def _is_overload(error: BaseException) -> bool:
     return state in _OVERLOADED_STATES or state.startswith("53") or number in _OVERLOADED_NUMBERS
 
 
+def is_deadlock(error: BaseException) -> bool:
+    """Return whether PostgreSQL, MySQL or MariaDB has aborted the transaction to end a deadlock."""
+    if not isinstance(error, DatabaseError):
+        return False
+    state, number, _text = _identity(error)
+    return state == "40P01" or number == 1213
+
+
 def is_serialization_failure(error: BaseException) -> bool:
     """Return whether the error is a PostgreSQL serialization failure (SQLSTATE 40001)."""
     return isinstance(error, DatabaseError) and _identity(error)[0] == "40001"

@@ -176,7 +176,7 @@ class DatabaseSource(Source):
         self._claim: Claim | None = None
         self._leased: dict[LeasedDelivery, None] = {}
         """The claimed deliveries that this worker has neither finished nor given up, in order."""
-        self._extended_at = 0.0
+        self._extended_at = self._warned_at = 0.0
         self._called_at = 0.0
         """The monotonic time at which the latest handler was called."""
         self._thread = 0
@@ -245,6 +245,8 @@ class DatabaseSource(Source):
         self._start_keeper()
         with suppress(DatabaseError):  # The handler's own statements report the outage.
             self._claimer.observer.claimed(claim)
+        for delivery in interrupted:
+            _log_take_over(claim.consumer.name, delivery)
         for each in leased:
             if each.delivery.is_stopped:
                 self._end_stopped(each)
@@ -588,7 +590,7 @@ class DatabaseSource(Source):
     def _keep_lease_safely(self) -> None:
         try:
             self._keep_lease()
-        except DatabaseError:  # The worker's own statements report the outage.
+        except DatabaseError:  # A failed renewal has been logged, and the rest can wait.
             connections.close_all()
 
     def _keep_lease(self) -> None:
@@ -611,8 +613,12 @@ class DatabaseSource(Source):
         is_in_time = claim and now < max(claim.began, self._called_at) + self._longest_call
         is_overdue = call is not None and call.is_overdue(self._longest_call)
         may_go_on = call and (not is_overdue or process.has(Flag.KEEPS_LEASES))
-        if deliveries and is_due and (is_in_time or may_go_on):
-            self._store.extend(deliveries, self._lease)
+        if claim and deliveries and is_due and (is_in_time or may_go_on):
+            try:
+                self._store.extend(deliveries, self._lease)
+            except DatabaseError as error:
+                self._warn_of_lease(claim, error)
+                raise
             with self._lock:
                 self._extended_at = max(self._extended_at, now)
         if is_due and call and is_overdue:
@@ -624,6 +630,26 @@ class DatabaseSource(Source):
             self._watch_for_stop(call)
         if not deliveries:
             connections.close_all()
+
+    def _warn_of_lease(self, claim: Claim, error: DatabaseError) -> None:
+        """Log a failed renewal. The handler's own connection may work, so nothing else would show it."""
+        if self._warned_at != self._extended_at:  # Once until the next renewal or claim.
+            self._warned_at, cause = self._extended_at, class_name(error.__cause__ or error)
+            logger.warning(
+                "%s: the lease of a running handler could not be renewed in %s (%s). Unless that works"
+                " within %.0f s, another worker can start the same message. Renewing needs a second"
+                " connection, so check the database's limit of connections.",
+                claim.consumer.name,
+                self.name,
+                cause,
+                max(self._extended_at + self._lease - monotonic(), 0),
+                extra={
+                    "event": "lease_not_renewed",
+                    "consumer": claim.consumer.name,
+                    "database": self._database.alias,
+                    "error": cause,
+                },
+            )
 
     def _watch_for_stop(self, call: Call) -> None:
         """Interrupt a handler that an operator has asked to stop."""
@@ -688,6 +714,17 @@ class DatabaseSource(Source):
                 self._database.connection.close()
             cause = class_name(error.__cause__ or error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error
+
+
+def _log_take_over(consumer: str, delivery: ClaimedDelivery) -> None:
+    message_id = str(delivery.message.id) if delivery.message else ""
+    logger.warning(
+        "%s: an earlier attempt for message %s has not finished, because its worker died or its lease was"
+        " not renewed. In the second case, that handler may still be running.",
+        consumer,
+        message_id,
+        extra={"event": "attempt_interrupted", "consumer": consumer, "message_id": message_id},
+    )
 
 
 def _last_error(item: Incoming, reason: str) -> str:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from time import monotonic
 
 from django_outbox.conf import outbox_settings
@@ -60,9 +60,15 @@ class Extender:
         if monotonic() > self.progressed_at + self._longest_call:
             return
         try:
-            with self._lock, suppress(SourceUnavailable):  # The next fetch reports an outage.
+            with self._lock:
                 if self._items and self._extendable:
                     self._extendable.extend(list(self._items))
+        except SourceUnavailable as error:  # It may be over before the next fetch could report it.
+            self._source.logger.warning(
+                "The deadlines of fetched messages were not extended, so they may be redelivered: %s",
+                str(error),
+                extra={"event": "lease_not_renewed", "reason": str(error)},
+            )
         except Exception as error:
             self._source.logger.error(
                 "%s.extend() raised %s, so messages may be redelivered while they are handled.",
