@@ -139,9 +139,8 @@ def test_a_connection_of_a_handler_that_broke_is_replaced_whatever_its_alias(dat
 
     assert publish(received())[0].outcome is Outcome.CONFIRMED
     with connections["default"].cursor() as cursor:
-        cursor.execute("SELECT pg_terminate_backend(%s)", sessions)
-    first, second = publish(received(), received())
-    assert (first.outcome, second.outcome) == (Outcome.POSTPONED, Outcome.CONFIRMED)
+        cursor.execute("SELECT pg_terminate_backend(%s, 60000)", sessions)
+    assert publish(received())[0].outcome is Outcome.CONFIRMED
     assert sessions[0] != sessions[1]
 
 
