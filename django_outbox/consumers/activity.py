@@ -333,6 +333,12 @@ class Activity:
             self._reported_at = now
             return [self._report(key, each, now) for key, each in self._counters.items()]
 
+    def reports_on(self, consumers: Iterable[str]) -> list[Report]:
+        """Return the statistics of only these consumers, whose messages are stored in the database."""
+        keys = [("", name) for name in consumers]
+        with self._lock:
+            return [self._report(key, self._of(key), monotonic()) for key in keys]
+
     def _of(self, key: tuple[str, str]) -> _Counters:
         counters = self._counters.get(key)
         if counters is None:

@@ -37,7 +37,7 @@ from django_outbox.databases.claims import (
     claimed_rows,
     selected,
 )
-from django_outbox.databases.clock import as_model_value
+from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import notice_lost_server, refresh
 from django_outbox.databases.errors import ReadOnlyServer, is_lock_timeout, is_retryable
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
@@ -231,6 +231,8 @@ class Database(ABC):
     vendor: ClassVar[str]
     supports_notify: ClassVar[bool] = False
     supports_due_since: ClassVar[bool] = False
+    #: Whether a relay that keeps running may move ``Limits.due_since`` forward by itself.
+    supports_cursor: ClassVar[bool] = False
     #: Whether ``scalars_by_page()`` and ``some_ids()`` need querysets without an order. Other
     #: databases need the order of an index, or they may scan the table.
     reads_by_page: ClassVar[bool] = False
@@ -631,7 +633,7 @@ class Database(ABC):
         params = list(busy_params + free_params)
         for position, param in enumerate(params):
             if param is DUE_SINCE:
-                params[position] = limits.due_since
+                params[position] = limits.due_since and as_stored(limits.due_since, self.connection)
         return text, tuple(params)
 
     def _obeying_pauses(self, limits: Limits) -> str:

@@ -93,6 +93,11 @@ def as_utc(value: datetime) -> datetime:
     return (timezone.make_aware(value) if timezone.is_naive(value) else value).astimezone(UTC)
 
 
+def as_microseconds(value: datetime) -> int:
+    """Convert a datetime that Django has loaded to microseconds since 1970."""
+    return (as_utc(value) - EPOCH) // _MICROSECOND
+
+
 def as_parameter(value: datetime, connection: BaseDatabaseWrapper) -> datetime:
     """Convert a datetime to the form that a queryset filter needs, whatever ``USE_TZ`` is."""
     moment = as_utc(value)

@@ -42,7 +42,7 @@ from django_outbox.databases.mysql_json import json_value
 from django_outbox.encryption.inserting import on_conflict
 from django_outbox.exceptions import EffectUndone
 from django_outbox.messages.batches import Limits
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import EVERY_TOPIC, Kind
 
 if TYPE_CHECKING:
     from django.db.backends.mysql.base import DatabaseWrapper
@@ -121,6 +121,20 @@ WHERE status = 'pending' AND {free}
 ORDER BY {order}
 LIMIT %s
 """
+# The index of busy rows is not sorted by aggregate, and beside an old snapshot it has an entry for every
+# message since. So a claim from a due time reads the rows of each candidate's aggregate instead. This query
+# returns a row if one of them may have to go first, or if there are too many to tell.
+_MAY_BE_BLOCKED = """(
+SELECT count(*) FROM (
+    SELECT aggregate_type = %s AND ({blocks} OR (
+        status = 'pending' AND (attempts > 0 OR (id NOT IN ({ids}) AND available_at <= {now}))
+    )) AS blocks
+    FROM {table} FORCE INDEX (django_outbox_aggregate) WHERE aggregate_id = %s LIMIT {rows}
+) AS history
+HAVING count(*) >= {rows} OR max(blocks)
+)"""
+#: The most rows of one aggregate, and the most aggregates, that such a claim reads.
+_ROWS_PER_AGGREGATE, _MOST_AGGREGATES = 250, 10
 _FREE = "(lease_expires_at IS NULL OR lease_expires_at <= {now})"
 
 # Always use the primary key, even if the optimizer prefers to scan a small table. A scan would wait
@@ -196,6 +210,7 @@ class MySQL(Database):
     """The operations for MariaDB 10.6 and later, and for MySQL 8.0.13 and later."""
 
     vendor = "mysql"
+    supports_due_since = True
     copies_captured = True
     listed = _LISTED
     delete_listed = _DELETE
@@ -368,7 +383,32 @@ class MySQL(Database):
         Return a dict that maps each row id to the message's aggregate, or to None if the message is
         unordered. The rows are not locked.
         """
-        sql, params = self._claiming(_CANDIDATES, limits)
+        if limits.due_since:
+            recent = self._select(cursor, limits, replace(limits, unordered=EVERY_TOPIC))
+            if self._are_first(cursor, recent, limits):
+                return recent
+        limits = replace(limits, due_since=None)
+        return self._select(cursor, limits, limits)
+
+    def _are_first(self, cursor: CursorWrapper, candidates: _Candidates, limits: Limits) -> bool:
+        """Return True if it is cheap to find out that no other message blocks these candidates."""
+        aggregates = {each for each in candidates.values() if each}
+        if not aggregates or len(aggregates) > _MOST_AGGREGATES:
+            return not aggregates
+        sql = _MAY_BE_BLOCKED.format(
+            table=self.table,
+            blocks="FALSE" if limits.blocking.is_nothing else "status = 'dead'",
+            ids=", ".join(map(str, candidates)),
+            now=NOW,
+            rows=_ROWS_PER_AGGREGATE,
+        )
+        params = [part for each in aggregates for part in each]
+        cursor.execute(" UNION ALL ".join([sql] * len(aggregates)), params)
+        return not cursor.fetchall()
+
+    def _select(self, cursor: CursorWrapper, limits: Limits, applied: Limits) -> _Candidates:
+        """Return the rows that match ``applied``, with the aggregates that they have under ``limits``."""
+        sql, params = self._claiming(_CANDIDATES, applied)
         cursor.execute(sql, (*params, limits.rows))
         found: _Candidates = {}
         running = 0

@@ -333,7 +333,7 @@ set_config('lock_timeout', '{{max_wait}}s', TRUE), set_config('tcp_user_timeout'
 set_config('synchronous_commit', 'off', TRUE), {_PLANNER_SETTINGS}
 """
 # PostgreSQL would plan a prepared claim six times before it reuses a plan, and the connection of a Celery
-# worker often ends sooner. A claim from a due time is left to the planner.
+# worker often ends sooner.
 _PLAN_ONCE = "set_config('plan_cache_mode', 'force_generic_plan', TRUE)"
 _UNKNOWN_ISOLATION = (
     "The server's default isolation level is {level}, but Django's settings do not say so. "
@@ -400,6 +400,7 @@ class PostgreSQL(Database):
     vendor = "postgresql"
     supports_notify = compat.uses_psycopg3()
     supports_due_since = True
+    supports_cursor = True
     reads_by_page = True
     parked_words = POSTGRESQL_PARKED_WORDS
     copied_as: ClassVar[Mapping[str, str]] = {
@@ -753,8 +754,7 @@ class PostgreSQL(Database):
         calls = []
         if not compat.in_atomic_block(self.connection):
             calls.append(_CLAIM_SETTINGS.format(max_wait=CLAIM_LOCK_TIMEOUT))
-            if limits.due_since is None:
-                calls.append(_PLAN_ONCE)
+            calls.append(_PLAN_ONCE)
         if not limits.unordered.is_everything:
             calls.append(self._claim_lock)
             # If the claim gets this lock, no transaction has announced that it locks a pending row,

@@ -1,35 +1,28 @@
-"""Decide which deliveries a worker claims next, how many it claims, and when it polls again."""
+"""Decide which deliveries a worker claims next, and how many. polling.py waits for them."""
 
 from __future__ import annotations
 
 import os
 import socket
 import threading
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
-from math import inf
-from select import select
 from time import monotonic
 from typing import Final
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
-from django_outbox.databases.base import WorkListener
 from django_outbox.databases.claims import Lease
-from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.fan_out import TASK_CONSUMER as TASK_CONSUMER
 from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
-from django_outbox.deliveries.lanes import LaneFinder
+from django_outbox.deliveries.lanes import Finder
 from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.limits import Limiter, is_limited, offset_of
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
-from django_outbox.messages.policies import listening_interval
-from django_outbox.pauses.state import INTERVAL, PauseWatch
-from django_outbox.runtime.liveness import Progress
+from django_outbox.pauses.state import PauseWatch
 
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
 CLAIM_SECONDS: Final = 0.2
@@ -40,10 +33,6 @@ MOST_ROWS: Final = 200
 _GROWTH: Final = 4
 #: The approximate number of recent deliveries in the average handler time.
 _WINDOW: Final = 20
-#: If notifications wake a process but other processes claim the deliveries first, it ignores
-#: notifications for some seconds. The index is the number of such wake-ups in a row. Otherwise every
-#: message would make every idle process query the database.
-_IGNORE_NOTIFICATIONS_FOR: Final = (0.0, 0.0, 0.0, 0.02, 0.08, 0.25)
 
 
 @dataclass(slots=True)
@@ -96,6 +85,20 @@ class Claim:
     """Whether the claim has taken as many deliveries as it wanted, so that more may be due."""
 
 
+def lanes_served(names: Collection[str], task_queues: Collection[str]) -> Callable[[Lane], bool]:
+    """Return a test for the lanes of these consumers.
+
+    If ``task_queues`` is not empty, it accepts only the Django tasks of those queues.
+    """
+    queues = {stored_queue(each) for each in task_queues}
+
+    def serves(lane: Lane) -> bool:
+        is_narrowed = queues and lane.name == TASK_CONSUMER
+        return lane.name in names and (not is_narrowed or lane.queue in queues)
+
+    return serves
+
+
 class ClaimObserver:
     """Is told when other processes could help. Only workers that must wake each other need that."""
 
@@ -110,46 +113,30 @@ class ClaimObserver:
 
 
 class Claimer:
-    """Claims deliveries for the threads of one process.
+    """Claims deliveries from the lanes that its finder knows. Consumers share the time equally.
 
-    One thread at a time claims or waits for work, so a process has one listening connection and polls
-    once, however many threads it has. Consumers share the threads' time equally.
+    It never waits for work, and serves one thread. ``PollingClaimer`` lifts both limits.
     """
 
     def __init__(
         self,
         store: DeliveryStore,
         consumers: Iterable[Consumer],
-        task_queues: Collection[str] = (),
+        finder: Finder,
         pauses: PauseWatch | None = None,
     ) -> None:
-        """Prepare to claim deliveries for these consumers.
-
-        If ``task_queues`` is not empty, Django tasks are claimed only from those queues. ``pauses`` is
-        a cache that the claimer shares with other loops of its process.
-        """
-        self.store = store
+        """``pauses`` is a cache that the claimer shares with other loops of its process."""
+        self.store, self.finder = store, finder
         self.consumers = {each.name: each for each in consumers}
         self.paces = {name: Pace() for name in self.consumers}
-        self._task_queues = {stored_queue(each) for each in task_queues}
-        self._settings = outbox_settings()
-        self._shortest, self._longest = (
-            each.total_seconds() for each in self._settings.poll_interval
-        )
-        self._name = f"{socket.gethostname()}:{os.getpid()}"
-        self.is_draining = False
-        """Whether the workers will stop as soon as no delivery is due, instead of waiting for more.
-        """
+        self.pauses = pauses or PauseWatch(store.database.alias)
+        self.gate = DeliveryGate(store, self.pauses)
         self.observer = ClaimObserver()
         self.starts_at_once = True
         """Whether a claim may also mark its first delivery, or its whole batch, as started.
 
         That is right only if the handler is called at once, and not if a thread may have to wait
         for another thread's handler first.
-        """
-        self._postponed: dict[int, float] = {}
-        """The monotonic time at which each delivery was first postponed, by id, while
-        ``is_draining`` is set.
         """
         self.crash_retry_lock = threading.Lock()
         """A lock that a thread holds while it retries a delivery that was running when a process
@@ -158,14 +145,13 @@ class Claimer:
         One crash interrupts the deliveries of all threads. Retrying them one at a time shows which
         of them caused it.
         """
-        self._claim_lock = threading.Lock()
-        self._progress = Progress()
-        self._are_stored = False
-        self.pauses = pauses or PauseWatch(store.database.alias)
-        self.gate = DeliveryGate(store, self.pauses)
-        self._lane_finder = LaneFinder(store, self._serves, listening_interval(self._longest, inf))
+        self.lanes: Sequence[Lane] = ()
+        """The lanes that had pending deliveries at the last survey."""
+        self.next_lanes: list[Lane] = []
+        """The lanes from which the next claims can take deliveries without another survey, in order."""
+        self._surveyed_at = 0.0
+        """The monotonic time at which the database was last asked which consumers have work."""
         self._topic_pauses: tuple[int, ...] = ()
-        self._futile_wake_ups, self._ignores_until = 0, 0.0
         self._is_moving = False
         """Whether the last attempt to claim changed the due time of deliveries, because their topic
         was paused or resumed. If so, another attempt may find more work at once.
@@ -176,201 +162,49 @@ class Claimer:
 
         The queue that has waited longest is served first.
         """
-        self.lanes: Sequence[Lane] = ()
-        """The lanes that had pending deliveries at the last survey, or that ``expect()`` has named."""
-        self.next_lanes: list[Lane] = []
-        """The lanes from which the next claims can take deliveries without another survey, in order."""
-        self._claimed_in_vain: set[int] = set()
-        """The ids of the consumers whose last claim got nothing."""
-        self._surveyed_at = 0.0
-        """The monotonic time at which the database was last asked which consumers have work."""
-        self._query_at = 0.0
-        """The monotonic time at which to query for due deliveries again, unless a wake-up comes
-        earlier.
+
+    def claim(self, limit: int, timeout: float = 0.0, skip: Collection[str] = ()) -> Claim | None:
+        """Claim up to ``limit`` due deliveries of one consumer, or return None if none can be claimed.
+
+        Paused consumers and those named in ``skip`` are left out. ``timeout`` is for subclasses that wait.
         """
-        self._interval = self._shortest
-        self._listener: WorkListener | None = None
-        self._listener_checked_at = 0.0
-        """The monotonic time at which the connection that listens for new deliveries was last
-        checked.
-        """
-        self._wake_sockets: tuple[socket.socket, socket.socket] | None = None
-        """A socket pair through which ``wake_up()`` wakes the thread that is waiting for deliveries.
-
-        It is created when a thread first waits.
-        """
-
-    def store_consumers(self) -> None:
-        """Save the consumers' names and topic patterns in the database, so that relays create
-        deliveries.
-
-        Only the first successful call writes anything.
-        """
-        if not self._are_stored:
-            store_consumers(using=self.store.database.alias)
-            self._are_stored = True
-
-    def claim(self, limit: int, timeout: float, skip: Collection[str] = ()) -> Claim | None:
-        """Claim up to ``limit`` due deliveries of one consumer, or return None if none were claimed.
-
-        Paused consumers and those named in ``skip`` are left out. The method waits up to
-        ``timeout`` seconds for a delivery to become due, and may return None sooner. With a timeout
-        of 0 it always queries the database, so None then means that nothing can be claimed now.
-        """
-        until = monotonic() + timeout
-        if not timeout:
-            self.wake_up()
-        if not self._claim_lock.acquire(timeout=timeout or -1):
-            return None
-        try:
-            # Watch this thread's progress. If it hangs, the threads that wait for the lock would
-            # otherwise keep reporting that the process is alive.
-            with self._progress.expected():
-                self.store_consumers()
-                if timeout and not self._wait(until):
-                    return None
-                names = [name for name in self.consumers if name not in skip]
-                is_exact = self.is_draining or not timeout
-                while (
-                    (claim := self._claim(limit, names, is_exact)) is None
-                    and self._is_moving
-                    and not timeout
-                ):
-                    pass
-                return claim
-        finally:
-            self._claim_lock.release()
-
-    def expect(self, receivers: Mapping[int, str]) -> None:
-        """Claim from these consumers next without a survey, because they have just got deliveries.
-
-        ``receivers`` has their names by id. If the last claim for one of them got nothing, it may be
-        waiting for a limit or an outage, which a survey finds out more cheaply than another claim.
-        """
-        if self._claimed_in_vain.isdisjoint(receivers):
-            lanes = [Lane(pk, name, "", 0, 0.0) for pk, name in receivers.items()]
-            self.lanes = self.next_lanes = self._in_fair_order(list(filter(self._serves, lanes)))
-            self._surveyed_at = monotonic()
+        while (claim := self._claim(limit, skip)) is None and self._is_moving:
+            pass
+        return claim
 
     def postponement(self, delivery: ClaimedDelivery, delay: timedelta) -> timedelta:
-        """Return for how long to postpone a delivery whose handler has asked for ``delay``.
-
-        This is normally ``delay`` itself. If the workers run only until nothing is due
-        (``is_draining``), repeated postponements become longer, because short ones could keep the
-        workers running forever.
-        """
-        if not self.is_draining:
-            return delay
-        now = monotonic()
-        since = now - self._postponed.setdefault(delivery.id, now)
-        return max(delay, timedelta(seconds=1 + 2 * since)) if since else delay
+        """Return for how long to postpone a delivery whose handler has asked for ``delay``."""
+        return delay
 
     def finish(self, claim: Claim) -> None:
         """Note that a thread has finished with a claim, and so may have made other deliveries due."""
         ordered = [each.id for each in claim.deliveries if each.ordering_key is not None]
-        self._lane_finder.look_again(claim.lane, min(ordered, default=None))
+        self.finder.look_again(claim.lane, min(ordered, default=None))
         self.wake_up()
 
     def wake_up(self) -> None:
-        """Wake the thread that is waiting for deliveries, so that it queries the database at once.
+        """Tell a thread that waits for work to query the database. This class has no such thread."""
 
-        Any thread may call this.
-        """
-        self._query_at = 0.0
-        if self._wake_sockets and self._claim_lock.locked():
-            with suppress(OSError):  # It is full or closed.
-                self._wake_sockets[1].send(b"x")
-
-    def close(self) -> None:
-        """Close the connection that listens for new deliveries. No thread may be claiming at the
-        time.
-        """
-        for each in (self._listener, *(self._wake_sockets or ())):
-            if each is not None:
-                each.close()
-        self._listener, self._wake_sockets, self._query_at = None, None, 0.0
-        self._lane_finder.is_listening = False
-
-    def _wait(self, until: float) -> bool:
-        """Sleep until the next poll or a wake-up, but no later than the monotonic time ``until``.
-
-        Return whether the caller should now query for due deliveries.
-        """
-        if self._wake_sockets is None:
-            self._wake_sockets = socket.socketpair()
-            for each in self._wake_sockets:
-                each.settimeout(0)
-            self._listener = self.store.listener()
-        wake_socket, now = self._wake_sockets[0], monotonic()
-        until, is_ignoring = min(self._query_at, until), now < self._ignores_until
-        if until > now and (self._listener is None or is_ignoring):
-            if is_ignoring:
-                until = min(until, self._ignores_until)
-            select([wake_socket], [], [], until - now)
-        elif until > now and self._listener is not None:
-            self._listener.wait(until - now, wake_socket.fileno())
-        is_woken = is_notified = self._read_notifications()
-        with suppress(BlockingIOError):
-            is_woken |= bool(wake_socket.recv(4096))
-        if not is_woken and monotonic() < self._query_at:
-            return False
-        self._futile_wake_ups += is_notified
-        # A listener that loses its connection reports a notification that names no lane.
-        is_trusted = self._lane_finder.is_listening and not self._lane_finder.is_unsure
-        is_checked = is_trusted and (is_notified or now < self._listener_checked_at + self._longest)
-        if self._listener is not None and not is_checked:
-            self._lane_finder.is_listening = self._listener.prepare()
-            self._listener_checked_at = now
-            # Notifications may have arrived with the answer to the listener's query.
-            self._read_notifications()
-        return True
-
-    def _read_notifications(self) -> bool:
-        """Pass new notifications to the lane finder, and return whether any concerns this process."""
-        if self._listener is None:
-            return False
-        return self._lane_finder.note_notifications(self._listener.take_payloads())
-
-    def _claim(self, limit: int, names: Sequence[str], is_exact: bool) -> Claim | None:
-        """Claim from the lane that is to be served next, or return None if no lane has due deliveries.
-
-        With ``is_exact``, all lanes are read first, and not only those that are known to have work.
-        """
-        self._query_at = 0.0  # It stays so if a statement fails or a claim succeeds.
+    def _claim(self, limit: int, skip: Collection[str]) -> Claim | None:
+        """Claim from the lane that is to be served next, or return None if no lane has due deliveries."""
         paused = self.pauses.current()
-        names = [name for name in names if name not in paused.consumers]
+        names = self.consumers.keys() - skip - paused.consumers
         known, self.next_lanes = [each for each in self.next_lanes if each.name in names], []
         # An old survey would keep consumers waiting whose deliveries have become due since.
-        if monotonic() < self._surveyed_at + CLAIM_SECONDS and (
-            claim := self._claim_first(known, limit)
-        ):
+        is_fresh = monotonic() < self._surveyed_at + CLAIM_SECONDS
+        if is_fresh and (claim := self._claim_first(known, limit)):
             return claim
         self._is_moving = self.gate.catch_up()
         self._surveyed_at = monotonic()
-        if is_exact or self._is_moving or paused.topic_pauses != self._topic_pauses:
+        if self._is_moving or paused.topic_pauses != self._topic_pauses:
             self._topic_pauses = paused.topic_pauses
-            self._lane_finder.forget()
-        # If other processes have recently been quicker, a survey is cheaper than a claim that finds nothing.
-        announced = self._lane_finder.announced(names) if self._futile_wake_ups <= 1 else None
-        if announced and (claim := self._claim_first(self._in_fair_order([announced]), limit)):
-            return claim
-        self.lanes = lanes = self._lane_finder.lanes(names)
-        due = self._in_fair_order([each for each in lanes if each.due_in <= 0])
-        if claim := self._claim_first(due, limit):
-            return claim
-        self._ignores_until = (
-            monotonic()
-            + _IGNORE_NOTIFICATIONS_FOR[
-                min(self._futile_wake_ups, len(_IGNORE_NOTIFICATIONS_FOR) - 1)
-            ]
-        )
-        self.store.database.require_primary()
-        seconds = 0.0 if self._is_moving else self._seconds_to_wait(lanes)
-        # Neither the end of a pause nor the end of a lock wakes anybody.
-        if paused.consumers or paused.topic_pauses or self.gate.is_behind:
-            seconds = min(seconds, INTERVAL)
-        self._query_at = monotonic() + seconds
-        return None
+            self.finder.forget()
+        return self._survey_and_claim(names, limit)
+
+    def _survey_and_claim(self, names: Collection[str], limit: int) -> Claim | None:
+        self.lanes = self.finder.lanes(names)
+        due = [each for each in self.lanes if each.due_in <= 0]
+        return self._claim_first(self._in_fair_order(due), limit)
 
     def _claim_first(self, lanes: Sequence[Lane], limit: int) -> Claim | None:
         """Claim from the first of these lanes that has anything, and note which lanes come next."""
@@ -379,7 +213,7 @@ class Claimer:
             limiter = Limiter(self.store, self.consumers[lane.name], lane)
             claim = self._claim_from(lane, limit, limiter, others)
             if limiter.has_diverted:  # There is a new lane, which may come before the others.
-                self._lane_finder.forget()
+                self.finder.forget()
                 self._served[lane.destination_id, lane.queue, 0] = monotonic()
                 self.paces[lane.name].used += CLAIM_SECONDS
                 self._is_moving = True
@@ -394,21 +228,6 @@ class Claimer:
                 self.next_lanes = others
             return claim
         return None
-
-    def _seconds_to_wait(self, lanes: Sequence[Lane]) -> float:
-        interval, self._interval = self._interval, min(2 * self._interval, self._longest)
-        if self._lane_finder.is_listening:
-            interval = self._lane_finder.seconds_to_survey
-        for lane in lanes:
-            if lane.due_in > 0:
-                interval = min(interval, lane.due_in)
-            else:  # Nothing could be claimed, so another transaction has locked the due deliveries.
-                interval = min(interval, self._shortest)
-        return interval
-
-    def _serves(self, lane: Lane) -> bool:
-        is_narrowed = self._task_queues and lane.name == TASK_CONSUMER
-        return lane.name in self.consumers and (not is_narrowed or lane.queue in self._task_queues)
 
     def _in_fair_order(self, lanes: list[Lane]) -> list[Lane]:
         """Sort the groups of due deliveries into the order in which to serve them.
@@ -435,8 +254,9 @@ class Claimer:
         """Claim deliveries of this lane. ``others`` are the due lanes that would come next."""
         consumer, began = self.consumers[lane.name], monotonic()
         rows = min(consumer.batch or self.paces[lane.name].rows, limit)
-        size = self._settings.batch_bytes
-        lease = Lease.new(self._settings.lease, self._name)
+        settings = outbox_settings()
+        size = settings.batch_bytes
+        lease = Lease.new(settings.lease, f"{socket.gethostname()}:{os.getpid()}")
         if is_limited(consumer, lane):
             rows = min(consumer.batch or 1, rows)
             may_wait = all(is_limited(self.consumers[each.name], each) for each in others)
@@ -448,10 +268,7 @@ class Claimer:
         claimed = services.admit(self.gate, self.gate.admit(lane, claimed))
         if not claimed:
             limiter.give_back()
-            self._claimed_in_vain.add(lane.destination_id)
             return None
-        self._claimed_in_vain.discard(lane.destination_id)
-        self._interval, self._futile_wake_ups, self._ignores_until = self._shortest, 0, 0.0
         self._served[lane.destination_id, lane.queue, offset_of(lane)] = began
         # The other threads must not all choose this consumer before its handler has been timed.
         self.paces[lane.name].used += CLAIM_SECONDS / 100 + limiter.seconds_to_start

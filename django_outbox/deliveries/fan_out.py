@@ -16,6 +16,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.limits import offset_for, task_name
+from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
@@ -31,20 +32,20 @@ _QUEUE_LENGTH: Final = 100
 
 class _Relayed(NamedTuple):
     alias: str
-    receivers: dict[int, str]
+    lanes: set[Lane]
 
 
 _relayed: ContextVar[_Relayed | None] = ContextVar("django_outbox_relayed", default=None)
 
 
 @contextmanager
-def relaying(alias: str, receivers: dict[int, str]) -> Iterator[None]:
+def relaying(alias: str, lanes: set[Lane]) -> Iterator[None]:
     """Within the block, create deliveries in the database ``alias``.
 
-    A relay uses this so that deliveries are stored in the database whose outbox it reads. The names of
-    the consumers that get any are added to ``receivers``, by id.
+    A relay uses this so that deliveries are stored in the database whose outbox it reads. The lanes in
+    which consumers get any are added to ``lanes``.
     """
-    token = _relayed.set(_Relayed(alias, receivers))
+    token = _relayed.set(_Relayed(alias, lanes))
     try:
         yield
     finally:
@@ -60,13 +61,16 @@ def fan_out_alias() -> str:
     return relayed.alias if relayed else outbox_alias()
 
 
-def note_receivers(receivers: Mapping[int, str]) -> None:
-    """Tell the running relay, if there is one, that these consumers have got deliveries."""
+def note_lanes(rows: Iterable[NewDelivery], names: Mapping[int, str]) -> None:
+    """Tell the running relay, if there is one, of these new deliveries. ``names`` has their consumers by id."""
     if relayed := _relayed.get():
-        relayed.receivers.update(receivers)
+        keys = {(row.destination_id, row.queue, row.niceness) for row in rows}
+        relayed.lanes.update(Lane(pk, names[pk], queue, nice, 0.0) for pk, queue, nice in keys)
 
 
-def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None) -> None:
+def fan_out(
+    pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None = None
+) -> list[NewDelivery]:
     """Create a delivery for each message and each of its destinations, and wake the workers.
 
     Deliveries that already exist are left unchanged.
@@ -74,6 +78,7 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
     :param pairs: Each message as it was read from the outbox, with the ids of its destinations.
         Messages of one aggregate are delivered in the order given here.
     :param using: The database alias. The default is the result of ``fan_out_alias()``.
+    :returns: The deliveries, including those that already existed.
     """
     routes = outbox_settings().routes
     alias = using or fan_out_alias()
@@ -103,6 +108,7 @@ def fan_out(pairs: Iterable[tuple[Message, Iterable[int]]], *, using: str | None
             rows.append(row)
     if rows:
         store_for(alias).insert(rows)
+    return rows
 
 
 def ordering_key(aggregate_type: str, aggregate_id: str) -> int:

@@ -20,9 +20,9 @@ from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from math import inf
 from time import monotonic
-from typing import Final
+from typing import Final, Protocol
 
-from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.deliveries.store import DeliveryStore, Lane, LaneKey
 from django_outbox.models import DestinationKind
 
 #: The time between two full surveys is the duration of one, multiplied by a factor, but at most the
@@ -30,8 +30,61 @@ from django_outbox.models import DestinationKind
 _SPACING, _URGENT_SPACING, _SPACING_CAP = 200, 50, 30.0
 #: Without notifications: how many microseconds a delivery may take to commit, and for how many
 #: seconds a lane is still read after its last delivery.
-_LATE_COMMIT: Final = 1_000_000
+LATE_COMMIT: Final = 1_000_000
 _REMEMBERED: Final = 60.0
+
+
+class Finder(Protocol):
+    """Tells a claimer which lanes have deliveries."""
+
+    def lanes(self, names: Collection[str]) -> list[Lane]:
+        """Unblock what can proceed, and return the lanes of these consumers that have deliveries."""
+
+    def look_again(self, lane: Lane, first_ordered: int | None = None) -> None:
+        """Note that a claim from ``lane`` has ended, so its deliveries may have become due again.
+
+        ``first_ordered`` is the lowest id among its ordered deliveries, which may unblock others.
+        """
+
+    def forget(self) -> None:
+        """Make the next call of ``lanes()`` a full survey."""
+
+
+class SurveySpacing:
+    """Spaces full surveys by their cost, so that they take only a small share of the time."""
+
+    def __init__(self) -> None:
+        self._costs = deque([0.0], maxlen=2)
+        """The seconds that the last full surveys took. One slow survey may just be a busy machine."""
+
+    def record(self, seconds: float) -> None:
+        """Note how long a full survey has taken."""
+        self._costs.append(seconds)
+
+    def interval(self, *, is_urgent: bool = True) -> float:
+        """Return the seconds between two full surveys. They are urgent if work may come unannounced."""
+        return min(min(self._costs) * (_URGENT_SPACING if is_urgent else _SPACING), _SPACING_CAP)
+
+
+def full_survey(store: DeliveryStore, kind: str, names: Collection[str]) -> list[Lane]:
+    """Unblock what can proceed, and return all lanes of these destinations that have deliveries."""
+    survey = store.survey(kind, names)
+    if store.unblock(dict.fromkeys(survey.to_unblock, 0)):
+        survey = store.survey(kind, names)
+    return survey.lanes
+
+
+def unblock_after(store: DeliveryStore, finished: Iterable[tuple[Lane, int | None]]) -> list[int]:
+    """Unblock the successors of claims, which are given as for ``look_again()``. Return their ids.
+
+    Other workers' successors are left to them, so that workers do not queue for the lock on the
+    consumer's row.
+    """
+    first_ids: dict[int, int] = {}
+    for lane, first in finished:
+        if first is not None:
+            first_ids[lane.destination_id] = min(first_ids.get(lane.destination_id, first), first)
+    return store.unblock(first_ids)
 
 
 @dataclass(slots=True)
@@ -66,12 +119,11 @@ class LaneFinder:
         """
         self._store, self._serves, self._interval, self._clock = store, serves, interval, clock
         self._kind = str(kind)
-        self._watched: dict[tuple[int, str, int], _Watched] = {}
+        self._watched: dict[LaneKey, _Watched] = {}
         self._finished: deque[tuple[Lane, int | None]] = deque()
         self._names = frozenset[str]()
         self._surveyed_at = -inf
-        self._costs = deque([0.0], maxlen=2)
-        """The seconds that the last full surveys took. One slow survey may just be a busy machine."""
+        self._spacing = SurveySpacing()
         self.is_unsure = True
         """Whether there may be work that no notification has described."""
         self.is_listening = False
@@ -115,11 +167,10 @@ class LaneFinder:
     @property
     def seconds_to_survey(self) -> float:
         """Return the seconds until the next full survey is due."""
-        if self.is_unsure or not self.is_listening:
-            factor, shortest = _URGENT_SPACING, 0.0
-        else:
-            factor, shortest = _SPACING, self._interval
-        interval = max(min(min(self._costs) * factor, _SPACING_CAP), shortest)
+        is_urgent = self.is_unsure or not self.is_listening
+        interval = max(
+            self._spacing.interval(is_urgent=is_urgent), 0 if is_urgent else self._interval
+        )
         return max(self._surveyed_at + interval - self._clock(), 0.0)
 
     def announced(self, names: Collection[str]) -> Lane | None:
@@ -150,13 +201,11 @@ class LaneFinder:
 
     def _survey(self, names: Collection[str]) -> list[Lane]:
         began = self._clock()
-        survey = self._store.survey(self._kind, names)
-        self._costs.append(self._clock() - began)
-        if self._store.unblock(dict.fromkeys(survey.to_unblock, 0)):
-            survey = self._store.survey(self._kind, names)
+        found = full_survey(self._store, self._kind, names)
+        self._spacing.record(self._clock() - began)
         self._names, self._surveyed_at, self.is_unsure = frozenset(names), began, False
         self._watched = {key: each for key, each in self._watched.items() if self._is_kept(each)}
-        lanes = list(filter(self._serves, survey.lanes))
+        lanes = list(filter(self._serves, found))
         for lane in lanes:
             self._note(lane)
         return lanes
@@ -171,32 +220,22 @@ class LaneFinder:
             return later
         with_work, database_now = self._store.survey_from(asked)
         for lane in asked:
-            each = self._watched[_key(lane)]
-            since = max(lane.due_since, database_now - _LATE_COMMIT)
+            each = self._watched[lane.key]
+            since = max(lane.due_since, database_now - LATE_COMMIT)
             each.lane = lane._replace(due_since=since)
             if not self._is_kept(each):
-                del self._watched[_key(lane)]
+                del self._watched[lane.key]
         for lane in with_work:
             self._note(lane)
         return [*with_work, *later]
 
     def _unblock_after(self, finished: list[tuple[Lane, int | None]], *, is_unheard: bool) -> None:
-        """Unblock the successors of these claims. ``is_unheard`` says that nothing will announce them.
-
-        Other workers' successors are left to the full survey, so that workers do not queue for the
-        lock on the consumer's row.
-        """
-        first_ids: dict[int, int] = {}
-        for lane, first in finished:
+        """Unblock the successors of these claims. ``is_unheard`` says that nothing will announce them."""
+        for lane, _ in finished:
             self._rewind(lane)
-            if first is not None:
-                first_ids[lane.destination_id] = min(
-                    first_ids.get(lane.destination_id, first), first
-                )
-        unblocked = self._store.unblock(first_ids)
-        if (
-            unblocked and is_unheard
-        ):  # After a retry, they are due before the one that they waited for.
+        unblocked = unblock_after(self._store, finished)
+        # After a retry, they are due before the one that they waited for.
+        if unblocked and is_unheard:
             names = {lane.destination_id: lane.name for lane, _ in finished}
             for lane in filter(self._serves, self._store.lanes_of(unblocked, names)):
                 self._rewind(lane)
@@ -210,14 +249,10 @@ class LaneFinder:
         now, since = self._clock(), lane.due_since
         if not self.is_listening:
             database_now = since - round(lane.due_in * 1_000_000)
-            since = min(since, database_now - _LATE_COMMIT)
-        self._watched[_key(lane)] = _Watched(lane._replace(due_since=since), now + lane.due_in, now)
+            since = min(since, database_now - LATE_COMMIT)
+        self._watched[lane.key] = _Watched(lane._replace(due_since=since), now + lane.due_in, now)
 
     def _rewind(self, lane: Lane, *, is_announced: bool = False) -> None:
-        if known := self._watched.get(_key(lane)):
+        if known := self._watched.get(lane.key):
             lane = lane._replace(due_since=min(lane.due_since, known.lane.due_since))
-        self._watched[_key(lane)] = _Watched(lane, -inf, self._clock(), is_announced)
-
-
-def _key(lane: Lane) -> tuple[int, str, int]:
-    return lane.destination_id, lane.queue, lane.niceness
+        self._watched[lane.key] = _Watched(lane, -inf, self._clock(), is_announced)

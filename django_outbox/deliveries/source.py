@@ -473,7 +473,8 @@ class DatabaseSource(Source):
                 return is_ended
 
         with self._errors_as_outages():
-            reaction = self._reaction_to(item)
+            if reaction := self._reaction_to(item):
+                self._claimer.finder.forget()  # It does not know the reaction's lane.
             is_stored = (
                 self._database.retrying(partial(end_and_react, reaction)) if reaction else end()
             )
@@ -514,6 +515,9 @@ class DatabaseSource(Source):
         self._database.prepare_inbox(is_on=False)
         self._keeper.stop()
         self._lose(list(self._leased))
+        if self._has_worked and self._claim:
+            self._claimer.finish(self._claim)
+        self._claim = None
         with suppress(SourceUnavailable), self._errors_as_outages():
             self._release_lost()
 

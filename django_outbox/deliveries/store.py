@@ -9,24 +9,26 @@ lane.
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from contextlib import AbstractContextManager
-from datetime import UTC, datetime, timedelta
-from typing import Any, ClassVar, Final, NamedTuple
+from datetime import timedelta
+from functools import lru_cache
+from typing import Any, ClassVar, Final, NamedTuple, TypeAlias
 from uuid import UUID
 
-from django.db import NotSupportedError
 from django.db.backends.utils import CursorWrapper
 from django.db.models import Q
 
 from django_outbox.databases.claims import Lease, claimed_rows
-from django_outbox.databases.clock import as_utc
+from django_outbox.databases.clock import as_microseconds
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages.batches import first_within
+from django_outbox.messages.routing import subscribes
 from django_outbox.models import Delivery
 
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+#: The destination id, the task queue and the niceness of a lane.
+LaneKey: TypeAlias = tuple[int, str, int]
 
 
 class Lane(NamedTuple):
@@ -45,10 +47,15 @@ class Lane(NamedTuple):
     While a limit keeps the group waiting, it is not due.
     """
     due_since: int = 0
-    """On PostgreSQL, the due time of that delivery, in microseconds since 1970.
+    """The due time of that delivery in microseconds since 1970, or an earlier time.
 
     A claim reads no index entries before it.
     """
+
+    @property
+    def key(self) -> LaneKey:
+        """What tells this lane from the others."""
+        return self.destination_id, self.queue, self.niceness
 
     @property
     def condition(self) -> Q:
@@ -103,6 +110,16 @@ SELECT lane.*, {quota_of("lane.destination_id", "lane.niceness", "{until_not_bef
     ORDER BY {{lane_order}} LIMIT 1
 ) AS lane
 """
+_FIRST_FROM: Final = f"""
+SELECT %s, due_in, {quota_of("lane.destination_id", "lane.niceness", "{until_not_before}")}, due_since FROM (
+    SELECT destination_id, niceness, {{until_available}} AS due_in, {{due_since}} AS due_since
+    FROM {{table}} {{due_index}}
+    WHERE status = 'pending' AND destination_id = %s AND queue = %s AND niceness = %s AND {{since}} {{wanted}}
+    ORDER BY available_at LIMIT 1
+) AS lane
+WHERE %s IN ('', (SELECT name FROM {{destinations}} WHERE id = lane.destination_id))
+"""
+_CLOCK: Final = "SELECT NULL, NULL, NULL, {now_in_microseconds}"
 DUE: Final = f"""
 SELECT id, size, is_running OR was_interrupted AS is_suspect,
     started_at IS NULL AND stop_requested_at IS NULL AS is_new
@@ -140,12 +157,11 @@ class DeliveryStore(Lifecycle):
     """
 
     surveys_from_a_time: ClassVar[bool] = False
-    """Whether ``survey_from()`` is available."""
+    """Whether ``survey()`` returns the due times from which loops can go on with ``survey_from()``."""
 
-    def destinations(self, kind: str) -> list[tuple[int, str, list[str]]]:
-        """Return the id, the name and the topic patterns of each destination of this kind."""
-        rows = self._read_all(self._sql(_PATTERNS), [str(kind)])
-        return [(row_id, name, json.loads(patterns)) for row_id, name, patterns in rows]
+    def subscribers(self, kind: str) -> Callable[[str], Mapping[int, str]]:
+        """Read the destinations of this kind. Return a function that names a topic's, by their ids."""
+        return _subscribers(tuple(map(tuple, self._read_all(self._sql(_PATTERNS), [str(kind)]))))
 
     def _read_all(self, sql: str, params: Sequence[Any]) -> Sequence[Sequence[Any]]:
         """Run a query that reads many rows of a small table."""
@@ -190,9 +206,8 @@ class DeliveryStore(Lifecycle):
         """
         rows = Delivery.objects.using(self.database.alias).filter(id__in=ids)
         columns = ("destination_id", "queue", "niceness", "available_at")
-        tick = timedelta(microseconds=1)
         return [
-            Lane(pk, names[pk], queue, niceness, 0.0, (as_utc(due_at) - _EPOCH) // tick)
+            Lane(pk, names[pk], queue, niceness, 0.0, as_microseconds(due_at))
             for pk, queue, niceness, due_at in rows.values_list(*columns)
         ]
 
@@ -203,8 +218,21 @@ class DeliveryStore(Lifecycle):
 
         Return those that have an unleased delivery, as ``survey()`` does, and the database's time
         in microseconds since 1970. With ``with_leased``, leased deliveries count too.
+
+        A lane is left out if it has a name, and that is not its destination's. It may come from a
+        wake-up that was meant for another database.
         """
-        raise NotSupportedError("Only PostgreSQL can survey lanes from a due time.")
+        sql = self._sql(_FIRST_FROM, wanted="TRUE" if with_leased else self._sql(FREE))
+        parts = [(sql, [n, *it.key, it.due_since, it.name]) for n, it in enumerate(lanes)]
+        found, now = [], 0
+        with self.database.connection.cursor() as cursor:
+            for n, due_in, limited, since in _union(cursor, [(self._sql(_CLOCK), []), *parts]):
+                if n is None:
+                    now = since
+                else:
+                    due_in = float(due_in if limited is None else max(due_in, limited))
+                    found.append(lanes[n]._replace(due_in=due_in, due_since=since))
+        return found, now
 
     def claiming(self) -> AbstractContextManager[object]:
         """Return a transaction in which a claim can be combined with other statements."""
@@ -246,8 +274,7 @@ class DeliveryStore(Lifecycle):
     def _lease_due(
         self, cursor: CursorWrapper, lane: Lane, rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
-        where: list[Any] = [lane.destination_id, lane.queue, lane.niceness]
-        cursor.execute(self._sql(DUE, rows=rows, since=""), where)
+        cursor.execute(self._sql(DUE, rows=rows), [*lane.key, lane.due_since])
         return self._lease(cursor, first_within(cursor.fetchall(), size), lease)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
@@ -293,6 +320,18 @@ class DeliveryStore(Lifecycle):
             return []
         self._take(cursor, ids, lease)
         return claimed_deliveries(self._on(cursor, _READ, ids).fetchall(), lease.token)
+
+
+@lru_cache(maxsize=16)
+def _subscribers(rows: tuple[tuple[Any, ...], ...]) -> Callable[[str], Mapping[int, str]]:
+    """Parse and match the patterns only once for as long as the rows stay the same."""
+    stored = [(pk, name, json.loads(patterns)) for pk, name, patterns in rows]
+
+    @lru_cache(maxsize=1024)
+    def of_topic(topic: str) -> Mapping[int, str]:
+        return {pk: name for pk, name, own in stored if any(subscribes(it, topic) for it in own)}
+
+    return of_topic
 
 
 def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[ClaimedDelivery]:

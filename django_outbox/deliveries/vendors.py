@@ -51,6 +51,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 
 #: The condition of the index on ordering keys. A query has to repeat it for the index to be usable.
 _IN_ORDER_INDEX: Final = "(status = 'pending' OR status = 'blocked' OR status = 'dead')"
+_MYSQL_EPOCH: Final = "TIMESTAMP '1970-01-01 00:00:00'"
 
 
 def store_for(alias: str | None = None) -> DeliveryStore:
@@ -88,6 +89,10 @@ class SQLiteStore(DeliveryStore):
                     json_extract(value, '$[1]') AS ordering_key
                 FROM json_each(%s)
             ) AS anchor""",
+            # SQLite keeps no index entries for a snapshot, so every lane is read from its beginning.
+            "since": "%s IS NOT NULL AND",
+            "due_since": "0",
+            "now_in_microseconds": "0",
             "primary": "NOT INDEXED",
             "due_index": "INDEXED BY django_outbox_delivery_due",
             "order_index": "INDEXED BY django_outbox_delivery_order",
@@ -117,6 +122,9 @@ class MySQLStore(DeliveryStore):
             "keys": """JSON_TABLE(%s, '$[*]' COLUMNS (
                 destination_id BIGINT PATH '$[0]', ordering_key BIGINT PATH '$[1]'
             )) AS anchor""",
+            "since": f"available_at >= {_MYSQL_EPOCH} + INTERVAL %s MICROSECOND AND",
+            "due_since": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, available_at)",
+            "now_in_microseconds": f"TIMESTAMPDIFF(MICROSECOND, {_MYSQL_EPOCH}, {mysql.NOW})",
             "may_unblock": "may_unblock = TRUE",
             "for_update": "FOR UPDATE",
             "skip_locked": "FOR UPDATE SKIP LOCKED",
@@ -199,6 +207,7 @@ FROM jsonb_array_elements(%s::jsonb) WITH ORDINALITY AS lane (value, number) LEF
     WHERE status = 'pending' AND destination_id = (value->>0)::bigint AND queue = value->>1
         AND niceness = (value->>2)::smallint AND available_at >= {_FROM_MICROSECONDS.format("(value->>3)")}
         AND {{wanted}}
+        AND value->>4 IN ('', (SELECT name FROM {{destinations}} WHERE id = (value->>0)::bigint))
     ORDER BY available_at LIMIT 1
 ) AS first ON TRUE
 """
@@ -362,7 +371,7 @@ class PostgreSQLStore(DeliveryStore):
     def survey_from(
         self, lanes: Sequence[Lane], *, with_leased: bool = False
     ) -> tuple[list[Lane], int]:
-        asked = [(each.destination_id, each.queue, each.niceness, each.due_since) for each in lanes]
+        asked = [(*each.key, each.due_since, each.name) for each in lanes]
         sql = self._sql(_SURVEY_FROM, wanted="TRUE" if with_leased else self._sql(FREE))
         rows = self._run([sql], [json.dumps(asked)])
         found = [

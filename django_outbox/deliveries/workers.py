@@ -19,7 +19,7 @@ from django.db import Error as DatabaseError
 
 from django_outbox.consumers.registry import Consumer, with_reactions
 from django_outbox.databases import serving
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.runtime.limits import Call
@@ -132,7 +132,9 @@ class DeliveryWorkers(Workers):
         """
         has_several, consumers = len(consumers) > 1, with_reactions(consumers)
         aliases = [alias] if isinstance(alias, str) else alias
-        self._claimers = {it: Claimer(store_for(it), consumers, task_queues) for it in aliases}
+        self._claimers = {
+            it: PollingClaimer(store_for(it), consumers, task_queues) for it in aliases
+        }
         self._alias_of: dict[Worker, str] = {}
         self._spare: list[Worker] = []
         for each, claimer in self._claimers.items():
@@ -187,7 +189,7 @@ class DeliveryWorkers(Workers):
             self.failures[alias] = error
 
 
-def _not_for_spare(claimer: Claimer, sources: Sequence[DatabaseSource]) -> Collection[str]:
+def _not_for_spare(claimer: PollingClaimer, sources: Sequence[DatabaseSource]) -> Collection[str]:
     """Return the names of the consumers for which the extra thread must not claim deliveries.
 
     The extra thread exists because a consumer that hangs would soon occupy every regular

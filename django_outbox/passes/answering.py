@@ -1,34 +1,41 @@
-"""What a worker's process does for one wake-up. Start with ``Passes.answer()``.
+"""What a worker's process does for one wake-up. Start with ``Passes._make_pass()``.
 
 The relay and the workers are kept from one pass to the next, because they have measured how fast their
-publishers and handlers are.
+publishers and handlers are, and know where they have left off.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import ExitStack, closing, contextmanager
+from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager
+from dataclasses import replace
 from functools import partial
 from math import inf
 from time import monotonic, time
-from typing import Any
+from typing import Any, Final
 
-from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, Work
+from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, NO_HINTS, Hints, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.sender import continue_in_background, wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import database_for
-from django_outbox.databases.keeping import borrowed_connection
+from django_outbox.deliveries.dispatch import lanes_served
+from django_outbox.deliveries.lanes import SurveySpacing
 from django_outbox.deliveries.runners import runner_named
+from django_outbox.deliveries.store import Lane
 from django_outbox.history.recorder import Recorder
-from django_outbox.passes.consuming import RouteWorker
-from django_outbox.passes.waking import Waker
+from django_outbox.passes.consuming import Budget, RouteWorker, Share
+from django_outbox.passes.publishing import Publishing
+from django_outbox.passes.waking import Waker, hints_for, lanes_in
 from django_outbox.relay.health import TaskHeartbeat, WakeUpHeartbeat
 from django_outbox.relay.loop import Relay
 from django_outbox.relay.settle import Totals
 from django_outbox.relay.threads import mail_relays, without_mail
 from django_outbox.runtime.stop import StopFlag
+
+#: If searches need fewer seconds than this between them, every tick makes one.
+_SHORTEST_SPACING: Final = 5.0
 
 
 class Passes:
@@ -39,102 +46,112 @@ class Passes:
         self.waker = Waker(relay)
         self.recorder = Recorder(relay.database)
         self._relay, self._database = relay, database_for(relay.database)
+        self._mail = relay.on_same_outbox(Work.MAIL)
+        self._publishing = {relay: Publishing(), self._mail: Publishing()}
         self._idle = defaultdict[Hashable, list[Any]](list)
         self._continued_at: dict[Hashable, float] = {}
-        """When this process last left each kind of work unfinished, and sent a wake-up to continue it."""
+        """When this process last left each job or lane unfinished, and sent a wake-up to continue it."""
+        self._relays_on: set[Sequence[Any]] = set()
+        """The routes on which this process has been asked to relay."""
+        self._spacing, self._searches_at = SurveySpacing(), -inf
 
-    def answer(self, wake_up: WakeUp, seconds: float) -> None:
-        """Do the wake-up's work for about ``seconds``, and wake other workers for what is left."""
-        job = wake_up.job
-        if job.work is Work.MAIL:
-            self._send_mail(wake_up, seconds)
-            return
-        if job.work is Work.RUNNER:
+    def answer(self, wake_up: WakeUp, budget: Budget) -> None:
+        """Do the wake-up's work within the budget, and wake other workers for what is left."""
+        if wake_up.job.work is Work.MAIL:
+            self._publish(self._mail, wake_up, budget.seconds)
+        elif wake_up.job.work is Work.RUNNER:
             self._call_runner(wake_up)
-            return
-        own, others = self.waker.split_consumers(wake_up)
-        if self._is_superseded(wake_up, (own, job.queue)):
-            own, others = (), own + others
-        if job.work is Work.RELAY:
-            self._relay_and_consume(own, others, wake_up, seconds)
-            return
-        if not self.waker.agrees_with(wake_up):  # It may stand for consumers that have moved.
-            self.waker.wake_consumers(others)
-        if own:
-            self._consume(own, wake_up, monotonic() + seconds)
+        else:
+            self._make_pass(wake_up, budget)
+
+    def _make_pass(self, wake_up: WakeUp, budget: Budget) -> None:
+        """Publish, wake the other routes, handle the deliveries of this one, and pass on the rest."""
+        if wake_up.hints.since is not None:
+            self._relays_on.add(wake_up.route)
+        created = self._publish(self._relay, wake_up, budget.seconds / 2)
+        share = self._share_out(wake_up, created, is_late=monotonic() > budget.ends)
+        self.waker.wake_if_due(share.for_others)
+        if share.own or share.skipped or share.searches:
+            with self._borrowed_worker(wake_up, share.consumers) as worker:
+                unfinished = worker.handle(share, wake_up, budget)
+            self._continue_lanes(unfinished, wake_up.route)
 
     def sweep(self, seconds: float, *, is_tick: bool) -> Totals:
-        """Publish for about ``seconds``, and wake the workers for all due work."""
-        began = monotonic()
-        with self._borrowed_relay(is_tick=is_tick) as relay:
-            totals = relay.publish_due(seconds)
-        if totals.claimed and monotonic() > began + seconds:
-            wake_in_background(self._relay)
-        self.waker.wake_all()
-        return totals
+        """Publish for about ``seconds``, and wake the workers for all due work.
 
-    def _relay_and_consume(
-        self, own: Sequence[Consumer], others: Sequence[Consumer], wake_up: WakeUp, seconds: float
-    ) -> None:
-        """Publish, run the handlers of ``own``, and wake the workers of ``others``.
-
-        The relay's last claim seldom finds anything, so it is left to a second round, after the handlers.
+        If searching for that work is slow, as it is beside an old snapshot, some calls leave it out.
         """
-        ends = monotonic() + seconds
-        with self._borrowed_relay(is_tick=False) as relay:
-            for is_hurried in (bool(own), False):
-                if self._publish(relay, wake_up, seconds / 2, is_hurried=is_hurried):
-                    if monotonic() > ends:  # A handler would lack the time that has been used.
-                        own, others = (), (*own, *others)
-                    self.waker.wake_consumers(others)
-                    self.waker.wake_runners()
-                    if own:
-                        self._consume(own, wake_up, ends, relay)
-                if not relay.owes_claim:
-                    return
+        publishing, searches = self._publishing[self._relay], monotonic() >= self._searches_at
+        if searches:
+            publishing.note(Hints(since=0))
+        with self._borrowed_relays(self._relay, is_tick=is_tick) as relays:
+            published = publishing.publish_due(relays, seconds)
+        if publishing.is_behind:
+            wake_in_background(self._relay, hints=Hints(publishing.position))
+        if searches:
+            self._search()
+        else:
+            self.waker.wake_if_due(published.lanes)
+        self.waker.wake_runners(is_tick=True)
+        return published.totals
 
-    def _publish(
-        self, relay: Relay, wake_up: WakeUp, seconds: float, *, is_hurried: bool = False
-    ) -> int:
-        """Return the number of published messages. Those of the wake-up's commits go before a backlog."""
-        if self._is_superseded(wake_up, relay):
-            return relay.publish_first(wake_up.ids).published
+    def _search(self) -> None:
         began = monotonic()
-        totals = relay.publish_due(seconds, is_hurried=is_hurried)
-        if totals.claimed and monotonic() > began + seconds:
-            totals.add(relay.publish_first(wake_up.ids))
-            self._continue(wake_up.job, relay)
-        return totals.published
+        self.waker.search()
+        self._spacing.record(monotonic() - began)
+        if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
+            self._searches_at = began + interval
 
-    def _consume(
-        self,
-        consumers: Sequence[Consumer],
-        wake_up: WakeUp,
-        ends: float,
-        relay: Relay | None = None,
-    ) -> None:
-        """Handle the consumers' due deliveries. ``relay`` is the one that has just created some."""
-        work = consumers, wake_up.job.queue
-        job = self._relay.on_same_outbox(Work.CONSUMER, consumers[0].name, wake_up.job.queue)
-        with ExitStack() as stack:
-            for alias in {each.database for each in consumers if each.database}:
-                stack.enter_context(borrowed_connection(alias))
-            create = partial(RouteWorker, job, consumers, self.waker)
-            worker = stack.enter_context(self._borrowed(work, create))
-            if relay:
-                worker.expect(relay.receivers)
-            postponed = wake_up.job if relay and relay.owes_claim else None
-            unfinished = worker.handle_until(ends, wake_up.call_id, postponed)
-        if unfinished and monotonic() > ends:
-            self._continue(unfinished, work)
-        elif unfinished:  # It has a rate limit, which keeps its wake-ups from piling up.
-            wake_in_background(unfinished)
+    def _publish(self, job: Job, wake_up: WakeUp, seconds: float) -> list[Lane]:
+        """Publish if the wake-up asks for that, and return the lanes that have got deliveries."""
+        if wake_up.hints.since is None:
+            return []
+        publishing, work = self._publishing[job], (job, wake_up.route)
+        is_superseded = self._is_superseded(wake_up, work)
+        publishing.note(wake_up.hints)
+        if is_superseded and not publishing.is_behind:
+            return []  # The newer wake-up publishes these messages, together with later ones.
+        with self._borrowed_relays(job) as relays:
+            if is_superseded:
+                published = publishing.publish_committed(relays)
+            else:
+                published = publishing.publish_due(relays, seconds)
+        if publishing.is_behind and not is_superseded:
+            self._continue(job, Hints(publishing.position), [work])
+        if published.totals.published and job.work is Work.RELAY:
+            self.waker.wake_runners()
+        return published.lanes
 
-    def _send_mail(self, wake_up: WakeUp, seconds: float) -> None:
-        create = partial(mail_relays, self._database, self.settings, is_task=True)
-        with self._borrowed(wake_up.job, create) as relays:
-            for relay in relays:
-                self._publish(relay, wake_up, seconds)
+    def _share_out(self, wake_up: WakeUp, created: list[Lane], *, is_late: bool) -> Share:
+        """Decide who reads the lanes that the wake-up has named, and those that the relay has ``created``."""
+        job, named = wake_up.job, lanes_in(wake_up.hints)
+        share = Share(self.waker.consumers_of(wake_up))
+        if wake_up.hints.searches:
+            share.searches = bool(share.consumers) and not self._is_superseded(wake_up, job)
+            if not self.waker.agrees_with(wake_up):  # It may stand for consumers that have moved.
+                self.waker.wake_consumers(but=share.consumers)
+        serves = lanes_served(share.consumers, [job.queue] if job.queue else [])
+        for lane in (*named, *created):
+            if not serves(lane) or (
+                is_late and created
+            ):  # A handler would lack the time that was used.
+                share.for_others.append(lane)
+            elif not self._is_superseded(wake_up, lane.key):
+                share.own.append(lane)
+            else:  # The newer wake-up may have come and gone before the relay created a delivery.
+                (share.for_others if lane in created else share.skipped).append(lane)
+        return share
+
+    def _continue_lanes(self, lanes: Sequence[Lane], route: Sequence[Any]) -> None:
+        """Continue a backlog. If commits wake this route, the new wake-up replaces theirs too."""
+        if not lanes:
+            return
+        job, publishing = self.waker.job_of(lanes[0]), self._publishing[self._relay]
+        hints, work = hints_for(lanes), list[Hashable]((job, *(lane.key for lane in lanes)))
+        if route in self._relays_on and not publishing.is_behind:
+            hints = replace(hints, since=publishing.position)
+            work.append((self._relay, route))
+        self._continue(job, hints, work)
 
     def _call_runner(self, wake_up: WakeUp) -> None:
         job = wake_up.job
@@ -143,12 +160,12 @@ class Passes:
         create = partial(runner_named, job.name, job.database)
         with self._borrowed(job, create) as runner, closing(_StopAfter(LONG_SLICE)) as stop:
             if runner and runner.run_due(stop) and stop.is_set:
-                self._continue(job, job)
+                self._continue(job, NO_HINTS, [job])
 
-    def _continue(self, job: Job, work: Hashable) -> None:
+    def _continue(self, job: Job, hints: Hints, work: Iterable[Hashable]) -> None:
         """Send unfinished work to the end of its queue, so that other tasks get their turn."""
-        self._continued_at[work] = time()
-        continue_in_background(job)
+        self._continued_at |= dict.fromkeys(work, time())
+        continue_in_background(job, hints)
 
     def _is_superseded(self, wake_up: WakeUp, work: Hashable) -> bool:
         """Return whether this process has just sent a newer wake-up to continue the work.
@@ -161,19 +178,29 @@ class Passes:
         brief = min(LONG_SLICE, self.settings.celery.tick.total_seconds())
         return wake_up.sent_at < continued_at <= time() < continued_at + brief
 
-    @contextmanager
-    def _borrowed_relay(self, *, is_tick: bool) -> Iterator[Relay]:
-        def create() -> Relay:
-            return Relay(
+    def _borrowed_relays(
+        self, job: Job, *, is_tick: bool = False
+    ) -> AbstractContextManager[list[Relay]]:
+        def create() -> list[Relay]:
+            if job.work is Work.MAIL:
+                return mail_relays(self._database, self.settings, is_task=True)
+            relay = Relay(
                 self._database,
                 without_mail(self.settings),
                 runs_schedules=is_tick,
                 task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
                 pauses=self.waker.pauses,
             )
+            return [relay]
 
-        with self._borrowed((self._relay, is_tick), create) as relay:
-            yield relay
+        return self._borrowed((job, is_tick), create)
+
+    def _borrowed_worker(
+        self, wake_up: WakeUp, consumers: Mapping[str, Consumer]
+    ) -> AbstractContextManager[RouteWorker]:
+        job = self._relay.on_same_outbox(Work.CONSUMER, next(iter(consumers)), wake_up.job.queue)
+        create = partial(RouteWorker, job, consumers, self.waker)
+        return self._borrowed((job, *consumers.values()), create)
 
     @contextmanager
     def _borrowed(self, key: Hashable, create: Callable[[], Any]) -> Iterator[Any]:

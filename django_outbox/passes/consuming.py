@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterable, Mapping, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from math import inf
 from time import monotonic, sleep
 from typing import Final
 
@@ -11,14 +13,18 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.brokers.celery.state import is_from_pool
-from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, task_of
+from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, task_of
 from django_outbox.brokers.celery.wakeups.presence import report_attempts, report_running
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.consumers.registry import Consumer
+from django_outbox.databases.keeping import borrowed_connection
 from django_outbox.databases.outboxes import Outbox
-from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver
+from django_outbox.deliveries.dispatch import Claim, Claimer, ClaimObserver, lanes_served
+from django_outbox.deliveries.limits import is_limited
 from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.deliveries.store import Lane, LaneKey
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.passes.finding import NamedLanes
 from django_outbox.passes.waking import Waker
 from django_outbox.runtime.threads import start_thread
 from django_outbox.tenants import claiming
@@ -32,6 +38,36 @@ _RELEASE_INTERVAL: Final = 0.5
 _LONGEST_OUTAGE: Final = 3600.0
 
 
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """The time that one call of Celery's task may take."""
+
+    seconds: float
+    """For how long it starts handlers."""
+    patience: float = 0.0
+    """For how long it may stay with a consumer that is waiting for its ``max_rate``."""
+    began: float = field(default_factory=monotonic)
+
+    @property
+    def ends(self) -> float:
+        """The monotonic time after which it starts no handler, unless it stays for a rate."""
+        return self.began + self.seconds
+
+
+@dataclass(slots=True)
+class Share:
+    """Which of the lanes that a pass knows of it handles itself."""
+
+    consumers: Mapping[str, Consumer]
+    """The consumers that may run in this pass, by name."""
+    own: list[Lane] = field(default_factory=list)
+    skipped: list[Lane] = field(default_factory=list)
+    """The lanes that a newer wake-up continues."""
+    for_others: list[Lane] = field(default_factory=list)
+    searches: bool = False
+    """Whether the pass must survey all its consumers, because the wake-up has named no lane."""
+
+
 @dataclass(slots=True)
 class _Slice:
     """One call's time for handlers, and what has happened in it. It is the worker's ``Stop``."""
@@ -39,8 +75,8 @@ class _Slice:
     worker: Worker
     ends: float
     call_id: str = ""
-    postponed: Job | None = None
-    """A job that this call does after the handlers. If one of them is slow, another process is woken."""
+    served: dict[LaneKey, Lane] = field(default_factory=dict)
+    """The lanes from which deliveries have been claimed."""
     has_asked_for_help: bool = False
     slow_claim: Claim | None = None
     """The claim whose handler has been reported as running."""
@@ -64,86 +100,114 @@ class RouteWorker(ClaimObserver):
     crashes neither holds the deliveries of the others nor uses their attempts.
     """
 
-    def __init__(self, job: Job, consumers: Sequence[Consumer], waker: Waker) -> None:
+    def __init__(self, job: Job, consumers: Mapping[str, Consumer], waker: Waker) -> None:
         """``job`` is the job of any of these consumers."""
         self._job, self._waker = job, waker
-        self._claimer = Claimer(
-            store_for(job.database), consumers, [job.queue] if job.queue else [], waker.pauses
-        )
+        store = store_for(job.database)
+        self._finder = NamedLanes(store, lanes_served(consumers, [job.queue] if job.queue else []))
+        self._claimer = Claimer(store, consumers.values(), self._finder, waker.pauses)
         self._claimer.observer = self
-        self._worker = Worker(DatabaseSource(self._claimer), consumers)
+        self._worker = Worker(DatabaseSource(self._claimer), consumers.values())
         self._worker.report_errors_to(self._note_error)
-        self._reported = self._worker.activity.reports()
+        self._databases = {each.database for each in consumers.values() if each.database}
+        self._reported = {each.consumer: each for each in self._worker.activity.reports()}
         # Celery's rate limit counts wake-ups, so each may then handle only one message.
         self._max_messages = 1 if getattr(task_of(job), "rate_limit", None) else None
         self._slice = _Slice(self._worker, 0.0)
 
-    def expect(self, receivers: Mapping[int, str]) -> None:
-        """Note the consumers that have just got deliveries. ``receivers`` has their names by id."""
-        self._claimer.expect(receivers)
+    def handle(self, share: Share, wake_up: WakeUp, budget: Budget) -> list[Lane]:
+        """Handle the share's due deliveries. Return the lanes that the caller must have continued."""
+        self._finder.rewind(share.skipped)
+        if not (share.own or share.searches):
+            return []
+        self._finder.begin(share.own, wake_up.hints.unblock_from)
+        if share.searches:
+            self._finder.forget()
+        with ExitStack() as stack:
+            for alias in self._databases:
+                stack.enter_context(borrowed_connection(alias))
+            lanes = self._handle_until(budget.ends, wake_up.call_id)
+            has_stayed, leaves_at = False, budget.began + budget.patience
+            # In a long queue, a wake-up for each start would come far too late.
+            while monotonic() + (pause := self._seconds_to_next_start(lanes)) < leaves_at:
+                sleep(pause)
+                ends, has_stayed = min(monotonic() + budget.seconds, leaves_at), True
+                lanes = self._handle_until(ends, wake_up.call_id)
+        is_unfinished = any(each.due_in <= 0 for each in lanes) and self._slice.is_set
+        if is_unfinished or (has_stayed and self._seconds_to_next_start(lanes) < inf):
+            return self._waker.soon_due(lanes)
+        self._waker.wake(lanes)
+        return []
 
-    def handle_until(self, ends: float, call_id: str, postponed: Job | None = None) -> Job | None:
-        """Handle due deliveries until this monotonic time. Return a job that has more, if there is one."""
-        self._slice = current = _Slice(self._worker, ends, call_id, postponed)
+    def _handle_until(self, ends: float, call_id: str) -> list[Lane]:
+        """Handle due deliveries until this monotonic time, and return the lanes that have more."""
+        self._slice = current = _Slice(self._worker, ends, call_id)
         try:
             count = self._worker.handle_due(current, self._max_messages)
         finally:
             if self._claimer.gate.has_unreleased:
                 self._release_later()
-            before, self._reported = self._reported, self._worker.activity.reports()
-            report_attempts(Outbox(self._job.database, self._job.tenant), before, self._reported)
+            self._report_attempts({each.name for each in current.served.values()})
         if current.ending:  # The attempt is stored, and the pool may now have its way.
-            for job in filter(None, (self._job, current.postponed)):
-                wake_in_background(job)
+            wake_in_background(self._job)
             raise current.ending
         if current.is_set or count == self._max_messages:
-            return self._due_job()
+            with claiming():
+                paused = self._waker.pauses.current().consumers
+                return self._finder.lanes(self._claimer.consumers.keys() - paused)
         # Any deliveries that are still due are locked, and another wake-up would only spin.
-        self._waker.wake_when_due(self._waker.waits_of(self._claimer.lanes))
-        return None
+        return [each for each in self._claimer.lanes if each.due_in > 0]
+
+    def _seconds_to_next_start(self, lanes: Sequence[Lane]) -> float:
+        """Return the time until a limit lets the last slice go on, or infinity if it is not waiting for one.
+
+        Only the process that got the last start waits for the next, so a limit occupies only one.
+        """
+        if self._max_messages or any(each.due_in <= 0 for each in lanes):
+            return inf
+        served = (each for each in lanes if each.key in self._slice.served)
+        waits = (it.due_in for it in served if is_limited(self._claimer.consumers[it.name], it))
+        return min((each for each in waits if each < LONG_SLICE), default=inf)
+
+    def _report_attempts(self, names: Iterable[str]) -> None:
+        after = self._worker.activity.reports_on(names)
+        before = [self._reported[each.consumer] for each in after]
+        self._reported |= {each.consumer: each for each in after}
+        report_attempts(Outbox(self._job.database, self._job.tenant), before, after)
 
     def claimed(self, claim: Claim) -> None:
         """Wake another process if work is left that this one will not reach soon."""
         current, following = self._slice, self._claimer.next_lanes
+        current.served[claim.lane.key] = claim.lane
         if current.slow_claim:
             current.slow_claim = None
             report_running(current.call_id, "", 0.0)
         if current.has_asked_for_help:
             return
-        paces, job = self._claimer.paces, None
         if claim.is_full:
-            due = [it for it in self._claimer.lanes if it.due_in <= 0 and it != claim.lane]
-            job = self._waker.job_of(due[0]) if due else self._due_job()
+            due = [each for each in self._claimer.lanes if each.due_in <= 0]
+            ask = self._waker.wake if len(due) > 1 else self._waker.wake_if_due
+            current.has_asked_for_help = ask(due)
         elif following:
+            paces = self._claimer.paces
             seconds = paces[claim.lane.name].seconds * len(claim.deliveries)
             if seconds + sum(paces[each.name].seconds for each in following[:-1]) > _WORTH_HELP:
-                job = self._waker.job_of(following[0])
-        if job:
-            current.has_asked_for_help = True
-            wake_in_background(job)
+                current.has_asked_for_help = self._waker.wake(following)
 
     def held_up(self, claim: Claim, seconds: float) -> None:
-        """Tell the dashboard who is slow, and let another process serve the other consumers."""
+        """Tell the dashboard who is slow, and let another process serve the other lanes."""
         current = self._slice
         if seconds > _WORTH_HELP:
             report_running(current.call_id, claim.consumer.name, seconds)
-            # The lanes may be only those of the last event, and other consumers may have work too.
-            has_others = len(self._claimer.lanes) > 1 or len(self._claimer.consumers) > 1
-            if current.slow_claim is not claim and has_others:
-                wake_in_background(self._job)
-            if current.postponed:
-                wake_in_background(current.postponed)
-            current.slow_claim, current.postponed = claim, None
+            if current.slow_claim is not claim:
+                others = [each for each in self._claimer.lanes if each.key != claim.lane.key]
+                firsts = (first for _, first in self._finder.finished.copy() if first is not None)
+                self._waker.wake(others, min(firsts, default=None))
+            current.slow_claim = claim
 
     def released(self, claim: Claim) -> None:
         """Let another process take the deliveries."""
-        wake_in_background(self._waker.job_of(claim.lane))
-
-    def _due_job(self) -> Job | None:
-        waits = self._waker.waits(self._claimer.consumers)
-        own = {job: wait for job, wait in waits.items() if job.queue == self._job.queue}
-        self._waker.wake_when_due(own)
-        return next((job for job, wait in own.items() if wait <= 0), None)
+        self._waker.wake([claim.lane])
 
     def _note_error(self, error: BaseException) -> None:
         if not isinstance(error, Exception) and is_from_pool(error):

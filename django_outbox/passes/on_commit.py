@@ -7,8 +7,9 @@ from functools import partial
 from typing import Any
 
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Job, Work
-from django_outbox.brokers.celery.wakeups.sender import MOST_IDS, wake_for_commit
+from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
+from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
+from django_outbox.databases.clock import as_microseconds
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
@@ -31,17 +32,18 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         # A large batch is itself a backlog, so none of it goes first. MongoDB's ids are no numbers.
         goes_first = len(messages) <= MOST_IDS and isinstance(first.pk, int)
         ids = [each.pk for each in messages] if goes_first else []
-        on_commit(partial(_wake, job, (first.pk, messages[-1].pk), ids), using=alias)
+        hints = Hints(as_microseconds(first.created_at), ids)
+        on_commit(partial(_wake, job, (first.pk, messages[-1].pk), hints), using=alias)
 
 
-def _wake(job: Job, id_range: tuple[int, int], ids: list[int]) -> None:
+def _wake(job: Job, id_range: tuple[int, int], hints: Hints) -> None:
     try:
         if project_app().conf.task_always_eager:
             from django_outbox.relay.on_commit import publish_committed
 
             publish_committed(job.database, id_range)
         else:
-            wake_for_commit(job, ids)
+            wake_for_commit(job, hints)
     except Exception as error:  # The transaction has committed, so its caller must not fail.
         logger.error(
             "Waking the consumers after a commit raised %s. The messages stay in the outbox.\n%s",

@@ -38,6 +38,7 @@ from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
 from django_outbox.passes import counting
 from django_outbox.passes.answering import Passes
+from django_outbox.passes.consuming import Budget
 from django_outbox.relay.settle import Totals
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns
@@ -78,6 +79,14 @@ def slice_for(waited: float, time_limit: float | None) -> float:
     return min(max(SLICE, waited / 10), LONG_SLICE, (time_limit or inf) / 10)
 
 
+def patience_for(waited: float, time_limit: float | None) -> float:
+    """Return the seconds for which a task may stay with a consumer that is waiting for its ``max_rate``.
+
+    In an empty queue that is no time, because a timer's wake-up is punctual there.
+    """
+    return min(2 * waited, LONG_SLICE, (time_limit or inf) / 10)
+
+
 def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
     """Make a pass for the wake-up that ``task`` has received. Ignore a kind of job that is unknown."""
     wake_up = WakeUp.read(kwargs, task.request.id)
@@ -90,7 +99,7 @@ def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
         return
     limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
     limits += (task.app.conf.task_soft_time_limit, task.app.conf.task_time_limit)
-    seconds = slice_for(time() - wake_up.sent_at, min(filter(None, limits), default=None))
+    waited, limit = time() - wake_up.sent_at, min(filter(None, limits), default=None)
     keep_for = _KEEP_CONNECTION if outbox_settings().celery.keep_connections else 0.0
     with untraced(), _serving(wake_up.job, keep_for=keep_for) as outbox:
         if outbox:
@@ -98,7 +107,9 @@ def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
                 with claiming():
                     counting.note_arrival(wake_up.job, wake_up.number)
             with recording_in(outbox.recorder):
-                outbox.answer(wake_up, seconds)
+                outbox.answer(
+                    wake_up, Budget(slice_for(waited, limit), patience_for(waited, limit))
+                )
 
 
 def _search(wake_up: WakeUp) -> None:

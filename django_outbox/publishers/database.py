@@ -6,7 +6,7 @@ these deliveries.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import ClassVar
 
 from django.db import Error as DatabaseError
@@ -14,12 +14,11 @@ from django.db import IntegrityError
 
 from django_outbox.conf import celery_app_path
 from django_outbox.databases.errors import is_unmigrated
-from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_receivers
+from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_lanes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
-from django_outbox.messages.routing import subscribes
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.publishers.base import ConsumersPublisher, Outcome, Receipt
 
@@ -47,21 +46,18 @@ class DatabasePublisher(ConsumersPublisher):
         the outcome ``BROKER_DOWN``.
         """
         try:
-            stored = store_for(fan_out_alias()).destinations(DestinationKind.CONSUMER)
-            topics = {message.topic for message in messages}
-            by_topic = {topic: _subscribed(stored, topic) for topic in topics}
-            fan_out((message, by_topic[message.topic]) for message in messages)
+            consumers_of = store_for(fan_out_alias()).subscribers(DestinationKind.CONSUMER)
+            by_topic = {topic: consumers_of(topic) for topic in {each.topic for each in messages}}
+            rows = fan_out((message, by_topic[message.topic]) for message in messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
-        for receivers in by_topic.values():
-            note_receivers(receivers)
+        note_lanes(rows, {pk: name for each in by_topic.values() for pk, name in each.items()})
         return [self._receipt(message, bool(by_topic[message.topic])) for message in messages]
 
     @classmethod
     def destinations_of(cls, message: OutboxMessage, using: str) -> list[int]:
         """Return the ids of the consumers that would get the message if it were published now."""
-        stored = store_for(using).destinations(DestinationKind.CONSUMER)
-        return list(_subscribed(stored, message.topic))
+        return list(store_for(using).subscribers(DestinationKind.CONSUMER)(message.topic))
 
     def _receipt(self, message: Message, has_consumers: bool) -> Receipt:
         if has_consumers:
@@ -72,15 +68,6 @@ class DatabasePublisher(ConsumersPublisher):
                 "no stored consumer handles the topic: add it to a task's topics and run migrate"
             )
         return self._unhandled(message, reason)
-
-
-def _subscribed(stored: Iterable[tuple[int, str, Iterable[str]]], topic: str) -> dict[int, str]:
-    """Return the names of the topic's consumers, by id."""
-    return {
-        pk: name
-        for pk, name, patterns in stored
-        if any(subscribes(each, topic) for each in patterns)
-    }
 
 
 def fan_out_failed(error: Exception, messages: Sequence[Message]) -> list[Receipt]:

@@ -13,7 +13,7 @@ import socket
 from collections.abc import Callable, Collection, Iterator, Set
 from contextlib import closing, contextmanager
 from dataclasses import asdict, replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from math import inf
 from operator import attrgetter
@@ -27,6 +27,7 @@ from django_outbox.databases.clock import read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.destinations import uses_deliveries
 from django_outbox.deliveries.fan_out import relaying
+from django_outbox.deliveries.store import Lane
 from django_outbox.history.figures import RELAYS
 from django_outbox.history.recorder import count_attempts
 from django_outbox.logs.repeats import counting_repeats
@@ -158,11 +159,10 @@ class Relay:
         runs_schedules = runs_schedules and has_schedules(self.database.alias)
         self._scheduler = Scheduler(self.database.alias) if runs_schedules else None
         self._progress = Progress()
-        self.receivers: dict[int, str] = {}
-        """The names of the consumers for which the last call has created deliveries, by id."""
-        self.owes_claim = False
-        """Whether the last call has left out a claim, because of ``is_hurried``."""
-        self._is_hurried = False
+        self.new_lanes: set[Lane] = set()
+        """The lanes in which the last call has created deliveries for consumers."""
+        self._since: datetime | None = None
+        """The due time from which the running ``publish_due()`` reads the outbox."""
         self._may_find_more = True
         self._blocked_at = inf
         """The number of batches that were in flight when a claim last found only blocked messages.
@@ -226,28 +226,27 @@ class Relay:
         max_seconds: float | None = None,
         stop: StopFlag | None = None,
         *,
-        is_hurried: bool = False,
+        since: datetime | None = None,
     ) -> Totals:
         """Publish due messages like ``drain()``, for a process that calls this method often.
 
         Unlike ``drain()``, it keeps the cached pauses, and leaves it to the caller to summarise
         repeated log records.
 
-        Even after a batch that was not full, the relay normally claims again, because the batch's lease
-        may have hidden later messages of its aggregates from other relays. With ``is_hurried``, it sets
-        ``owes_claim`` instead, and the caller must then call this method again soon.
+        With ``since``, the relay may skip the messages that were due earlier, unless an aggregate's order
+        depends on them. The caller must sometimes leave it out.
         """
         before = replace(self.totals)
         if self._scheduler is not None:
             self._scheduler.run_due(stop)
         self._breakers.probe(wait=True)
         self._postponed = postponed = Postponements()
-        self._is_hurried = is_hurried
+        self._since = since
         ends = inf if max_seconds is None else monotonic() + max_seconds
         try:
             self._loop(lambda: self._iterate() and not postponed.are_repeating, stop, ends)
         finally:
-            self._postponed, self._is_hurried = None, False
+            self._postponed = self._since = None
         return self.totals.since(before)
 
     def publish_first(self, ids: Collection[int]) -> Totals:
@@ -319,9 +318,9 @@ class Relay:
             # drain() ends when a claim finds nothing, so its claims must always scan from the first
             # row.
             self._moves_cursor = (
-                is_daemon and self.database.supports_due_since and not self._limits.by_priority
+                is_daemon and self.database.supports_cursor and not self._limits.by_priority
             )
-            self._forwarder.is_exact = not is_daemon
+            self._forwarder.is_exact = not is_daemon and self._since is None
             self._heartbeat.beat(self.totals, self._breakers.outages)
             while not self._is_stopping and monotonic() < ends and iterate():
                 pass
@@ -349,8 +348,7 @@ class Relay:
         if has_worked:
             wait = 0 if has_claimed else _RECEIPTS_WAIT
             has_settled = self._settle_next(wait)
-            self.owes_claim = self._is_hurried and has_settled and not self._may_find_more
-            self._may_find_more |= (has_settled or not has_claimed) and not self.owes_claim
+            self._may_find_more |= has_settled or not has_claimed
             if not has_claimed and not has_settled:
                 # While a slow broker keeps its batches in flight, messages for another broker may
                 # arrive.
@@ -422,7 +420,7 @@ class Relay:
         if batch is None and self._gate.has_more:
             return True
         if batch is None and not limits.unroutable_apart and self._unroutable.search():
-            self._cursor = ClaimCursor()
+            self._cursor, self._since = ClaimCursor(), None
             return self._claim()
         self._move_cursor(batch, began, limits.rows)
         if batch is None:
@@ -536,7 +534,7 @@ class Relay:
         return replace(
             self._limits,
             rows=self._batch_size.rows(full_publishers),
-            due_since=self._cursor.due_since,
+            due_since=self._cursor.due_since or self._since,
             reachable=self._breakers.reachable(full_publishers),
             unroutable_apart=self._unroutable.are_expected,
         )
@@ -553,7 +551,7 @@ class Relay:
         """
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
-        self.receivers, self.owes_claim = {}, False
+        self.new_lanes = set()
         self._may_find_more = True
         self._forwarder.look_again()
         self._forwarder.is_exact = True
@@ -566,7 +564,7 @@ class Relay:
             lambda: self.database.connection.connection,
         )
         alias = self.database.alias
-        with serving(alias), relaying(alias, self.receivers), closing(self._in_flight):
+        with serving(alias), relaying(alias, self.new_lanes), closing(self._in_flight):
             try:
                 yield
             except DatabaseError as error:

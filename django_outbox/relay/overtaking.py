@@ -29,11 +29,23 @@ def overtaking(database: Database, limits: Limits, ids: Collection[int]) -> Limi
         ~Q(id__in=ids),
         status=Status.PENDING,
         aggregate_type=OuterRef("aggregate_type"),
-        aggregate_id=OuterRef("aggregate_id"),
     ).values("id")
-    # Each half has its own index.
-    halves = (Subquery(earlier.filter(each)[:1]) for each in (Q(attempts=0), Q(attempts__gt=0)))
-    found = rows.filter(id__in=ids).annotate(earlier=Coalesce(*halves))
+    fresh, busy, same = (
+        earlier.filter(attempts=0),
+        earlier.filter(attempts__gt=0),
+        OuterRef("aggregate_id"),
+    )
+    if database.dialect.indexes_busy_aggregates:
+        # Each half has its own index. With a range, no other index has the requested order.
+        fresh = fresh.filter(aggregate_id__range=(same, same)).order_by(
+            "aggregate_id", "aggregate_type"
+        )
+        busy = busy.filter(aggregate_id__range=(same, same)).order_by("aggregate_id", "id")
+    else:
+        fresh, busy = fresh.filter(aggregate_id=same), busy.filter(aggregate_id=same)
+    found = rows.filter(id__in=ids).annotate(
+        earlier=Coalesce(Subquery(fresh[:1]), Subquery(busy[:1]))
+    )
     columns = ("id", "status", "available_at", "aggregate_type", "aggregate_id", "earlier")
     with database.transaction() as cursor:
         database.walk_indexes(cursor)

@@ -38,7 +38,7 @@ from django.test.utils import setup_databases, teardown_databases
 from django_outbox import enqueue
 from django_outbox.consumers import Consumer
 from django_outbox.deliveries.destinations import DATABASE_PUBLISHER, store_consumers
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.operations.pauses import pause
 from tests.benchmarks.delivering import SINK, command
@@ -197,7 +197,7 @@ def claim(options):
         connection.close()
         alike = {"patterns": ("a.b",), "handler": print, "batch": 100}
         consumers = [Consumer(name=name, **alike) for name in ("bench", "paused")]
-        dispatcher = Claimer(store_for(), consumers)
+        dispatcher = PollingClaimer(store_for(), consumers)
         found[way] = median(claim_time(dispatcher) for _ in range(30))
     return found, "ms"
 

@@ -18,8 +18,9 @@ from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.parking import shifted
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer, Pace
+from django_outbox.deliveries.dispatch import Pace
 from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
@@ -177,7 +178,7 @@ def test_a_worker_skips_a_locked_delivery_and_keeps_its_aggregate_in_order():
     send(2, aggregate="a")
     send(3)
     Relay().drain()
-    with closing(Claimer(store_for(), all_consumers())) as dispatcher:
+    with closing(PollingClaimer(store_for(), all_consumers())) as dispatcher:
         dispatcher.starts_at_once = False
         gate, claimed = dispatcher.gate, list(dispatcher.claim(10, 0).deliveries)
         first = next(each for each in claimed if each.message.payload["n"] == 1)
@@ -225,7 +226,7 @@ def test_a_delivery_is_due_again_if_the_transaction_that_acknowledged_it_rolls_b
     ledger()
     send(1)
     Relay().drain()
-    with closing(Claimer(store_for(), all_consumers())) as dispatcher:
+    with closing(PollingClaimer(store_for(), all_consumers())) as dispatcher:
         with closing(DatabaseSource(dispatcher)) as source:
             [item] = source.fetch(1, 0)
             source.start([item])

@@ -63,7 +63,7 @@ def shop(database, settings, monkeypatch):
     monkeypatch.setattr(sender, "_sender", sender._Sender())
     made = Shop()
     monkeypatch.setattr(sys.modules[__name__], "app", made.app, raising=False)
-    monkeypatch.setattr(waking.Waker, "wake_when_due", lambda self, waits: None)  # No timers.
+    monkeypatch.setattr(waking.Waker, "set_timer", lambda *args: None)
     settings.OUTBOX = made.outbox
     with isolated_registry():
         yield made

@@ -7,7 +7,7 @@ from django.db.models import F
 
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Quota
@@ -24,7 +24,7 @@ def publish():
 
 
 def claimer():
-    return Claimer(store_for(), all_consumers())
+    return PollingClaimer(store_for(), all_consumers())
 
 
 def claim():

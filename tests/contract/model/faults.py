@@ -82,7 +82,7 @@ FAULTS = {
         "worker", "(each.message and each.message.topic in topics)", "False"
     ),
     "consumer-pauses-are-ignored": Fault(
-        "worker", "for name in names if name not in paused.consumers", "for name in names"
+        "worker", "- skip - paused.consumers", "- skip"
     ),
     "paused-messages-are-overtaken": Fault("relay", "head and row.waits_for(head)", "False"),
     # cancel(), Unique, Replace and stop().

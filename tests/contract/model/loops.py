@@ -14,7 +14,7 @@ from types import SimpleNamespace
 import django
 
 from django_outbox.consumers.registry import REACTION_SUFFIX, all_consumers, with_reactions
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import PostponeConsumer, RejectMessage
@@ -208,7 +208,7 @@ class WorkerLoop(Loop):
             object.__setattr__(each.message, "created_at", each.message.created_at - HOUR)
 
     def steps(self):
-        dispatcher = Claimer(store_for(), all_consumers())
+        dispatcher = PollingClaimer(store_for(), all_consumers())
         source = DatabaseSource(dispatcher)
         source._start_keeper = lambda: None  # Leases end only when the model lets time pass.
         worker = Worker(source)
@@ -244,7 +244,7 @@ class ReactorLoop(Loop):
 
     def steps(self):
         reactions = with_reactions(all_consumers())[len(all_consumers()) :]
-        dispatcher = Claimer(store_for(), reactions)
+        dispatcher = PollingClaimer(store_for(), reactions)
         source = DatabaseSource(dispatcher)
         source._start_keeper = lambda: None
         worker = Worker(source, reactions)

@@ -18,7 +18,7 @@ from django_outbox.databases import compat, watchdog
 from django_outbox.databases.errors import ReadOnlyServer, is_disconnect
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.models import Delivery, OutboxMessage
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay
@@ -196,13 +196,13 @@ def test_the_steps_after_a_timeout_do_not_each_wait_for_another(database, proxy,
 
 @on_postgresql
 def test_outbox_consume_watches_its_connection_from_the_first_statement(database, monkeypatch):
-    watched, store = [], Claimer.store_consumers
+    watched, store = [], PollingClaimer.store_consumers
 
     def recording(self):
         watched.append(watchdog.is_watched(connections[database.alias]))
         store(self)
 
-    monkeypatch.setattr(Claimer, "store_consumers", recording)
+    monkeypatch.setattr(PollingClaimer, "store_consumers", recording)
     consumer("order.placed", name="ledger")(book)
     with set_up():
         call_command("outbox_consume", "--relay", "--once")
@@ -434,7 +434,7 @@ def test_on_sqlite_a_backlog_leaves_others_time_to_write(database, outbox_settin
 
 
 @pytest.mark.thorough
-@pytest.mark.parametrize(("loop", "method"), [(Relay, "_claim"), (Claimer, "_claim")])
+@pytest.mark.parametrize(("loop", "method"), [(Relay, "_claim"), (PollingClaimer, "_claim")])
 def test_a_process_is_not_alive_while_one_of_its_loops_hangs(
     database, outbox_settings, monkeypatch, tmp_path, loop, method
 ):

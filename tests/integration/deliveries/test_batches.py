@@ -11,7 +11,7 @@ from django_outbox.consumers.registry import Consumer, consumer_named
 from django_outbox.databases.claims import Lease
 from django_outbox.deliveries import dispatch
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery
@@ -48,7 +48,7 @@ def claim(hours=1):
 
 
 def dispatcher(*names):
-    return Claimer(store_for(), [consumer_named(each) for each in names or ["ledger"]])
+    return PollingClaimer(store_for(), [consumer_named(each) for each in names or ["ledger"]])
 
 
 def untouched():

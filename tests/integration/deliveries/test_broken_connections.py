@@ -10,7 +10,7 @@ from django_outbox.consumers import consumer
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases.errors import is_disconnect
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.relay.loop import Relay
@@ -49,7 +49,7 @@ def test_a_worker_reconnects_after_its_connection_broke(database):
     store_consumers()
     send(1)
     Relay().drain()
-    dispatcher = Claimer(store_for(), all_consumers())
+    dispatcher = PollingClaimer(store_for(), all_consumers())
     with closing(dispatcher), closing(DatabaseSource(dispatcher)) as source:
         break_after_a_transaction()
 

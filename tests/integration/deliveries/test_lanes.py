@@ -12,9 +12,10 @@ from django_outbox import cancel
 from django_outbox.consumers import Consumer
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.deliveries import dispatch, lanes, lifecycle, vendors
+from django_outbox.deliveries import lanes, lifecycle, polling, vendors
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer, Pace
+from django_outbox.deliveries.dispatch import Pace
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery
 from django_outbox.relay.loop import Relay
@@ -43,7 +44,7 @@ def dispatcher(request, outbox_settings, monkeypatch):
     wakeup, others = getattr(request, "param", ("auto", 0))
     outbox_settings(WAKEUP=wakeup)
     monkeypatch.setattr(Pace, "rows", 1)
-    with closing(Claimer(store_for(), consumers(others))) as made:
+    with closing(PollingClaimer(store_for(), consumers(others))) as made:
         send(0)
         Relay().drain()
         work(made)
@@ -105,7 +106,7 @@ def pages_for_an_event(dispatcher, **options):
 def test_an_event_reads_few_pages_even_if_an_old_snapshot_keeps_many_dead_rows(
     dispatcher, aggregate, monkeypatch
 ):
-    monkeypatch.setattr(lanes, "_LATE_COMMIT", 0)
+    monkeypatch.setattr(lanes, "LATE_COMMIT", 0)
     with transaction.atomic(using="postgresql"), connections["postgresql"].cursor() as backup:
         backup.execute("SET TRANSACTION ISOLATION LEVEL REPEATABLE READ; SELECT 1")
         with connection.cursor() as cursor:
@@ -157,7 +158,7 @@ def test_a_worker_that_keeps_losing_claims_stops_listening_until_it_finds_work(
         claimed_by_another_worker()
         assert dispatcher.claim(10, 0.05) is None
 
-    monkeypatch.setattr(dispatch, "_IGNORE_NOTIFICATIONS_FOR", (0.0, 0.0, 3600.0))
+    monkeypatch.setattr(polling, "_IGNORE_NOTIFICATIONS_FOR", (0.0, 0.0, 3600.0))
     with patch.object(dispatcher._listener, "wait", wraps=dispatcher._listener.wait) as wait:
 
         def listens():
@@ -175,9 +176,7 @@ def test_a_worker_that_keeps_losing_claims_stops_listening_until_it_finds_work(
 
 
 def test_an_idle_worker_claims_a_notified_delivery_without_scanning_all_consumers(dispatcher):
-    wait_until(
-        lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lane_finder._watched, "idle"
-    )
+    wait_until(lambda: not dispatcher.claim(10, 0.01) and not dispatcher.finder._watched, "idle")
     send(1)
     Relay().drain()
     with patch.object(store_for(), "survey_from", side_effect=AssertionError):
@@ -264,9 +263,7 @@ def test_the_next_full_scan_finds_a_delivery_whose_lease_expired(dispatcher, mon
     send(1)
     Relay().drain()
     claimed_by_another_worker()
-    wait_until(
-        lambda: not dispatcher.claim(10, 0.01) and not dispatcher._lane_finder._watched, "idle"
-    )
+    wait_until(lambda: not dispatcher.claim(10, 0.01) and not dispatcher.finder._watched, "idle")
     Delivery.objects.open().update(lease_expires_at=DatabaseNow())
     monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", 0.0)
     dispatcher.wake_up()

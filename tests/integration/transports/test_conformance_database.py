@@ -10,7 +10,7 @@ from django_outbox import enqueue
 from django_outbox.consumers.registry import isolated_registry, register_declared
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import Claimer
+from django_outbox.deliveries.polling import PollingClaimer
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
@@ -66,7 +66,7 @@ class TestDatabase(TransportConformance):
     def create_source(self, consumer):
         leased = Delivery.objects.filter(lease_token__isnull=False)
         leased.update(lease_expires_at=DatabaseNow())  # The previous worker has ended.
-        dispatcher = Claimer(store_for("default"), [consumer])
+        dispatcher = PollingClaimer(store_for("default"), [consumer])
         return DatabaseSource(self.cleanup.enter_context(closing(dispatcher)))
 
     def crash(self, source):

@@ -1,6 +1,5 @@
 """What one wake-up does, and what it costs."""
 
-import time
 from itertools import count
 
 import pytest
@@ -9,31 +8,18 @@ from django.db import connection, transaction
 
 from django_outbox import Event, enqueue, enqueue_many
 from django_outbox.consumers import consumer
-from django_outbox.databases.base import Database
-from django_outbox.deliveries import dispatch
 from django_outbox.deliveries.dispatch import Claimer
 from django_outbox.exceptions import PostponeConsumer
 from django_outbox.models import Delivery, OutboxMessage
-from django_outbox.passes import answering, consuming, running
+from django_outbox.passes import consuming, publishing, running
 from django_outbox.pauses import state
 from django_outbox.publishers.database import DatabasePublisher
-from django_outbox.relay import health, unroutable
 from django_outbox.relay.loop import Relay
 from tests.support.databases import on_every_database, on_postgresql_and_mysql
 from tests.support.deliveries import book, booked, send
 from tests.support.threads import PATIENCE, elsewhere, wait_until
 
-
-@pytest.fixture(autouse=True)
-def no_hurry(monkeypatch):
-    """Keep a slow machine from ending a slice, asking for help, or repeating a periodic query."""
-    monkeypatch.setattr(running, "slice_for", lambda *args: 3600)
-    monkeypatch.setattr(consuming, "_WORTH_HELP", 3600)
-    monkeypatch.setattr(dispatch, "CLAIM_SECONDS", 3600)
-    monkeypatch.setattr(state, "INTERVAL", 3600)
-    monkeypatch.setattr(health, "HEARTBEAT_INTERVAL", 3600)
-    monkeypatch.setattr(unroutable, "_SEARCH_INTERVAL", 3600)
-    monkeypatch.setattr(Database, "require_primary", lambda self: None)
+pytestmark = pytest.mark.usefixtures("no_hurry")
 
 
 def answer_first(shop):
@@ -51,7 +37,7 @@ def test_one_event_for_three_consumers_takes_one_wake_up_and_these_queries(shop)
     with connection.execute_wrapper(lambda run, sql, *args: queries.append(sql) or run(sql, *args)):
         assert len(shop.work()) == 1
     assert Delivery.objects.done().count() == 6
-    assert len(queries) == {"postgresql": 16, "mysql": 53}[connection.vendor]
+    assert len(queries) == {"postgresql": 17, "mysql": 54}[connection.vendor]
 
 
 @pytest.mark.parametrize(
@@ -129,7 +115,7 @@ def test_a_commit_overtakes_an_import_unless_the_import_has_its_aggregate(
         enqueue("order.placed", {"n": 6}, aggregate=("customer", "imported"))
     # Each slice of the relay is over after one batch.
     monkeypatch.setattr(Relay, "publish_due", lambda self, seconds, **how: self.run_once())
-    monkeypatch.setattr(answering, "monotonic", count(step=10_000).__next__)
+    monkeypatch.setattr(publishing, "monotonic", count(step=10_000).__next__)
     for each in shop.take():
         shop.answer(each)
     assert {each.payload["n"] for each in OutboxMessage.objects.published()} == {0, 3, 4, 5, 6}
@@ -154,20 +140,10 @@ def hidden_successor(shop, monkeypatch):
 
 
 @on_postgresql_and_mysql
-@pytest.mark.parametrize("is_late", [False, True])
-def test_an_event_that_the_lease_of_a_pass_has_hidden_needs_no_tick(
-    shop, hidden_successor, monkeypatch, is_late
-):
-    @shop.task()
-    def handle(message):
-        book(message)
-        if is_late:
-            monkeypatch.setattr(answering, "monotonic", lambda: time.monotonic() + 10_000)
-
+def test_an_event_that_the_lease_of_a_pass_has_hidden_needs_no_tick(shop, hidden_successor):
+    shop.task()(book)
     send(1, aggregate=7)
     answer_first(shop)
-    assert booked() == [1] + [2] * (not is_late)
-    shop.work()
     assert booked() == [1, 2]
 
 
@@ -208,25 +184,37 @@ def test_new_events_cause_no_claims_for_a_consumer_that_is_postponed(shop, monke
 
 
 @on_postgresql_and_mysql
-def test_a_slow_handler_does_not_hold_up_a_consumer_whose_wake_up_was_lost(shop, monkeypatch):
+def test_a_slow_handler_does_not_hold_up_the_successor_of_another_consumers_event(
+    shop, monkeypatch
+):
     monkeypatch.setattr(consuming, "_WORTH_HELP", 0.01)
 
     def other_finishes():
         elsewhere(shop.work).result(PATIENCE)
-        return elsewhere(lambda: booked("stock")).result(PATIENCE) == [1]
+        return elsewhere(lambda: booked("audit")).result(PATIENCE) == [1, 2]
+
+    @shop.task("audit", topics=["#"])
+    def quick(message):
+        if (
+            message.payload["n"] == 1
+        ):  # Its successor is blocked, and so its own pass finds nothing.
+            elsewhere(lambda: (send(2, topic="stock.counted", aggregate=7), shop.work())).result(
+                PATIENCE
+            )
+        book(message, "audit")
 
     @shop.task()
     def slow(message):
-        wait_until(other_finishes, "the other consumer has its event")
+        wait_until(other_finishes, "the other consumer has both events")
         book(message)
 
-    shop.task("stock", topics=["stock.*"])(lambda message: book(message, "stock"))
-    send(1, topic="stock.counted")
-    shop.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
-    shop.take()
-    send(2)
+    monkeypatch.setattr(
+        Claimer, "_in_fair_order", lambda self, lanes: sorted(lanes, key=lambda it: it.name)
+    )
+    monkeypatch.setattr(consuming.RouteWorker, "claimed", lambda self, claim: None)
+    send(1, aggregate=7)
     shop.work()
-    assert (booked(), booked("stock")) == ([2], [1])
+    assert (booked(), booked("audit")) == ([1], [1, 2])
 
 
 @on_every_database

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from enum import StrEnum, auto
-from typing import Any, Final
+from typing import Any, Final, TypeAlias
 
 from django.conf import settings
 
@@ -22,6 +22,12 @@ from django_outbox.conf import task_backends
 #: The longest slice, in seconds. It applies to a wake-up that has long waited in its queue, and to
 #: the webhook sender, which keeps connections open.
 LONG_SLICE: Final = 5.0
+#: The most row ids and lanes that one wake-up names.
+MOST_IDS: Final = 50
+_MOST_LANES: Final = 500
+
+#: The destination id, consumer name, task queue and niceness of a lane, and a due time as in ``Hints.since``.
+NamedLane: TypeAlias = tuple[int, str, str, int, int]
 
 
 class Work(StrEnum):
@@ -72,6 +78,54 @@ class Job:
 
 
 @dataclass(frozen=True, slots=True)
+class Hints:
+    """What the sender of a wake-up knows about its work, so that the pass need not search for it.
+
+    A wrong hint can only leave work to the next tick.
+    """
+
+    since: int | None = None
+    """A time on the database's clock, in microseconds since 1970, from which outbox messages are due.
+
+    If there is one, the pass relays, whatever its job is. A relay without one reads the whole outbox.
+    """
+    ids: Sequence[int] = ()
+    """The row ids of some outbox messages that have just been committed."""
+    lanes: Sequence[NamedLane] = ()
+    """Where the consumers of the job's route have deliveries."""
+    unblock_from: int | None = None
+    """The lowest id of the finished deliveries in those lanes whose successors may still be blocked."""
+    searches: bool = False
+    """Whether the pass must survey the whole route, because a sender did not know where the work is."""
+
+    def merged(self, newer: Hints) -> Hints:
+        """Return the hints of one wake-up that replaces two of the same job."""
+        earliest = {each[:4]: each for each in sorted((*self.lanes, *newer.lanes), reverse=True)}
+        return Hints(
+            _lowest(self.since, newer.since),
+            [*self.ids, *newer.ids][-MOST_IDS:],
+            list(earliest.values()),
+            _lowest(self.unblock_from, newer.unblock_from),
+            self.searches or newer.searches,
+        )
+
+    def for_job(self, job: Job) -> Hints:
+        """Return these hints, or those for a search if they do not say where the job's work is."""
+        if self.since is None and job.work in (Work.RELAY, Work.MAIL):
+            return replace(self, since=0)
+        if self.since is None and job.work is Work.CONSUMER and not self.lanes:
+            return replace(self, searches=True)
+        return self
+
+
+NO_HINTS: Final = Hints()
+
+
+def _lowest(*numbers: int | None) -> int | None:
+    return min((each for each in numbers if each is not None), default=None)
+
+
+@dataclass(frozen=True, slots=True)
 class WakeUp:
     """The message that tells a worker to run a job. Workers of other releases read it too."""
 
@@ -79,8 +133,7 @@ class WakeUp:
     sent_at: float
     route: Sequence[Any] = ()
     """The route that it has taken. During a deployment, the worker may have another one for the job."""
-    ids: Sequence[int] = ()
-    """The row ids of some outbox messages that have just been committed."""
+    hints: Hints = NO_HINTS
     number: int = 0
     """Release 0.4 numbers its wake-ups, and needs this argument."""
     call_id: str = ""
@@ -94,14 +147,30 @@ class WakeUp:
         job = Job(
             Work(kwargs["work"]), *(kwargs[it] for it in ("database", "tenant", "name", "queue"))
         )
-        route, ids = tuple(kwargs.get("route", ())), [int(each) for each in kwargs.get("ids", ())]
-        return cls(job, kwargs["sent_at"], route, ids, kwargs["number"], call_id)
+        hints = Hints(
+            kwargs.get("since"),
+            [int(each) for each in kwargs.get("ids", ())],
+            [tuple(each) for each in kwargs.get("lanes", ())],
+            kwargs.get("unblock_from"),
+            kwargs.get("searches", False),
+        )
+        route = tuple(kwargs.get("route", ()))
+        return cls(job, kwargs["sent_at"], route, hints.for_job(job), kwargs["number"], call_id)
 
     @property
     def kwargs(self) -> dict[str, Any]:
         """The keyword arguments of the task message."""
-        lists = {"route": list(self.route), "ids": list(self.ids)}
-        return {**self.job.address, "number": self.number, "sent_at": self.sent_at, **lists}
+        return {
+            **self.job.address,
+            "number": self.number,
+            "sent_at": self.sent_at,
+            "route": list(self.route),
+            "since": self.hints.since,
+            "ids": list(self.hints.ids),
+            "lanes": [list(each) for each in self.hints.lanes[:_MOST_LANES]],
+            "unblock_from": self.hints.unblock_from,
+            "searches": self.hints.searches,
+        }
 
 
 def jobs_of(consumer: str) -> list[Job]:

@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp, Work
+from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
 from django_outbox.databases import outbox_alias
 from django_outbox.runtime.ticker import Ticker
@@ -39,9 +39,9 @@ def passing_on_prefetched() -> Ticker:
 
 def _replace(request: Any) -> bool:
     if request.type == RELAY_TASK:
-        wake_for_commit(Job(Work.START, outbox_alias()), ())
+        wake_for_commit(Job(Work.START, outbox_alias()), NO_HINTS)
     elif request.type == WAKE_UP_TASK and (wake_up := WakeUp.read(request.kwargs)):
-        wake_for_commit(wake_up.job, wake_up.ids)
+        wake_for_commit(wake_up.job, wake_up.hints)
     else:
         return False
     return True

@@ -10,7 +10,6 @@ import atexit
 import os
 import threading
 from collections import defaultdict, deque
-from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -22,7 +21,7 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Job, WakeUp
+from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, Hints, Job, WakeUp
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.brokers.celery.wakeups.routes import Routing, WakeUpRoute, routing_of
 from django_outbox.conf import outbox_settings
@@ -33,8 +32,6 @@ from django_outbox.observers import untraced
 
 logger = get_logger("django_outbox.contrib.celery")
 
-#: The most row ids that one wake-up names.
-MOST_IDS: Final = 50
 #: Commits cause at most this many wake-ups in this many seconds. Further commits share the next one.
 _BURST, _BURST_SECONDS = 3, 0.08
 #: The seconds after which a wake-up that was not sent is tried again.
@@ -50,7 +47,7 @@ _EXIT_TIMEOUT: Final = 2.0
 def send_wake_up(
     app: Any,
     job: Job,
-    ids: Sequence[int] = (),
+    hints: Hints = NO_HINTS,
     connection: Any = None,
     routing: Routing | None = None,
 ) -> None:
@@ -66,7 +63,7 @@ def send_wake_up(
         "add_to_parent": False,
         "retry": False,
     }
-    kwargs = WakeUp(job, time(), route, ids).kwargs
+    kwargs = WakeUp(job, time(), route, hints).kwargs
     # Celery's own way to describe the arguments would take a fifth of the time of sending.
     app.send_task(WAKE_UP_TASK, kwargs=kwargs, kwargsrepr=repr(kwargs), **options | fixed)
 
@@ -77,7 +74,7 @@ class _Pending:
 
     due_at: float
     not_before: float = 0.0
-    ids: Sequence[int] = ()
+    hints: Hints = NO_HINTS
     is_paced: bool = True
     was_refused: bool = False
 
@@ -111,7 +108,7 @@ class _Sender:
                 # The latest request that is due decides for how long the wake-up is tried.
                 first, last = sorted((known.due_at, new.due_at))
                 known.due_at = last if last <= monotonic() else first
-                known.ids = [*known.ids, *new.ids][-MOST_IDS:]
+                known.hints = known.hints.for_job(job).merged(new.hints.for_job(job))
                 known.is_paced &= new.is_paced
                 if new.was_refused or not new.is_paced:
                     known.not_before, known.was_refused = new.not_before, new.was_refused
@@ -174,7 +171,7 @@ class _Sender:
             measure = partial(_messages_ahead, self._connection, routing.route)
             if pending.is_paced and not pacing.allows(began, measure):
                 return False
-            send_wake_up(app, job, pending.ids, self._connection, routing)
+            send_wake_up(app, job, pending.hints, self._connection, routing)
         except Exception as error:  # Each kombu transport raises its own errors.
             _close(self._connection)
             self._connection = None
@@ -228,19 +225,19 @@ def _log_failure(error: Exception) -> None:
     )
 
 
-def wake_in_background(job: Job, after: float = 0.0) -> None:
+def wake_in_background(job: Job, after: float = 0.0, hints: Hints = NO_HINTS) -> None:
     """Make the background thread wake the job in ``after`` seconds. This neither blocks nor raises."""
-    _sender.add(job, _Pending(monotonic() + after))
+    _sender.add(job, _Pending(monotonic() + after, hints=hints))
 
 
-def wake_for_commit(job: Job, ids: Sequence[int]) -> None:
-    """Wake the job for the messages with these row ids. Commits in quick succession share a wake-up."""
-    _sender.add(job, _Pending(monotonic(), _sender.sent_at[0] + _BURST_SECONDS, ids))
+def wake_for_commit(job: Job, hints: Hints) -> None:
+    """Wake the job after a commit. Commits in quick succession share a wake-up."""
+    _sender.add(job, _Pending(monotonic(), _sender.sent_at[0] + _BURST_SECONDS, hints))
 
 
-def continue_in_background(job: Job) -> None:
+def continue_in_background(job: Job, hints: Hints) -> None:
     """Wake the job however long its queue is, in place of the wake-up that has left work unfinished."""
-    _sender.add(job, _Pending(monotonic(), is_paced=False))
+    _sender.add(job, _Pending(monotonic(), hints=hints, is_paced=False))
 
 
 def flush_wake_ups() -> None:

@@ -1,0 +1,82 @@
+"""Find a pass's deliveries without a search: read only the lanes that somebody has named."""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Iterable
+
+from django_outbox.deliveries.lanes import LATE_COMMIT, full_survey, unblock_after
+from django_outbox.deliveries.store import DeliveryStore, Lane, LaneKey
+from django_outbox.models import DestinationKind
+
+
+class NamedLanes:
+    """The ``Finder`` of a pass. A wake-up or the relay names its lanes.
+
+    Between passes, it remembers up to which due time each lane was empty, and it reads on from there.
+    So it reads the index entry of a finished delivery about once, and a new delivery does not overtake a
+    backlog. Whatever becomes claimable behind that position is named with its due time, if only by the tick.
+    """
+
+    def __init__(self, store: DeliveryStore, serves: Callable[[Lane], bool]) -> None:
+        self._store, self._serves = store, serves
+        self._positions = defaultdict[int, dict[LaneKey, Lane]](dict)
+        """By destination id, the lanes that were ever named. Their ``due_since`` is the position."""
+        self._named: set[int] = set()
+        """The destinations to read. All their lanes are read, so that the highest priority comes first."""
+        self._must_search = False
+        self.finished: deque[tuple[Lane, int | None]] = deque()
+        """The arguments of the calls of ``look_again()`` that ``lanes()`` has not dealt with yet."""
+
+    def begin(self, lanes: Iterable[Lane], unblock_from: int | None = None) -> None:
+        """Begin a pass over these lanes. ``unblock_from`` is as in ``Hints``."""
+        self._named = set()
+        self.finished.extend((lane, unblock_from) for lane in lanes)
+
+    def rewind(self, lanes: Iterable[Lane]) -> None:
+        """Move the positions back to these lanes' due times. An unknown lane is read from its beginning."""
+        for lane in lanes:
+            known = self._positions[lane.destination_id].get(lane.key)
+            self._move(lane, min(lane.due_since, known.due_since) if known else 0)
+
+    def look_again(self, lane: Lane, first_ordered: int | None = None) -> None:
+        """Read the lane again, after unblocking the successors of the deliveries from this id on."""
+        self.finished.append((lane, first_ordered))
+
+    def forget(self) -> None:
+        """Make the next call of ``lanes()`` a full survey."""
+        self._must_search = True
+
+    def lanes(self, names: Collection[str]) -> list[Lane]:
+        """Unblock what can proceed, and return those named lanes of these consumers that have deliveries."""
+        self._name([lane for lane, _ in self.finished])
+        if unblocked := unblock_after(self._store, self.finished):
+            by_id = {lane.destination_id: lane.name for lane, _ in self.finished}
+            self._name(list(filter(self._serves, self._store.lanes_of(unblocked, by_id))))
+        self.finished.clear()
+        found = self._search(names) if self._must_search else self._read_named(names)
+        self._named = {lane.destination_id for lane in found}
+        return found
+
+    def _name(self, lanes: Collection[Lane]) -> None:
+        self.rewind(lanes)
+        self._named.update(lane.destination_id for lane in lanes)
+
+    def _search(self, names: Collection[str]) -> list[Lane]:
+        found = full_survey(self._store, DestinationKind.CONSUMER.value, names)
+        self._must_search = False
+        self.rewind(found := list(filter(self._serves, found)))
+        return found
+
+    def _read_named(self, names: Collection[str]) -> list[Lane]:
+        known = (lane for each in self._named for lane in self._positions[each].values())
+        if not (asked := [lane for lane in known if lane.name in names]):
+            return []
+        found, now = self._store.survey_from(asked)
+        first = {lane.key: lane.due_since for lane in found}
+        for lane in asked:
+            self._move(lane, min(first.get(lane.key, now), now - LATE_COMMIT))
+        return found
+
+    def _move(self, lane: Lane, position: int) -> None:
+        self._positions[lane.destination_id][lane.key] = lane._replace(due_since=position)

@@ -1,0 +1,79 @@
+"""Wake Celery's workers for the deliveries that a relay command creates."""
+
+from __future__ import annotations
+
+from contextlib import closing, nullcontext
+
+from django.db import Error as DatabaseError
+from django.db import connections
+
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.jobs import Job, Work
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import serving
+from django_outbox.databases.errors import is_transient
+from django_outbox.databases.features import uses_sql
+from django_outbox.deliveries.lanes import LaneFinder
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.models import OutboxMessage
+from django_outbox.passes.waking import Waker
+from django_outbox.runtime.stop import StopFlag
+from django_outbox.tenants import claiming, current_tenant, sharing_tenant
+
+
+class ConsumerWaker:
+    """The ``Runner`` with which a relay command wakes Celery's workers.
+
+    It has its own thread, so that the relay never waits for Celery's broker.
+    """
+
+    def __init__(self, alias: str) -> None:
+        self._alias = alias
+        with serving(alias):
+            owner = None if sharing_tenant(OutboxMessage) else current_tenant()
+        self._waker = Waker(Job(Work.RELAY, alias, owner))
+
+    def run(self, stop: StopFlag) -> None:
+        """Wake the workers whenever deliveries are due, until ``stop`` is set."""
+        shortest, longest = (each.total_seconds() for each in outbox_settings().poll_interval)
+        store = store_for(self._alias) if uses_sql(connections[self._alias]) else None
+        finder = LaneFinder(store, lambda lane: True, longest) if store else None
+        listener = store.listener() if store else None
+        with serving(self._alias), closing(listener) if listener else nullcontext():
+            while not stop.is_set:
+                is_listening = False
+                try:
+                    is_listening = listener is not None and listener.prepare()
+                    if finder:
+                        finder.is_listening = is_listening
+                        finder.note_notifications(listener.take_payloads() if listener else ())
+                        self._wake_consumers(finder)
+                    self._waker.wake_runners()
+                except DatabaseError as error:
+                    if not is_transient(error):
+                        raise
+                    connections[self._alias].close()  # The relay reports the outage.
+                if listener and is_listening:
+                    listener.wait(longest, stop.fileno())
+                else:
+                    stop.wait(shortest)
+
+    def run_due(self, stop: StopFlag) -> int:
+        """Wake the workers once. Return 0, because no message is attempted here."""
+        with serving(self._alias):
+            self._waker.store_consumers()
+            self._waker.wake_consumers()
+            self._waker.wake_runners()
+        return 0
+
+    def _wake_consumers(self, finder: LaneFinder) -> None:
+        self._waker.store_consumers()
+        with claiming():
+            self._waker.wake(finder.lanes(self._waker.unpaused()))
+
+
+def consumer_wakers(alias: str) -> list[ConsumerWaker]:
+    """Return a list with the runner that wakes Celery's workers, or an empty list if there are none."""
+    if not outbox_settings().celery.app or project_app().conf.task_always_eager:
+        return []
+    return [ConsumerWaker(alias)]
