@@ -11,6 +11,7 @@ from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
+import django
 from django import template
 from django.utils import formats
 from django.utils.html import format_html
@@ -75,6 +76,15 @@ def outbox_relative(moment: datetime, now: datetime) -> str:
     """Format a timestamp as its distance from ``now``, such as "in 5 min" or "2 h ago"."""
     words = _("in %(time)s") if moment > now else _("%(time)s ago")
     return words % {"time": outbox_figure(moment - now)}
+
+
+@register.simple_tag(takes_context=True)
+def outbox_media(context: Any, media: Any) -> Any:
+    """Render scripts or styles with the request's CSP nonce, as the admin does from Django 6.1."""
+    nonce = context.get("csp_nonce")
+    if not media or nonce is None or django.VERSION < (6, 1):
+        return media
+    return media.render(attrs={"nonce": nonce})
 
 
 @register.inclusion_tag("admin/django_outbox/databases.html", takes_context=True)
