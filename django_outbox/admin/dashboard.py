@@ -90,7 +90,7 @@ def _figures(admin: MessagesAdmin, request: HttpRequest) -> dict[str, Any]:
         "level": level,
         "sentence": sentence,
         "diagnoses": diagnoses,
-        "problems": problems(admin, links, diagnoses, steps),
+        "problems": problems(admin, links, diagnoses),
         "totals": totals([outbox, *steps], links),
         "outbox": outbox,
         "relay_level": next((it.level for it in diagnoses if it.code in _OF_THE_RELAYS), None),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final
@@ -11,46 +10,50 @@ from django.utils.translation import gettext as _
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
-from django_outbox.admin.steps import Step
-from django_outbox.operations.diagnoses import Button, Diagnosis
+from django_outbox.operations.diagnoses import Button, Diagnosis, Level
+from django_outbox.operations.diagnoses.merging import Problem, by_cause
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.tallies import TASK
 
-#: How many problems with the same code and level are shown. One outage can affect every consumer.
+#: How many further diagnoses of one problem are shown. One outage can affect every consumer.
 ALIKE: Final = 3
 
 
 @dataclass(frozen=True, slots=True)
-class Problem:
-    """A diagnosis with the links that this user can follow."""
+class ShownProblem:
+    """A problem with the links that this user can follow."""
 
     diagnosis: Diagnosis
+    level: Level
     links: list[tuple[str, str]]
     """The label and the URL of each link."""
-    more: int = 0
-    """The number of further problems of this kind, which are not shown."""
+    others: list[tuple[Diagnosis, str]]
+    """The first of the other diagnoses with the same cause, each with a URL or an empty string."""
+    more: int
+    """The number of further diagnoses with the same cause, which are not shown."""
+    more_url: str
 
 
 def problems(
-    admin: MessagesAdmin, links: Links, diagnoses: Sequence[Diagnosis], steps: Sequence[Step] = ()
-) -> list[Problem]:
-    """Return the problems in the order of ``diagnoses``.
+    admin: MessagesAdmin, links: Links, diagnoses: Sequence[Diagnosis]
+) -> list[ShownProblem]:
+    """Return one problem for each cause, the worst first."""
+    return [_shown(admin, links, each) for each in by_cause(diagnoses)]
 
-    Of those that the pages of ``steps`` also show, only the first few of each kind are returned.
-    """
-    elsewhere = {id(each) for step in steps for each in step.problems}
-    total = Counter((each.code, each.level) for each in diagnoses if id(each) in elsewhere)
-    found, seen = [], Counter[object]()
-    for each in diagnoses:
-        kind, more = (each.code, each.level), 0
-        if id(each) in elsewhere:
-            seen[kind] += 1
-            if seen[kind] > ALIKE:
-                continue
-            more = total[kind] - ALIKE if seen[kind] == ALIKE else 0
-        found.append(Problem(each, _links(admin, links, each), more))
-    return found
+
+def _shown(admin: MessagesAdmin, links: Links, problem: Problem) -> ShownProblem:
+    own, rest = _links(admin, links, problem.first), problem.others[ALIKE:]
+    table = links.page("dead_letters")
+    if problem.others and problem.first.code == "dead_letters":
+        own = [(_("View all dead letters"), table)]
+    others = [
+        (each, next((url for _label, url in reversed(_links(admin, links, each))), ""))
+        for each in problem.others[:ALIKE]
+    ]
+    are_dead = all(each.code == "dead_letters" for each in rest)
+    more_url = table if are_dead else links.page("consumers", state="problems")
+    return ShownProblem(problem.first, problem.level, own, others, len(rest), more_url)
 
 
 def _links(admin: MessagesAdmin, links: Links, problem: Diagnosis) -> list[tuple[str, str]]:

@@ -21,6 +21,7 @@ from django_outbox.management.arguments import database_errors_in_words
 from django_outbox.management.output import OutboxCommand, Verbatim, lines
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses import Level, diagnose, headline
+from django_outbox.operations.diagnoses.merging import by_cause
 from django_outbox.operations.messages.states import MessageState
 from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.outboxes import left_out, left_out_note, unreadable
@@ -170,10 +171,13 @@ def _problems(stats: Stats) -> Iterator[str]:
     found = diagnose(stats)
     yield ""
     yield "Problems" if found else headline(found)[1]
-    for each in found:
+    for problem in by_cause(found):
+        each = problem.first
         first, *rest = _wrapped(f"{each.summary} [{each.code}]", 11)
-        yield f"  {each.level:<9}{first.lstrip()}"
+        yield f"  {problem.level:<9}{first.lstrip()}"
         yield from (*rest, *_wrapped(each.details, 11), *_wrapped(each.advice, 11))
+        for other in problem.others:
+            yield from _wrapped(f"Also: {other.summary} [{other.code}] {other.details}", 11)
 
 
 def _counts(stats: Stats) -> Iterator[str]:

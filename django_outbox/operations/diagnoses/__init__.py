@@ -7,7 +7,6 @@ function and add it to ``CONDITIONS``. Other apps use a ``StatusExtension``.
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Final
 
 from django.utils.translation import gettext as _
 from django.utils.translation import ngettext
@@ -25,6 +24,7 @@ from django_outbox.operations.diagnoses import (
 )
 from django_outbox.operations.diagnoses.base import Button, Condition, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import at_limit
+from django_outbox.operations.diagnoses.merging import LEFTOVERS, by_cause
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.stats import Stats
 
@@ -69,8 +69,6 @@ CONDITIONS: tuple[Condition, ...] = (
     vacuum.not_pruned,
     pauses.paused,
 )
-#: What earlier failures have left behind. These come last in their level, even after the problems of other apps.
-_LEFTOVERS: Final = ("dead", "dead_letters")
 
 
 def diagnose(
@@ -89,7 +87,7 @@ def diagnose(
     limits = Limits(age=age, lag=min(settings.alert_lag, age), dead=max_dead)
     conditions = [*CONDITIONS, *(each.diagnose for each in extensions())]
     found = [diagnosis for condition in conditions for diagnosis in condition(stats, limits)]
-    return sorted(found, key=lambda each: (list(Level).index(each.level), each.code in _LEFTOVERS))
+    return sorted(found, key=lambda each: (list(Level).index(each.level), each.code in LEFTOVERS))
 
 
 def headline(diagnoses: list[Diagnosis]) -> tuple[Level | None, str]:
@@ -98,11 +96,11 @@ def headline(diagnoses: list[Diagnosis]) -> tuple[Level | None, str]:
     ``diagnoses`` must be sorted as ``diagnose()`` returns them. If it is empty, the level is None
     and the text says that nothing is stuck.
     """
-    problems = [each for each in diagnoses if each.level is not Level.INFO]
+    problems = [each for each in by_cause(diagnoses) if each.level is not Level.INFO]
     if not problems:
         if diagnoses:
             return Level.INFO, diagnoses[0].summary
         return None, _("Nothing is stuck.")
-    first, more = problems[0], len(problems) - 1
+    first, more = problems[0].first, len(problems) - 1
     others = ngettext("There is %d more problem.", "There are %d more problems.", more) % more
-    return first.level, f"{first.summary} {others}" if more else first.summary
+    return diagnoses[0].level, f"{first.summary} {others}" if more else first.summary

@@ -413,7 +413,7 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         for row in stats.flow
         if row.kind in (CONSUMER, PUBLISHER) and row.dead and row.dead.number
     ]
-    for name, queue, count, cause in found:
+    for name, queue, count, cause in sorted(found, key=lambda each: -each[2].number):
         if limits.dead is None or count.number <= limits.dead:
             continue
         summary = ngettext(

@@ -25,6 +25,8 @@ from tests.integration.admin.conftest import LIST, hours, in_flight, make, one_i
 from tests.support.bulk_rows import fill
 from tests.support.databases import on_every_database, on_mysql
 from tests.support.plans import explained
+from tests.support.status import deliver, process
+from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed
 
 DASHBOARD = f"{LIST}dashboard/"
 
@@ -237,3 +239,22 @@ def test_pages_hold_neither_inline_script_nor_inline_style(browse):
     for text in texts:
         assert not re.search(r"<style|\sstyle=|\son\w+=|javascript:", text)
         assert all(re.search(r"\ssrc=", tag) for tag in re.findall(r"<script[^>]*>", text))
+
+
+def test_one_cause_is_one_problem_and_missing_workers_come_first(browse, outbox_settings, capsys):
+    outbox_settings(PUBLISHERS=PUBLISHERS)
+    relay(features="deliveries")
+    names = [f"task-{number}" for number in range(6)]
+    with deployed(*map(consumer, names)):
+        for number, name in enumerate(names, 1):
+            deliver(name, number, status="dead", last_cause="raised", finished_at=timezone.now())
+            process(f"killed:{number}", {"seen_at": timezone.now() - hours(0.1)}, consumer=name)
+        page = browse("view").get(DASHBOARD)
+        call_command("outbox_stats")
+    workers, dead = page.context["problems"]
+    assert (workers.diagnosis.code, workers.level, workers.more) == ("no_consumer", "warning", 2)
+    assert (dead.diagnosis.subject, dead.links[0][1]) == ("task-5", f"{LIST}dead-letters/")
+    assert page.context["sentence"] == f"{workers.diagnosis.summary} There is 1 more problem."
+    assert page.context["level"] == "error"
+    assert page.text.index("outbox-tiles") < page.text.index('class="outbox-problems"')
+    assert " ".join(capsys.readouterr().out.split()).count(dead.diagnosis.advice) == 1
