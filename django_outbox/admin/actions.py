@@ -17,7 +17,7 @@ from functools import partial
 from uuid import uuid4
 
 from django.core.exceptions import BadRequest
-from django.db.models import Exists, OuterRef, Q
+from django.db.models import Count, Exists, OuterRef, Q
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
@@ -51,7 +51,7 @@ from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
 
-#: The most messages that a confirmation page counts.
+#: The most messages that a confirmation page counts without being asked to count all of them.
 MOST = 100_000
 #: Seconds for which a confirmation page searches for messages.
 SECONDS = 1.5
@@ -189,11 +189,13 @@ class Chosen(Choice):
         return min(last, before - 1) if before else last
 
 
-def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet) -> Preview:
+def preview(
+    action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet, *, counts_all: bool = False
+) -> Preview:
     """Count, by topic, the chosen messages in ``among`` that the action would change now.
 
     Nothing is changed. For a filter, counting stops after ``MOST`` messages or ``SECONDS`` seconds,
-    and ``Preview.has_rest`` is then true.
+    and ``Preview.has_rest`` is then true. With ``counts_all``, the count takes as long as it needs.
     """
     if chosen.selection is None:
         named = among.filter(pk__in=chosen.ids)
@@ -207,9 +209,15 @@ def preview(action: MessageAction, chosen: Chosen, among: OutboxMessageQuerySet)
     found = chosen.selection.find(*conditions, among=among, most=MOST, seconds=SECONDS)
     # A search that was narrowed to a range of ids may have missed matches outside that range.
     has_rest = found.selection is not chosen.selection or (found.looked_to or last) < last
+    if has_rest and counts_all:
+        rows = chosen.selection.messages(among).filter(*conditions, id__gt=chosen.selection.after)
+        topics = Counter(dict(rows.order_by().values_list("topic").annotate(Count("id"))))
+        return Preview(replace(chosen, last=last, total=topics.total()), topics)
     matches = _among(found.matches, chosen.counted)
     topics = Counter(match.topic for match in matches)
-    counted = replace(chosen, last=last).remembering([it.id for it in matches], has_rest=has_rest)
+    counted = replace(chosen, last=last)
+    if not has_rest:
+        counted = counted.remembering([it.id for it in matches])
     return Preview(counted, topics, has_rest=has_rest)
 
 
@@ -328,7 +336,7 @@ def confirmation_page(
     """Render the page that counts the selected messages by topic and asks for a reason."""
     chosen = _chosen(admin, request, action)
     among = admin.get_queryset(request)
-    seen = preview(action, chosen, among)
+    seen = preview(action, chosen, among, counts_all="count_all" in request.POST)
     selection = chosen.selection
     context = {
         "title": action.title,
@@ -338,6 +346,7 @@ def confirmation_page(
         "preview": seen,
         "command": "" if selection is None else command_for(action, selection),
         "key": uuid4(),
+        "counts_all": seen.has_rest or "count_all" in request.POST,
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED] if chosen.ids else [],
         "at_consumers": _at_consumers(among, chosen) if action.action is not REPLAY else [],
         "form": form or ReasonForm(),

@@ -79,9 +79,9 @@ class Choice:
             return self
         return replace(self, last=table.aggregate(last=Max("id"))["last"] or 0)
 
-    def remembering(self, found: Sequence[int], *, has_rest: bool) -> Self:
+    def remembering(self, found: Sequence[int]) -> Self:
         """Return the choice with the ids that the confirmation page has found in the whole list."""
-        if self.ids or has_rest:
+        if self.ids:
             return replace(self, total=0)
         known = tuple(found) if len(found) <= REMEMBERED else ()
         return replace(self, total=len(found), counted=known or self.counted)
@@ -107,7 +107,7 @@ class Preview:
     others: int = 0
     """The number of individually selected messages whose status the action does not apply to."""
     has_rest: bool = False
-    """Whether counting stopped early, so that the action may change more messages."""
+    """Whether counting stopped early, so that the action cannot be confirmed yet."""
 
     @property
     def number(self) -> int:

@@ -37,7 +37,8 @@ from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.messages.routing import overlap
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
-from django_outbox.operations.messages.delivery_lists import GROUPED, Fault
+from django_outbox.operations.messages.delivery_lists import GROUPED
+from django_outbox.operations.messages.faults import Fault
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import patterns_of_task, task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count

@@ -1,374 +1,141 @@
-"""The admin page that lists, requeues and discards the dead letters of this service's consumers.
+"""The page "Dead letters": one table of everything that has failed for good, by consumer and error.
 
-On a broker, only the queues named in the settings are accessible, because it may also have the queues
-of other services.
+Its rows lead to a consumer's dead deliveries (deliveries.py), to a dead-letter queue (letter_queues.py)
+or to the dead messages of the outbox.
 """
 
 from __future__ import annotations
 
-from contextlib import suppress
-from dataclasses import replace
-from datetime import UTC, datetime
-from functools import partial
-from typing import Any
-from uuid import UUID, uuid4
+from collections.abc import Iterator
+from dataclasses import dataclass, replace
+from typing import Any, Final
 
-from django import forms
-from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
-from django.core.exceptions import BadRequest, PermissionDenied
-from django.http import Http404, HttpRequest, HttpResponse
+from django.core.paginator import Paginator
+from django.db.models import Count, Min
+from django.http import HttpRequest, HttpResponse, HttpResponseRedirect
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
-from django_outbox.admin import actions
-from django_outbox.admin.arguments import (
-    WITH_ARGUMENTS,
-    arguments_html,
-    has_arguments,
-    may_reveal_arguments,
-)
-from django_outbox.admin.audit import audit_selection
+from django_outbox.admin import letter_queues
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.bulk import MessagesBulkAction
-from django_outbox.admin.choosing import ReasonForm
+from django_outbox.admin.deliveries import actions_on, visible
+from django_outbox.admin.delivery_actions import DeliveryAction, action_for
 from django_outbox.admin.links import Links
-from django_outbox.admin.lists import FilterForm
-from django_outbox.admin.payload import masked_html, revealed_html
-from django_outbox.admin.story import failures_of_letters
-from django_outbox.causes import CAUSE_LENGTH
+from django_outbox.admin.lists import LetterForm, query_parameters
+from django_outbox.admin.steps import KINDS, OUTBOX
 from django_outbox.databases import outbox_alias
-from django_outbox.databases.clock import read_clock
-from django_outbox.encryption.masking import MASK
-from django_outbox.encryption.tenancy import confined_tenant
-from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
-from django_outbox.messages import Message
-from django_outbox.models import AuditEntry
-from django_outbox.operations.advice import advice_for
-from django_outbox.operations.audit import Actor, audited, described
-from django_outbox.operations.bulk import SELECTION, Step
-from django_outbox.operations.dead_letters.actions import (
-    FoundLetters,
-    Group,
-    SearchableStore,
-    content,
-    read,
-    shortfall,
-)
-from django_outbox.operations.dead_letters.queues import ON_BROKER
-from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.databases.clock import as_utc, read_clock
+from django_outbox.exceptions import OutboxError
+from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.messages.faults import Fault, FaultGroup, fault_groups, summarised
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.transports.dead_letters import Decision
+from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.monitoring.flow import QUEUE
+from django_outbox.publishers.registry import all_brokers
 
-#: The actions by permission name. Dead letters use the same permissions and texts as outbox messages.
-ACTIONS = {name: actions.ACTIONS[name] for name in ("requeue", "discard")}
-
-
-class LetterForm(FilterForm):
-    """The page's query parameters: a queue, and either filters or the id of one dead letter."""
-
-    queue = forms.CharField(required=False)
-    id = forms.UUIDField(required=False)
-    cause = forms.CharField(required=False, max_length=CAUSE_LENGTH, label=gettext_lazy("Cause"))
-
-    def selection(self) -> Selection | None:
-        """Return the selection that the filters describe, or None if one of them is invalid."""
-        found = super().selection()
-        return found and replace(found, cause=self.cleaned_data["cause"])
+#: The number of rows on one page.
+PER_PAGE = 100
+_LABELS: Final = {**KINDS, QUEUE: gettext_lazy("Dead-letter queue"), OUTBOX: ""}
 
 
-#: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
-#: it does not ask for a reason.
-_REVEAL = "reveal"
-#: The maximum number of groups above the list, which they must not push far down the page.
-_GROUPS_SHOWN = 5
-#: Above this number of queues, only this many get a tab: those that have the most dead letters.
-_TABS = 20
-#: The fields of the list's form that the confirmation page posts again.
-_CARRIED = (
-    "action",
-    "reason",
-    "key",
-    "everything",
-    "whole_queue",
-    "shown",
-    "shown_at",
-    "moved_until",
-)
+@dataclass(frozen=True, slots=True)
+class Row:
+    """A group of dead letters, with the links that this user can follow."""
 
-
-def _stores() -> AllDeadLetters:
-    """Return the dead letters that the active tenant may use. A broker has those of all tenants."""
-    with_brokers = confined_tenant() is None
-    return AllDeadLetters(needs_database=True, is_bounded=True, with_brokers=with_brokers)
-
-
-class BulkOnLetters(MessagesBulkAction):
-    """The admin's bulk action that requeues or discards the dead letters of one queue, on a broker
-    or in the database.
-    """
-
-    subject = "dead_letters"
-
-    def work(self, step: Step) -> bool:
-        """Requeue or discard the next dead letters, and return whether the action is complete."""
-        plan, queue, decision = step.plan, step.plan["queue"], Decision[self.name.upper()]
-        stores = _stores()
-        if queue not in stores.queues():
-            return True  # A queue that is not in the settings is listed only while it has dead letters.
-        selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
-        visit = stores.store_of(queue).change(
-            queue, selection, decision, reason=plan["reason"], seconds=step.seconds_left
-        )
-        changed, problem = visit.requeued + visit.discarded, shortfall(queue, visit)
-        if visit.interruption:
-            step.record(changed)
-            raise DeadLettersUnavailable(problem)
-        # A table continues after the last row. A broker's queue is read from its start in each step, so
-        # it is finished when a step changes nothing, and only that step counts what was refused.
-        done, named = (
-            plan.get("done", 0) + changed,
-            len(selection.letter_keys or selection.message_ids),
-        )
-        has_rest = visit.seen < visit.total and not 0 < named <= done
-        goes_on = has_rest and bool(visit.last or changed)
-        if has_rest and not goes_on:
-            text = _(
-                "Only the first %d dead letters were read. Use outbox_dead_letters for the rest."
-            )
-            problem = f"{problem} {text % visit.seen}".strip()
-        refused = visit.refused.total() if visit.last or not goes_on else 0
-        step.record(
-            changed,
-            refused,
-            after=visit.last,
-            done=done,
-            note=problem or plan.get("note", ""),
-            total=done + visit.total - visit.seen,
-        )
-        return not goes_on
-
-    def report(self, entry: AuditEntry) -> str:
-        """Return a text that tells the user how many dead letters were changed."""
-        return str(ACTIONS[self.name].done % entry.count)
-
-    def origin(self, entry: AuditEntry) -> str:
-        """Return the path of the page of dead letters."""
-        return Links(self.admin.admin_site, self.request).page("dead_letters")
+    group: FaultGroup
+    label: str
+    url: str
+    """The URL of the list of these dead letters."""
+    actions: list[tuple[DeliveryAction, str]]
+    """Each action on the whole group, with the URL of its confirmation page."""
 
 
 def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
-    """List the first dead letters of the queue that the URL names, or show one of them.
-
-    On POST, requeue or discard the selected dead letters, or reveal the personal data of one.
-    """
-    form = LetterForm(request.GET)
-    selection = form.selection()
-    revealed = request.POST.get("action") == _REVEAL
-    context: dict[str, Any] = {
-        "title": _("Dead letters"),
-        "form": form,
-        "reason": ReasonForm(),
-        "key": uuid4(),
-        "is_revealed": revealed,
-        "actions": [
-            (name, action.title) for name, action in ACTIONS.items() if admin.may(request, name)
-        ],
-    }
-    try:
-        stores = _stores()
-        queues = stores.queues()
-        if selection is not None and queues:
-            queue = form.cleaned_data["queue"] or stores.first_with_letters() or queues[0]
-            letter_id = form.cleaned_data["id"]
-            if queue not in queues:
-                raise Http404
-            store = stores.store_of(queue)
-            if revealed:
-                _audit_reveal(admin, request, queue, letter_id)
-            elif request.method == "POST":
-                return _apply(admin, request, store, queue, selection)
-            if letter_id:
-                selection = replace(selection, message_ids=(letter_id,))
-            # Add the links to the other queues first, so that they appear even if this one fails.
-            context |= {"queue": queue, "numbers": _tabs(stores, queue)}
-            context["has_more_queues"] = len(queues) > _TABS
-            context["waits_for_move"] = queue.endswith(ON_BROKER)
-            # Read the time before counting, so that "all matching" includes no later dead letter.
-            context["shown_at"] = read_clock(outbox_alias()).isoformat()
-            context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
-            context["shown"] = ",".join(letter.key for letter in found.letters)
-            context["is_later_page"] = bool(selection.after)
-            context["groups"] = [] if selection.after else _frequent(found)
-            if letter_id:
-                pages = [(each, content(each, _masked)) for each in found.letters]
-                context["has_personal"] = any(MASK in text for _letter, text in pages)
-                context["failures"] = failures = failures_of_letters(
-                    found.letters, revealed=revealed
-                )
-                is_hidden = context["has_personal"] or any(each.row.traceback for each in failures)
-                context |= _arguments(admin, request, found, revealed=revealed)
-                is_hidden = is_hidden or context.get("can_reveal_arguments")
-                context["can_reveal"] = is_hidden and admin.may(request, _REVEAL)
-                if revealed:
-                    pages = [(each, content(each, _revealed)) for each in found.letters]
-                context["pages"] = [(each, text, advice_for(each.cause)) for each, text in pages]
-    except OutboxError as error:
-        # The error is safe to show: it names queues, hosts and settings, but no message data.
-        context["problem"] = str(error)
-    return admin.respond(request, "dead_letters.html", context, is_personal=revealed)
-
-
-def _arguments(
-    admin: MessagesAdmin, request: HttpRequest, found: FoundLetters, *, revealed: bool
-) -> dict[str, Any]:
-    """Return the template context for the arguments, if the dead letter is a call of a task."""
-    for letter in found.letters:
-        with suppress(MalformedMessage, ValueError, RecursionError):
-            if has_arguments((message := read(letter)).topic):
-                is_allowed = may_reveal_arguments(admin, request)
-                return {
-                    "has_arguments": True,
-                    "can_reveal_arguments": is_allowed,
-                    "arguments": arguments_html(message) if revealed and is_allowed else "",
-                }
-    return {}
-
-
-def _frequent(found: FoundLetters) -> list[Group]:
-    """Return the largest groups of dead letters with the same topic and reason, for a summary.
-
-    The list is empty if all matching dead letters fit on one page. Groups of one are left out, and
-    so are groups without a reason, because no filter selects them.
-    """
-    groups = [each for each in found.groups if each.number > 1 and each.reason]
-    return groups[:_GROUPS_SHOWN] if found.is_paged else []
-
-
-def _tabs(stores: AllDeadLetters, current: str) -> dict[str, int | None]:
-    """Return the number of dead letters for each queue that gets a tab on the page, or None if the
-    number is unknown.
-
-    If a broker's dead letters are moved to the database, the broker's queue gets no tab while it is
-    empty, unless it is the ``current`` queue.
-    """
-    numbers = {
-        queue: number
-        for queue, number in stores.count(stores.queues()).items()
-        if number != 0 or queue == current or not queue.endswith(ON_BROKER)
-    }
-    if len(numbers) <= _TABS:
-        return numbers
-    filled = [queue for queue, number in numbers.items() if number != 0]
-    largest = sorted(filled, key=lambda queue: -(numbers[queue] or 0))[:_TABS]
-    return {queue: it for queue, it in numbers.items() if queue in largest or queue == current}
-
-
-def _masked(message: Message) -> str:
-    return masked_html(message.topic, message.payload)
-
-
-def _revealed(message: Message) -> str:
-    __traceback_hide__ = True
-    return revealed_html(message.topic, message.payload, message.canonical_event_id)
-
-
-def _audit_reveal(
-    admin: MessagesAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
-) -> None:
-    """Check the permission to reveal a dead letter's personal fields, and write the audit log."""
-    admin.require_permission(request, _REVEAL)
-    if letter_id is None:
-        raise BadRequest("The id of the dead letter is missing.")
-    with audited(
-        "dead_letters.reveal", f"{queue}: {letter_id}", by=Actor.of_request(request)
-    ) as entry:
-        audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
-        entry.count = 1
-        if may_reveal_arguments(admin, request):
-            entry.details = WITH_ARGUMENTS
-
-
-def _apply(
-    admin: MessagesAdmin,
-    request: HttpRequest,
-    store: SearchableStore,
-    queue: str,
-    filters: Selection,
-) -> HttpResponse:
-    """Start the action that requeues or discards the selected dead letters.
-
-    Discarding everything that matches shows a confirmation page first.
-    """
-    name = request.POST.get("action", "")
-    if name not in ACTIONS or not admin.may(request, name):
-        raise PermissionDenied
-    form = ReasonForm(request.POST)
-    chosen = request.POST.getlist(ACTION_CHECKBOX_NAME)
-    if "everything" in request.POST:  # that was shown, and nothing that came later
-        chosen = request.POST.get("shown", "").split(",")
-    is_paged = "everything" in request.POST and "shown" not in request.POST
-    takes_all = "shown_at" in request.POST and (is_paged or "whole_queue" in request.POST)
-    if not form.is_valid() or not (chosen or takes_all):
-        text = _("Select at least one dead letter and enter a reason.")
-        return admin.redirect_with_message(request, text, request.get_full_path())
-    selection = _as_counted(filters, request) if takes_all else _by_keys(chosen)
-    is_everything = takes_all or "everything" in request.POST
-    if name == "discard" and is_everything and "confirmed" not in request.POST:
-        found = store.find(queue, selection) if takes_all else None
-        context = {
-            "title": ACTIONS[name].title,
-            "queue": queue,
-            "parts": list(filters.parts()),
-            "matching": max(found.matching or 0, len(found.letters)) if found else len(chosen),
-            "has_rest": found and found.is_cut,
-            "carried": [each for each in request.POST.items() if each[0] in _CARRIED],
-            "back": request.get_full_path(),
+    """Show the table of all dead letters, or the queue or the dead letter that the URL names."""
+    form, links = LetterForm(request.GET), Links(admin.admin_site, request)
+    selection, dead = form.selection(), DeadDeliveries.stored_in(outbox_alias())
+    if selection is not None and (url := _of_deliveries(links, dead, form, selection)):
+        return HttpResponseRedirect(url)
+    if request.method == "POST" or request.GET.get("queue") or request.GET.get("id"):
+        return letter_queues.page(admin, request)
+    context: dict[str, Any] = {"title": _("Dead letters"), "form": form, "unknown": []}
+    if selection is not None:
+        selection = replace(selection, after=0)
+        groups = [*_in_outbox(admin, request, selection), *_in_queues(selection, context)]
+        if dead.destinations:
+            groups += fault_groups(visible(admin, request, dead.everywhere(selection)))
+        name = form.cleaned_data["name"].casefold()
+        groups = summarised(each for each in groups if name in each.name.casefold())
+        shown = Paginator(groups, PER_PAGE).get_page(request.GET.get("page"))
+        context |= {
+            "page": shown,
+            "rows": [_row(admin, links, each, selection) for each in shown],
+            "total": sum(each.number for each in groups),
+            "is_filtered": bool(name) or selection != Selection(),
+            "now": read_clock(outbox_alias()),
         }
-        return admin.respond(request, "confirm_letters.html", context)
-    which = f"{queue}: {selection.describe() if takes_all else ', '.join(map(str, selection.message_ids))}"
-    title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
-    left = request.GET.copy()
-    left.pop("id", None)
-    left.pop("after", None)
-    return BulkOnLetters(admin, request, name).start(
-        {"queue": queue, SELECTION: selection.as_json(), "after": 0, "reason": reason},
-        f"{queue}: {described(selection)}",
-        reason=reason,
-        back=f"{request.path}?{left.urlencode()}",
-        write_admin_log=partial(audit_selection, request, which, title, reason),
-    )
+    return admin.respond(request, "dead_letters.html", context)
 
 
-def _by_keys(chosen: list[str]) -> Selection:
+def _of_deliveries(links: Links, dead: DeadDeliveries, form: LetterForm, filters: Selection) -> str:
+    """Return where a URL leads that names dead deliveries as a queue, or an empty string."""
+    queue, message_id = form.cleaned_data["queue"], form.cleaned_data["id"]
+    if queue in dead.destinations and not message_id:
+        kind, _colon, name = queue.partition(":")
+        return links.consumer(kind, name, "dead", **query_parameters(filters))
+    if message_id and dead.destinations and (not queue or queue in dead.destinations):
+        is_dead = dead.everywhere(Selection(message_ids=(message_id,))).exists()
+        return links.message(message_id) if queue or is_dead else ""
+    return ""
+
+
+def _in_outbox(admin: MessagesAdmin, request: HttpRequest, filters: Selection) -> list[FaultGroup]:
+    rows = replace(filters, state=MessageState.DEAD).messages(admin.get_queryset(request))
+    found = rows.aggregate(number=Count("id"), since=Min("created_at"))
+    if not found["number"]:
+        return []
+    fault = Fault(_("The relay has given up on these messages."))
+    return [FaultGroup(OUTBOX, _("Outbox"), fault, found["number"], as_utc(found["since"]))]
+
+
+def _in_queues(filters: Selection, context: dict[str, Any]) -> Iterator[FaultGroup]:
+    """Yield the groups of the brokers' dead letters, and tell ``context`` what cannot be counted."""
     try:
-        parts = [(UUID(text), rest) for text, _, rest in (each.partition(":") for each in chosen)]
-    except ValueError:
-        raise BadRequest("The id of the dead letter is not a valid UUID.") from None
-    keys = tuple(f"{message_id}:{rest}".removesuffix(":") for message_id, rest in parts)
-    return Selection(
-        message_ids=tuple(dict.fromkeys(message_id for message_id, _ in parts)),
-        letter_keys=keys if any(rest for _, rest in parts) else (),
-    )
+        stores = letter_queues.stores(any(each.is_configured for each in all_brokers()))
+        numbers = stores.count(stores.of_brokers())
+    except OutboxError as error:
+        context["problem"] = str(error)  # It names queues, hosts and settings, but no message data.
+        return
+    for queue, number in numbers.items():
+        if number == 0:
+            continue
+        is_on_broker = stores.is_on_broker(queue)
+        if number is None or filters.aggregate_id or (is_on_broker and filters != Selection()):
+            context["unknown"].append(queue)
+        elif is_on_broker:
+            fault = Fault(_("The errors are on the broker. Open the queue to read them."))
+            yield FaultGroup(QUEUE, queue, fault, number)
+        elif stores.table:
+            for reason, count, *times in stores.table.reasons(queue, filters):
+                yield FaultGroup(QUEUE, queue, Fault(reason), count, *times)
 
 
-def _as_counted(filters: Selection, request: HttpRequest) -> Selection:
-    """Return a selection of the dead letters that matched ``filters`` when the page was shown.
-
-    The POST parameters ``shown_at`` and ``moved_until`` exclude those that were dead-lettered, or
-    moved to the database, later. Raise ``BadRequest`` if either is not a valid timestamp.
-    """
-    shown_at = request.POST["shown_at"]
-    try:
-        until = datetime.fromisoformat(shown_at).astimezone(UTC)
-        # A message can reach the table long after it was dead-lettered.
-        moved = datetime.fromisoformat(request.POST.get("moved_until") or shown_at).astimezone(UTC)
-    except (ValueError, OverflowError):
-        raise BadRequest("The time at which the page was shown is not valid.") from None
-    return Selection(
-        topics=filters.topics,
-        error=filters.error,
-        cause=filters.cause,
-        since=filters.since,
-        until=min(until, filters.until.astimezone(UTC)) if filters.until else until,
-        moved_until=moved,
-    )
+def _row(admin: MessagesAdmin, links: Links, group: FaultGroup, filters: Selection) -> Row:
+    query, actions = query_parameters(filters), []
+    if group.kind == OUTBOX:
+        url = links.page("changelist", **query | {"state": "dead", "cause": ""})
+    elif group.kind == QUEUE:
+        if group.since and group.fault.error:
+            query["error"] = group.fault.error[:255]
+        url = links.page("dead_letters", **query, queue=group.name)
+    elif group.other_errors:
+        url = links.consumer(group.kind, group.name, "dead", **query) + "#outbox-failures"
+    else:
+        query["fault"] = group.fault.key
+        url = links.consumer(group.kind, group.name, "dead", **query) + "#outbox-list"
+        query |= {"kind": group.kind, "name": group.name, "state": "dead", "everything": "1"}
+        actions = [
+            (action_for(each, "dead"), links.page("deliveries", each, **query, from_table="1"))
+            for each in actions_on(admin, links.request, "dead")
+        ]
+    return Row(group, str(_LABELS[group.kind]), url, actions)

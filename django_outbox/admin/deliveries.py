@@ -2,32 +2,35 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, Final
+from uuid import UUID
 
+from django.core.exceptions import BadRequest
 from django.db.models import Exists, OuterRef, QuerySet
-from django.http import HttpRequest
+from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
+from django_outbox.admin.lists import LetterForm, query_parameters
 from django_outbox.admin.steps import Step
 from django_outbox.causes import Cause
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.messages.routing import form_problem
-from django_outbox.models import Delivery, DestinationKind
+from django_outbox.models import Delivery, DestinationKind, OutboxMessage
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.messages import delivery_lists
 from django_outbox.operations.messages.delivery_lists import (
     FAILED,
     FINISHED,
     DeliveryList,
-    Fault,
     blockers_of,
 )
+from django_outbox.operations.messages.faults import Fault, fault_groups, having_fault, with_fault
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.story import running_time
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.operations.monitoring.figures import COUNTED, Count
@@ -53,7 +56,9 @@ _MEANINGS: Final = {
     "retrying": _("These messages have failed, and will be retried automatically."),
     "postponed": _("These messages are due later. They have not used an attempt."),
     "paused": _("These messages wait until a pause ends."),
-    "dead": _("These messages will not be tried again unless you retry them. Fix the cause first."),
+    "dead": _(
+        "These messages will not be tried again unless you requeue them. Fix the cause first."
+    ),
     "handled": _("These are the messages that were handled most recently."),
     "discarded": _(
         "These messages were discarded, stopped or cancelled, or have expired. They will not be handled."
@@ -103,6 +108,22 @@ def visible(
     )
 
 
+def filters_in(query: QueryDict) -> Selection:
+    """Return the filters on deliveries in a query string or form. Raise ``BadRequest`` if invalid."""
+    found = LetterForm(query).selection()
+    if found is None:
+        raise BadRequest("The filters are not valid.")
+    return replace(found, after=0)
+
+
+def events_of(
+    admin: MessagesAdmin, request: HttpRequest, ids: Iterable[UUID]
+) -> dict[UUID, OutboxMessage]:
+    """Return the outbox messages with these ids that still exist, to name and link their aggregates."""
+    rows = admin.get_queryset(request).filter(message_id__in=set(ids))
+    return {each.message_id: each for each in rows}
+
+
 @dataclass(frozen=True, slots=True)
 class Blocker:
     """The delivery for which a blocked one waits."""
@@ -146,24 +167,22 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         order = ("retrying", "dead", "blocked", "paused", "running", "due", "postponed")
         state = next((each for each in order if step.number(each)), "handled")
     key = request.GET.get("fault", "") if state in FAILED else ""
-    shown = DeliveryList(step.kind, step.name, state, key)
-    failed = {
-        each: _sample(admin, request, replace(shown, state=each))
-        for each in FAILED
-        if step.number(each)
-    }
-    groups = _groups(admin, links, step, failed)
+    filters = filters_in(request.GET) if state == "dead" else Selection()
+    shown, query = DeliveryList(step.kind, step.name, state, filters), query_parameters(filters)
+    groups = sorted(_groups(admin, links, step, shown), key=lambda each: -each.count.number)
     number = _page_number(request)
+    rows = with_fault(having_fault(visible(admin, request, shown.in_order()), key))
     part = slice((number - 1) * PER_PAGE, number * PER_PAGE + 1)
-    if key:
-        found = [each for each in failed.get(state, []) if each[1].key == key][part]
-    else:
-        found = shown.with_faults(list(_rows(admin, request, shown)[part]))
+    found = list(rows.annotate(clock=DatabaseNow())[part])
     has_next, found = len(found) > PER_PAGE, found[:PER_PAGE]
-    blocking = blockers(links, [each for each, _fault in found])
+    blocking = blockers(links, found)
+    events = events_of(admin, request, (each.message_id for each in found))
     heading, column = _TIMES.get(state, _CREATED)
     group = next((it for it in groups if (it.state, it.fault.key) == (state, key)), None)
     figure = step.figures.get(state)
+    total = figure and figure.count
+    if state == "dead":  # Unlike the figure, the groups are not counted only up to a limit.
+        total = Count(sum(each.count.number for each in groups if each.state == state))
     return {
         "state": state,
         "state_label": STATE_LABELS[state],
@@ -177,7 +196,9 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
         "fault_key": key,
         "group": group,
         "unfiltered": links.consumer(step.kind, step.name, state),
-        "total": group.count if group else figure and figure.count,
+        "parts": list(filters.parts()),
+        "carried": query.items(),
+        "total": (group and group.count) if key else total,
         "time_heading": heading,
         "is_timed": state == "handled" and step.kind != DestinationKind.PUBLISHER,
         "lines": [
@@ -186,11 +207,12 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
                 "title": task_of(each.topic) or each.topic,
                 "url": links.message(each.message_id),
                 "at": getattr(each, column),
-                "fault": fault,
+                "event": events.get(each.message_id),
+                "fault": Fault.parse(each.fault),
                 "blocker": blocking.get(each.pk),
                 "running_time": running_time(each),
             }
-            for each, fault in found
+            for each in found
         ],
         "previous_page": number - 1,
         "next_page": number + 1 if has_next and number * PER_PAGE < COUNTED else 0,
@@ -200,35 +222,30 @@ def context(admin: MessagesAdmin, links: Links, step: Step) -> dict[str, Any]:
     }
 
 
-def _rows(admin: MessagesAdmin, request: HttpRequest, shown: DeliveryList) -> QuerySet[Delivery]:
-    return visible(admin, request, shown.in_order()).annotate(clock=DatabaseNow())
-
-
-def _sample(
-    admin: MessagesAdmin, request: HttpRequest, shown: DeliveryList
-) -> list[tuple[Delivery, Fault]]:
-    return shown.with_faults(list(_rows(admin, request, shown)[: delivery_lists.GROUPED]))
-
-
 def _groups(
-    admin: MessagesAdmin, links: Links, step: Step, failed: dict[str, list[tuple[Delivery, Fault]]]
-) -> list[_Group]:
-    groups = [
-        _Group(
-            state,
-            str(LABELS[state]),
-            fault,
-            Count(number, is_estimate=len(sample) == delivery_lists.GROUPED < step.number(state)),
-            links.consumer(step.kind, step.name, state, fault=fault.key),
-            # The advice for an ordinary exception only says where to find its traceback.
-            "" if fault.cause == Cause.RAISED else str(advice_for(fault.cause)),
-            actions_on(admin, links.request, state),
-        )
-        for state, sample in failed.items()
-        for fault, number in Counter(fault for _delivery, fault in sample).items()
-        if fault.error or state != "due"
-    ]
-    return sorted(groups, key=lambda each: -each.count.number)
+    admin: MessagesAdmin, links: Links, step: Step, shown: DeliveryList
+) -> Iterator[_Group]:
+    """Yield the groups of all dead deliveries, and of the first retrying and due ones."""
+    query = query_parameters(shown.filters)
+    for state in ("dead",) if query else filter(step.number, FAILED):
+        rows = visible(admin, links.request, replace(shown, state=state).in_order())
+        is_sample = state != "dead" and step.number(state) > delivery_lists.GROUPED
+        if is_sample:
+            rows = rows.filter(
+                id__in=list(rows.values_list("id", flat=True)[: delivery_lists.GROUPED])
+            )
+        for each in fault_groups(rows, by_task=False):
+            if each.fault.error or state != "due":
+                yield _Group(
+                    state,
+                    str(LABELS[state]),
+                    each.fault,
+                    Count(each.number, is_sample),
+                    links.consumer(step.kind, step.name, state, **query, fault=each.fault.key),
+                    # The advice for an ordinary exception only says where to find its traceback.
+                    "" if each.fault.cause == Cause.RAISED else str(advice_for(each.fault.cause)),
+                    actions_on(admin, links.request, state),
+                )
 
 
 def _page_number(request: HttpRequest) -> int:

@@ -1,4 +1,4 @@
-"""The admin actions that retry or discard deliveries of one consumer, task or publisher.
+"""The admin actions that requeue, retry or discard deliveries of one consumer, task or publisher.
 
 A confirmation page counts the deliveries and asks for a reason. The action is then applied in steps,
 as described in bulk.py.
@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from datetime import datetime
 from functools import partial
 from typing import Any, Final
@@ -17,62 +17,72 @@ from uuid import uuid4
 from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
 from django.core.exceptions import BadRequest
 from django.db import connections
-from django.db.models import Q, QuerySet
+from django.db.models import Count, Q, QuerySet
 from django.http import Http404, HttpRequest, HttpResponse, HttpResponseRedirect, QueryDict
 from django.utils.functional import Promise
 from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy, ngettext_lazy
 
-from django_outbox.admin.audit import audit_rows, audit_selection
+from django_outbox.admin.audit import audit_selection
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.bulk import MessagesBulkAction
-from django_outbox.admin.choosing import NAMED, Choice, Preview, ReasonForm, row_id, with_skipped
-from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, visible
+from django_outbox.admin.choosing import (
+    NAMED,
+    REMEMBERED,
+    Choice,
+    Preview,
+    ReasonForm,
+    row_id,
+    with_skipped,
+)
+from django_outbox.admin.deliveries import OFFERED_ON, STATE_LABELS, events_of, filters_in, visible
 from django_outbox.admin.links import Links
+from django_outbox.admin.lists import query_parameters
 from django_outbox.admin.steps import KINDS
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, as_utc, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting_for_retry
-from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import AuditEntry, Delivery
-from django_outbox.operations.bulk import Step
-from django_outbox.operations.messages import delivery_lists
-from django_outbox.operations.messages.changes import CHUNK, discard_line
+from django_outbox.operations.audit import described
+from django_outbox.operations.bulk import SELECTION, Step
+from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE, Action
+from django_outbox.operations.messages.deliveries import applies_to, change_deliveries
 from django_outbox.operations.messages.delivery_lists import DeliveryList
+from django_outbox.operations.messages.faults import Fault, having_fault, with_fault
+from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.task_names import task_of
-from django_outbox.operations.monitoring.figures import COUNTED
 
 
 @dataclass(frozen=True, slots=True)
 class DeliveryAction:
     """An operation on deliveries, together with the texts that the admin shows for it."""
 
-    name: str
-    """The prefix of the action's permission, which is the same as for outbox messages."""
-    applies: Q
+    action: Action
     title: Promise
     effect: Promise
     done: Promise
     is_dangerous: bool = False
+
+    @property
+    def name(self) -> str:
+        """Return the prefix of the action's permission, which is the same as for outbox messages."""
+        return self.action.name
 
 
 ACTIONS: Final = {
     each.name: each
     for each in (
         DeliveryAction(
-            "requeue",
-            State.DEAD.condition | is_waiting_for_retry(),
-            gettext_lazy("Retry now"),
+            REQUEUE,
+            gettext_lazy("Requeue"),
             gettext_lazy(
-                "These messages become due at once. A dead message gets all of its attempts again."
-                " Fix the cause first, or the messages will fail again."
+                "These messages get all of their attempts again, only at this consumer. Fix the cause"
+                " first, or they will fail again."
             ),
-            ngettext_lazy("%d message is due now.", "%d messages are due now."),
+            ngettext_lazy("%d message requeued.", "%d messages requeued."),
         ),
         DeliveryAction(
-            "discard",
-            is_discardable(),
+            DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
                 "These messages will not be handled here, unless you replay them to this consumer. Other"
@@ -83,6 +93,24 @@ ACTIONS: Final = {
         ),
     )
 }
+_RETRY_NOW: Final = DeliveryAction(
+    REQUEUE,
+    gettext_lazy("Retry now"),
+    gettext_lazy(
+        "These messages become due at once, and keep the attempts that they have used. Fix the cause"
+        " first, or they will fail again."
+    ),
+    ngettext_lazy("%d message is due now.", "%d messages are due now."),
+)
+
+
+#: The form fields that say from which page an action was started.
+_ORIGINS: Final = ("from_page", "from_table")
+
+
+def action_for(name: str, state: str) -> DeliveryAction:
+    """Return the action with this name in the words that fit the deliveries in this state."""
+    return _RETRY_NOW if name == REQUEUE.name and state != "dead" else ACTIONS[name]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -98,12 +126,13 @@ class Chosen(Choice):
     fault: str
     shown_at: str
     """When the confirmation page was shown. A message that first fails after that is not changed."""
+    filters: Selection = Selection()  # noqa: RUF009 - it is immutable
 
     @classmethod
-    def read(cls, form: QueryDict, action: DeliveryAction) -> Chosen:
+    def read(cls, form: QueryDict, action: str) -> Chosen:
         """Parse the posted form. Raise ``BadRequest`` for input that no admin page would send."""
         kind, name, state = (form.get(each, "") for each in ("kind", "name", "state"))
-        is_valid = kind in KINDS and name.isprintable() and state in OFFERED_ON[action.name]
+        is_valid = kind in KINDS and name.isprintable() and state in OFFERED_ON[action]
         if not is_valid or not has_deliveries(outbox_alias()):
             raise BadRequest("This action is not available for these messages.")
         try:
@@ -120,6 +149,7 @@ class Chosen(Choice):
             "state": state,
             "fault": fault,
             "shown_at": at.isoformat(),
+            "filters": filters_in(form),
         }
         chosen = cls.posted(form, is_whole_list="everything" in form, **own)
         return chosen.limited(Delivery.objects.using(outbox_alias()))
@@ -129,6 +159,7 @@ class Chosen(Choice):
         yield from (
             (it, getattr(self, it)) for it in ("kind", "name", "state", "fault", "shown_at")
         )
+        yield from query_parameters(self.filters).items()
         if not self.ids:
             yield "everything", "1"
 
@@ -137,7 +168,11 @@ class Chosen(Choice):
         """Return the list from which the deliveries are taken."""
         if self.ids:  # A selected delivery may have moved to another list since it was shown.
             return DeliveryList(self.kind, self.name, "")
-        return DeliveryList(self.kind, self.name, self.state, self.fault)
+        return DeliveryList(self.kind, self.name, self.state, self.filters)
+
+    def of_fault(self, rows: QuerySet[Delivery]) -> QuerySet[Delivery]:
+        """Leave out the deliveries with another fault, unless they were selected one by one."""
+        return rows if self.ids else having_fault(rows, self.fault)
 
     def narrowed(self, rows: QuerySet[Delivery]) -> QuerySet[Delivery]:
         """Leave out the deliveries that were not selected, or that have joined the list since."""
@@ -156,11 +191,15 @@ class Chosen(Choice):
     def describe(self) -> str:
         """Describe the deliveries in English for the audit log, without the text of any error."""
         which = f"{len(self.ids)} selected" if self.ids else f"all {self.state}"
-        return f"{self.kind} {self.name}: {which}{' with one failure' * bool(self.source.fault)}"
+        if self.fault and not self.ids:
+            which += " with one failure"
+        if self.filters != Selection() and not self.ids:
+            which += f", {described(self.filters)}"
+        return f"{self.kind} {self.name}: {which}"
 
 
 class BulkOnDeliveries(MessagesBulkAction):
-    """The admin's bulk action that retries or discards deliveries.
+    """The admin's bulk action that requeues, retries or discards deliveries.
 
     Each chunk commits together with the record of the action's progress.
     """
@@ -169,14 +208,14 @@ class BulkOnDeliveries(MessagesBulkAction):
 
     def work(self, step: Step) -> bool:
         """Change the next chunks of deliveries, and return whether the action is complete."""
-        chosen = Chosen(**step.plan["chosen"])
+        filters = Selection.from_json(step.plan.get(SELECTION, {}))
+        chosen = Chosen(**step.plan["chosen"] | {"filters": filters})
         rows = chosen.narrowed(visible(self.admin, self.request, chosen.source.rows()))
-        database = database_for(rows.db)
-        while chunk := list(self._rest(rows, step.plan)[:CHUNK]):
-            ids = [each.pk for each in chosen.source.matching(chunk)]
-            own = Delivery.objects.using(rows.db).filter(id__in=ids)
-            database.retrying(partial(self._change, step, own, len(ids), chunk[-1].pk))
-            store_for(rows.db).unblock_after(own)
+        stored = Delivery.objects.using(rows.db)
+        while chunk := list(self._rest(rows, step.plan).values_list("id", flat=True)[:CHUNK]):
+            ids = list(chosen.of_fault(stored.filter(id__in=chunk)).values_list("id", flat=True))
+            record = partial(self._record, step, len(ids), chunk[-1])
+            change_deliveries(ACTIONS[self.name].action, stored, ids, step.plan["reason"], record)
             if len(chunk) == CHUNK and not step.seconds_left:
                 return False
         return True
@@ -189,26 +228,24 @@ class BulkOnDeliveries(MessagesBulkAction):
         # higher id, so the action has already passed it if it starts with the newest.
         return (rows.filter(id__lt=plan["before"]) if "before" in plan else rows).order_by("-id")
 
-    def _change(self, step: Step, rows: QuerySet[Delivery], number: int, reached: int) -> None:
-        store, rows = store_for(rows.db), rows.filter(ACTIONS[self.name].applies)
-        with store.database.transaction():
-            if ACTIONS[self.name].is_dangerous:
-                changed = store.discard(rows, discard_line(step.plan["reason"]))
-                # The progress bar takes "after" as the number of ids that the action has passed.
-                position = {"before": reached, "after": step.plan["last"] - reached}
-            else:
-                changed = store.retry_now(rows) + store.requeue(rows)
-                position = {"after": reached}
-            step.record(changed, number - changed, **position)
+    def _record(self, step: Step, number: int, reached: int, changed: int) -> None:
+        position = {"after": reached}
+        if ACTIONS[self.name].is_dangerous:
+            # The progress bar takes "after" as the number of ids that the action has passed.
+            position = {"before": reached, "after": step.plan["last"] - reached}
+        step.record(changed, number - changed, **position)
 
     def report(self, entry: AuditEntry) -> str:
         """Return a text that tells the user how many deliveries were changed and skipped."""
-        return with_skipped(str(ACTIONS[self.name].done % entry.count), entry.skipped)
+        action = action_for(self.name, (entry.plan or {})["chosen"]["state"])
+        return with_skipped(str(action.done % entry.count), entry.skipped)
 
     def origin(self, entry: AuditEntry) -> str:
         """Return the URL of the list from which the action was started."""
         chosen = (entry.plan or {})["chosen"]
         links = Links(self.admin.admin_site, self.request)
+        if (entry.plan or {}).get("from_table"):
+            return links.page("dead_letters")
         return links.consumer(chosen["kind"], chosen["name"], chosen["state"])
 
 
@@ -216,63 +253,76 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
     """Show the confirmation page of the action ``name``, or start the action if the POST confirms it."""
     if name not in ACTIONS:
         raise Http404
-    action, links, posted = ACTIONS[name], Links(admin.admin_site, request), request.POST.copy()
     admin.require_permission(request, name)
-    if request.method != "POST":  # A redirect to the login page loses the POST data.
+    links, is_posted = Links(admin.admin_site, request), request.method == "POST"
+    given = (request.POST if is_posted else request.GET).copy()
+    if not is_posted and "kind" not in given:  # A redirect to the login page loses the POST data.
         return HttpResponseRedirect(links.page("consumers"))
-    is_empty = "everything" not in posted and ACTION_CHECKBOX_NAME not in posted
+    is_empty = "everything" not in given and ACTION_CHECKBOX_NAME not in given
     if is_empty:
-        posted["everything"] = "1"  # Only to read the rest of the form.
-    chosen = Chosen.read(posted, action)
+        given["everything"] = "1"  # Only to read the rest of the form.
+    chosen = Chosen.read(given, name)
+    action, origin = action_for(name, chosen.state), {it: given.get(it, "") for it in _ORIGINS}
     back = links.consumer(chosen.kind, chosen.name, chosen.state)
     if is_empty:
         return admin.redirect_with_message(request, _("Select at least one message."), back)
-    rows = chosen.narrowed(visible(admin, request, chosen.source.rows())).filter(action.applies)
-    if posted.get("from_page"):
-        back = admin.page_address(row_id(posted["from_page"]))
-    form = ReasonForm(posted if "confirmed" in posted else None)
+    if origin["from_page"]:
+        back = admin.page_address(row_id(origin["from_page"]))
+    elif origin["from_table"]:
+        back = links.page("dead_letters")
+    form = ReasonForm(given if is_posted and "confirmed" in given else None)
     form.fields["reason"].required = action.is_dangerous
     if not form.is_valid():
         context = {"title": action.title, "action": action, "form": form, "back": back}
         context |= _preview(admin, links, chosen, action)
-        context |= {"key": uuid4(), "from_page": posted.get("from_page", "")}
+        context |= {"key": uuid4(), "origin": origin.items()}
         return admin.respond(request, "confirm_deliveries.html", context)
     reason = form.cleaned_data["reason"]
-    what = f"{action.title} ({chosen.name})"
-    write = partial(audit_selection, request, chosen.describe(), str(action.title), reason)
-    if chosen.ids:
-        ids = list(rows.values_list("message_id", flat=True))
-        named = list(admin.get_queryset(request).filter(message_id__in=ids))
-        write = partial(audit_rows, request, named, what, reason)
-    stored = asdict(chosen)
-    del stored["total"]  # The previous release may continue this action, and does not know the key.
-    return BulkOnDeliveries(admin, request, action.name).start(
-        chosen.plan(reason) | {"chosen": stored},
+    plan = chosen.plan(reason) | {"from_table": bool(origin["from_table"])}
+    # The previous release may continue this action, and fails on keys that it does not know. It must
+    # fail if there are filters, which it would ignore.
+    plan["chosen"] = {
+        key: it for key, it in asdict(chosen).items() if key not in ("total", "filters")
+    }
+    if chosen.filters != Selection():
+        plan["chosen"]["filters"], plan[SELECTION] = SELECTION, chosen.filters.as_json()
+    return BulkOnDeliveries(admin, request, name).start(
+        plan,
         chosen.describe(),
         reason=reason,
         back=back,
-        write_admin_log=write,
+        write_admin_log=partial(
+            audit_selection, request, chosen.describe(), str(action.title), reason
+        ),
     )
 
 
 def _preview(
     admin: MessagesAdmin, links: Links, chosen: Chosen, action: DeliveryAction
 ) -> dict[str, Any]:
-    """Count, by topic, the deliveries that the action would change now."""
-    source = chosen.source
-    rows = source.rows().order_by("id") if chosen.ids else source.in_order()
-    rows = chosen.narrowed(visible(admin, links.request, rows)).filter(action.applies)
-    most = delivery_lists.GROUPED if source.fault else COUNTED
-    read = list(rows.only("message_id", "topic", "last_error", "last_cause")[: most + 1])
-    found = source.matching(read[:most])
-    topics = Counter(task_of(each.topic) or each.topic for each in found)
-    has_rest, others = len(read) > most, max(len(chosen.ids) - len(found), 0)
-    chosen = chosen.remembering([each.pk for each in found], has_rest=has_rest)
+    """Count, by topic, all deliveries that the action would change now."""
+    rows = chosen.narrowed(visible(admin, links.request, chosen.source.rows()))
+    rows = chosen.of_fault(rows.filter(applies_to(action.action)))
+    found = list(rows.values_list("id", "topic")[: REMEMBERED + 1])
+    ids = [pk for pk, _topic in found]
+    by_topic = Counter(topic for _pk, topic in found)
+    if len(found) > REMEMBERED:
+        by_topic = Counter(dict(rows.values_list("topic").annotate(Count("id"))))
+    topics = Counter[str]()
+    for topic, number in by_topic.items():
+        topics[task_of(topic) or topic] += number
+    chosen = replace(chosen.remembering(ids), total=topics.total())
+    first = Delivery.objects.using(rows.db).filter(id__in=sorted(ids)[:NAMED])
+    named = list(with_fault(first).order_by("id"))
+    fault = Fault.parse(named[0].fault) if named and chosen.fault and not chosen.ids else None
+    named = named if len(ids) <= NAMED else []
+    events = events_of(admin, links.request, (each.message_id for each in named))
     return {
         "chosen": chosen,
-        "preview": Preview(chosen, topics, others=others, has_rest=has_rest),
+        "preview": Preview(chosen, topics, others=max(len(chosen.ids) - len(ids), 0)),
         "kind_label": KINDS[chosen.kind],
         "state_label": STATE_LABELS[chosen.state],
-        "fault": source.with_faults(found[:1])[0][1] if source.fault and found else None,
-        "named": [(it, links.message(it.message_id)) for it in found if len(found) <= NAMED],
+        "parts": [] if chosen.ids else list(chosen.filters.parts()),
+        "fault": fault,
+        "named": [(it, links.message(it.message_id), events.get(it.message_id)) for it in named],
     }

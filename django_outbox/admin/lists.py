@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from dataclasses import replace
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, cast
+from urllib.parse import urlencode
 
 from django import forms
 from django.contrib.admin.views.main import ChangeList
@@ -11,11 +14,13 @@ from django.core.exceptions import ValidationError
 from django.http import HttpRequest, QueryDict
 from django.utils.translation import gettext_lazy as _
 
+from django_outbox.admin.badges import note_failures
+from django_outbox.causes import CAUSE_LENGTH
 from django_outbox.event_types.registry import all_event_types
 from django_outbox.logs.times import local
 from django_outbox.messages.routing import pattern_regex
 from django_outbox.models import OutboxMessageQuerySet
-from django_outbox.operations.messages.selection import FoundMessages, Selection
+from django_outbox.operations.messages.selection import YEARS, FoundMessages, Selection
 from django_outbox.operations.messages.states import MessageState, with_state
 from django_outbox.operations.monitoring.figures import COUNTED
 
@@ -37,9 +42,21 @@ _BETWEEN_TAGS = ","
 _TIMES = ["%Y-%m-%dT%H:%M", "%Y-%m-%dT%H:%M:%S", "%Y-%m-%d %H:%M", "%Y-%m-%d %H:%M:%S", "%Y-%m-%d"]
 
 
+def _validate_year(moment: datetime) -> None:
+    if moment.year not in YEARS:
+        text = _("Enter a time between the years %(first)d and %(last)d.")
+        raise ValidationError(text, "year", {"first": YEARS[0], "last": YEARS[-1]})
+
+
 def _time_field(label: Any) -> forms.DateTimeField:
     widget = forms.DateTimeInput(attrs={"type": "datetime-local"}, format="%Y-%m-%dT%H:%M")
-    return forms.DateTimeField(required=False, label=label, input_formats=_TIMES, widget=widget)
+    return forms.DateTimeField(
+        required=False,
+        label=label,
+        input_formats=_TIMES,
+        widget=widget,
+        validators=[_validate_year],
+    )
 
 
 def _row_field() -> forms.IntegerField:
@@ -82,7 +99,7 @@ class FilterForm(forms.Form):
         """
         if not self.is_valid() or self.cleaned_data["unmatched"]:
             return None
-        clean = self.cleaned_data
+        clean = defaultdict(str, self.cleaned_data)  # A subclass may lack fields.
         aggregate_type, aggregate_id = split_aggregate(clean["aggregate"])
         return Selection(
             state=MessageState(clean["state"]) if clean["state"] else None,
@@ -117,6 +134,28 @@ class FilterForm(forms.Form):
         return sorted({each.topic for each in all_event_types()})
 
 
+class LetterForm(FilterForm):
+    """The filters of dead letters, and the queue or the one dead letter that a URL names."""
+
+    queue = forms.CharField(required=False)
+    id = forms.UUIDField(required=False)
+    name = forms.CharField(required=False, label=_("Name contains"))
+    cause = forms.CharField(required=False, max_length=CAUSE_LENGTH, label=_("Cause"))
+    aggregate = forms.CharField(required=False, max_length=360, label=_("Aggregate"))
+    since = _time_field(_("Dead since"))
+    until = _time_field(_("Dead before"))
+    state = correlation = tag = before = None  # type: ignore[assignment]  # Removes the fields.
+
+    def selection(self) -> Selection | None:
+        """Return the selection that the filters describe, or None if one of them is invalid."""
+        found = super().selection()
+        return found and replace(found, cause=self.cleaned_data["cause"])
+
+    def filters(self) -> list[forms.BoundField]:
+        """Return the visible filter fields of the table of all dead letters."""
+        return [self[name] for name in ("name", "error", "topic", "aggregate", "since")]
+
+
 def selection_in(query: str) -> Selection | None:
     """Return the ``Selection`` that a query string of the message list describes, or None if a
     filter is invalid.
@@ -130,6 +169,11 @@ def query_string(selection: Selection, **changes: Any) -> str:
 
     ``changes`` overrides query parameters. A value of None removes that parameter.
     """
+    return f"?{urlencode(query_parameters(selection, **changes))}"
+
+
+def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
+    """Return the parameters of ``query_string()``."""
     aggregate = selection.aggregate_id
     if selection.aggregate_type or ":" in aggregate:
         aggregate = f"{selection.aggregate_type}:{aggregate}"
@@ -137,6 +181,7 @@ def query_string(selection: Selection, **changes: Any) -> str:
         "state": selection.state,
         "topic": "".join(selection.topics),
         "error": selection.error,
+        "cause": selection.cause,
         "since": _as_input(selection.since),
         "until": _as_input(selection.until),
         "aggregate": aggregate,
@@ -146,9 +191,7 @@ def query_string(selection: Selection, **changes: Any) -> str:
         "before": selection.before,
         **changes,
     }
-    made = QueryDict(mutable=True)
-    made.update({name: str(value) for name, value in params.items() if value})
-    return f"?{made.urlencode()}"
+    return {name: str(value) for name, value in params.items() if value}
 
 
 def split_aggregate(text: str) -> tuple[str, str]:
@@ -162,7 +205,7 @@ def split_aggregate(text: str) -> tuple[str, str]:
 
 
 def _as_input(moment: datetime | None) -> str:
-    return "" if moment is None else local(moment).strftime("%Y-%m-%dT%H:%M:%S")
+    return "" if moment is None else local(moment).replace(tzinfo=None).isoformat("T", "seconds")
 
 
 # The list of messages.
@@ -224,6 +267,7 @@ class MessageList(ChangeList):
             self.queryset = messages
             page = messages.filter(pk__in=list(cast("Keys", page))).order_by("-id")
         self.result_list = with_state(cast("OutboxMessageQuerySet", page))
+        note_failures(self.result_list)
 
     @property
     def this_page(self) -> dict[str, Any]:

@@ -24,7 +24,7 @@ from django_outbox.admin.arguments import (
     may_reveal_arguments,
 )
 from django_outbox.admin.audit import audit_rows, entries_of
-from django_outbox.admin.badges import aggregate_query, badge, badge_of
+from django_outbox.admin.badges import aggregate_query, badge, badge_of, note_failures
 from django_outbox.admin.lists import query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
@@ -38,6 +38,8 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
+from django_outbox.operations.audit import entries as audit_entries
+from django_outbox.operations.audit_trail import changes_of
 from django_outbox.operations.messages.causation import cause_of, caused_by
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import (
@@ -48,7 +50,7 @@ from django_outbox.operations.messages.states import (
     waiting_behind,
     with_state,
 )
-from django_outbox.operations.messages.story import Progress, Receiver, Story, story_of
+from django_outbox.operations.messages.story import Progress, Receiver, Story, as_received, story_of
 from django_outbox.operations.messages.task_names import task_of
 from django_outbox.tenants import bound_to_outbox
 
@@ -98,9 +100,25 @@ def timeline(
         waited = in_words(message.published_at - message.created_at)
         detail = _("%(time)s after it was enqueued") % {"time": waited}
         past.append(TimelineEntry(message.published_at, _("Published"), detail, "good"))
-    past += _at_receivers(receivers)
+    past += [*_by_operators(message), *_at_receivers(receivers)]
     past.sort(key=lambda event: event.at or clock)
     return [*past, *_attempts(message), *_present_state(message, clock)]
+
+
+def _by_operators(message: OutboxMessage) -> Iterator[TimelineEntry]:
+    """Yield each requeue and discard that included the message, whether in the admin or with a command."""
+    titles = {"requeue": _("Requeue"), "discard": _("Discard")}
+    for change, entry in changes_of({message.message_id, as_received(message).id}, audit_entries()):
+        if "ids" in (entry.plan or {}):
+            continue  # Django's admin log has an entry for each outbox message that was ticked.
+        title = titles.get(change.change, change.change)
+        title += f" ({change.place})" if change.place else ""
+        title += f": {entry.reason}" if entry.reason else ""
+        by = (
+            _("by %(user)s, as one of %(number)s messages") if entry.count > 1 else _("by %(user)s")
+        )
+        by %= {"user": entry.actor, "number": f"{entry.count:,}"}
+        yield TimelineEntry(change.changed_at, title, by, "person")
 
 
 def _at_receivers(receivers: Sequence[Receiver]) -> Iterator[TimelineEntry]:
@@ -255,6 +273,7 @@ def _message_page(
         story = story_of(message, among.db)
     told = story_context(admin, request, message, story, revealed=revealed)
     cause, caused = cause_of(message, among), caused_by(message, among)
+    note_failures([*filter(None, [cause]), *caused.messages])
     chain = Selection(correlation_id=message.correlation_id or str(message.message_id))
     top, meaning = _headline(message, story)
     can_see_call = has_arguments(topic) and may_reveal_arguments(admin, request)
@@ -287,6 +306,9 @@ def _message_page(
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
         "actions": admin.actions_on(request, acts_as),
+        # A replay concerns every consumer, so it is not the first answer to the failure of one.
+        "has_failed": bool(told["dead_at"] or told["retrying_at"])
+        and state is MessageState.PUBLISHED,
         "aggregate_link": message.aggregate_id and admin.list_address(aggregate_query(message)),
         "correlation_link": message.correlation_id
         and admin.list_address(query_string(Selection(correlation_id=message.correlation_id))),

@@ -17,7 +17,7 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin import menu
-from django_outbox.admin.badges import aggregate_query, badge
+from django_outbox.admin.badges import aggregate_query, badge, failures
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.logs.times import as_element, in_words
 from django_outbox.models import OutboxMessage
@@ -194,8 +194,9 @@ class OutboxMessageAdmin(MessagesAdmin):
 
     @admin.display(description=gettext_lazy("last error"))
     def error(self, message: OutboxMessage) -> str:
-        """Return the beginning of the message's last error."""
-        text = message.last_error
+        """Return the beginning of the last error, in the outbox or at the message's consumers."""
+        at_consumers = (f"{each.name}: {each.error}" for each in failures(message))
+        text = "; ".join(at_consumers) or message.last_error
         return text if len(text) <= _ERROR_SHOWN else f"{text[:_ERROR_SHOWN]}…"
 
     # Actions on the selected rows.

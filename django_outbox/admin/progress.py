@@ -6,7 +6,7 @@ from uuid import UUID
 
 from django.http import HttpRequest, HttpResponse
 
-from django_outbox.admin import actions, bulk, dead_letters, delivery_actions
+from django_outbox.admin import actions, bulk, delivery_actions, letter_queues
 from django_outbox.admin.base import MessagesAdmin
 
 
@@ -14,7 +14,7 @@ def progress_page(admin: MessagesAdmin, request: HttpRequest, key: UUID) -> Http
     """Show, continue or cancel a bulk action on messages or dead letters."""
     kinds = (
         (actions.BulkOnMessages, actions.ACTIONS),
-        (dead_letters.BulkOnLetters, dead_letters.ACTIONS),
+        (letter_queues.BulkOnLetters, letter_queues.ACTIONS),
         (delivery_actions.BulkOnDeliveries, delivery_actions.ACTIONS),
     )
     offered = [kind(admin, request, name) for kind, names in kinds for name in names]

@@ -293,7 +293,8 @@ def _problems_of(step: Step, about: dict[tuple[str, str], list[Diagnosis]]) -> l
 def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
     """Return the number of messages in each state, in all steps together.
 
-    A total links to the list of the only step that has such messages, or else to the list of steps.
+    A total links to the list of the only step that has such messages, or else to the list of steps or
+    of all dead letters.
     """
     found = []
     for state in STATES:
@@ -308,7 +309,8 @@ def totals(steps: Sequence[Step], links: Links) -> list[Figure]:
         is_unknown = not number and any(each.count is None for each in own)
         url = filled[0].url if len(filled) == 1 else ""
         count = None if is_unknown else Count(number, is_estimate)
-        found.append(Figure(state, count, url or links.page("consumers", state=state)))
+        several = links.page(_LETTERS) if state == "dead" else links.page("consumers", state=state)
+        found.append(Figure(state, count, url or several))
     return found
 
 

@@ -15,7 +15,7 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.deliveries import Blocker, actions_on, blockers, listed_as, may_stop
-from django_outbox.admin.delivery_actions import ACTIONS, DeliveryAction
+from django_outbox.admin.delivery_actions import DeliveryAction, action_for
 from django_outbox.admin.links import Links
 from django_outbox.admin.steps import KINDS
 from django_outbox.causes import Cause
@@ -41,6 +41,7 @@ _KINDS = {
     TASK: gettext_lazy("Task"),
     "webhook": gettext_lazy("Webhook endpoint"),
 }
+_FAILED_FIRST = {Progress.DEAD: 0, Progress.RETRYING: 1}
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,6 +125,7 @@ def story_context(
     lines = [
         _shown(admin, links, message, each, blocking, revealed=revealed) for each in story.receivers
     ]
+    lines.sort(key=lambda each: _FAILED_FIRST.get(each.receiver.progress, len(_FAILED_FIRST)))
     letters = [
         (queue, row, links.page("dead_letters", queue=queue, id=row.message_id))
         for queue, row in story.dead_letters
@@ -196,7 +198,7 @@ def _shown(
         failure,
         blocking.get(delivery.pk) if delivery else None,
         state,
-        [ACTIONS[each] for each in actions_on(admin, links.request, state)],
+        [action_for(each, state) for each in actions_on(admin, links.request, state)],
         may_stop(admin, links.request, kind, state),
         outcome_of(delivery).meaning if delivery and delivery.stop_requested_at else "",
     )

@@ -7,8 +7,6 @@ dead-lettered. Nothing here runs when a handler succeeds. See docs/decisions/adm
 from __future__ import annotations
 
 import json
-from collections import defaultdict
-from collections.abc import Iterable
 from contextlib import ExitStack, suppress
 from datetime import timedelta
 from itertools import count
@@ -256,25 +254,6 @@ def failures_of(message: Message) -> list[StoredFailure]:
         if has_table(StoredFailure, rows.db):
             return list(rows.order_by("consumer"))
     return []
-
-
-def failures_by_message(consumer: str, messages: Iterable[Message]) -> dict[UUID, StoredFailure]:
-    """Return one consumer's latest failure for each message, by the message's id.
-
-    The tracebacks are not loaded. This takes one query for each tenant.
-    """
-    by_tenant = defaultdict[str | None, list[Message]](list)
-    for message in messages:
-        by_tenant[tenant_of(message)].append(message)
-    found: dict[UUID, StoredFailure] = {}
-    for own in by_tenant.values():
-        with suppress(UnknownTenant), in_tenant_of(own[0]):
-            rows = StoredFailure.objects.using(alias_for(ProcessedMessage)).defer("traceback")
-            if has_table(StoredFailure, rows.db):
-                ids = {_stored_id(each): each.id for each in own}
-                rows = rows.filter(message_id__in=ids, consumer=consumer)
-                found |= {ids[row.message_id]: row for row in rows}
-    return found
 
 
 def forget_tracebacks(message: Message) -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import ArgumentParser, ArgumentTypeError, _ArgumentGroup
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import AbstractContextManager, contextmanager, suppress
 from dataclasses import replace
 from datetime import datetime, timedelta
 from time import monotonic
@@ -30,7 +30,7 @@ from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.search import Search
-from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.selection import YEARS, Selection
 
 
 @contextmanager
@@ -116,7 +116,7 @@ def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
     add_shared_filters(group, error="the last error", moment="Enqueued")
     group.add_argument(
         "--aggregate",
-        type=_aggregate,
+        type=aggregate_name,
         metavar="TYPE[:ID]",
         help="Select the messages of one aggregate, or of all aggregates of one type.",
     )
@@ -197,7 +197,8 @@ def topic_pattern(text: str) -> str:
     return text.strip()
 
 
-def _aggregate(text: str) -> str:
+def aggregate_name(text: str) -> str:
+    """Validate a command-line argument as ``TYPE`` or ``TYPE:ID``, and return it."""
     name = not_empty(text).strip()
     if name.endswith(":"):
         raise ArgumentTypeError(f"{name!r} has no id. Write TYPE:ID, or TYPE for all of that type")
@@ -247,10 +248,7 @@ def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) ->
 
     An age such as ``2h`` is subtracted from ``now()``.
     """
-    since, until = (
-        now() - given if isinstance(given, timedelta) else given
-        for given in (options["since"], options["until"])
-    )
+    since, until = (_moment(name, options[name], now) for name in ("since", "until"))
     return Selection(
         topics=tuple(options["topic"] or ()),
         error=options["error"] or "",
@@ -258,6 +256,17 @@ def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) ->
         until=until,
         message_ids=tuple(options["message_ids"] or ()),
     )
+
+
+def _moment(name: str, given: Any, now: Callable[[], datetime]) -> datetime | None:
+    """Return the time that the option ``name`` gives, or raise ``CommandError`` if it is out of range."""
+    if given is None:
+        return None
+    with suppress(OverflowError):
+        moment: datetime = now() - given if isinstance(given, timedelta) else given
+        if moment.year in YEARS:
+            return moment
+    raise CommandError(f"--{name} must be a time between the years {YEARS[0]} and {YEARS[-1]}.")
 
 
 # What ``outbox_requeue``, ``outbox_discard`` and ``outbox_replay`` have in common.

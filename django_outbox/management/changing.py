@@ -110,7 +110,7 @@ class ChangingCommand(ActionCommand):
         of_message = selection.aggregate_type or selection.correlation_id
         if Status.DEAD in selection.statuses and not of_message:
             dead = DeadDeliveries.stored_in(outbox_alias())
-            if number := dead.count_matching(selection):
+            if number := dead.destinations and dead.everywhere(selection).count():
                 self.stderr.write(
                     f"Dead deliveries that also match: {number:,}. This command does not change them."
                     f" Run outbox_dead_letters --{self.action.name} with the same filters."

@@ -79,6 +79,7 @@ TABLES: Final = {
 EXPENDABLE: Final = frozenset(
     {
         "django_outbox.aggregatecursor",
+        "django_outbox.auditedmessage",
         "django_outbox.auditentry",
         "django_outbox.capturedmessage",
         "django_outbox.consumerprocess",

@@ -22,6 +22,7 @@ from django_outbox.models.inbox import (
     StoredResponseQuerySet,
 )
 from django_outbox.models.operations import (
+    AuditedMessage,
     AuditEntry,
     AuditOrigin,
     AuditOutcome,
@@ -70,6 +71,7 @@ __all__ = [
     "AuditEntry",
     "AuditOrigin",
     "AuditOutcome",
+    "AuditedMessage",
     "CallState",
     "CapturedMessage",
     "ConsumerProcess",

@@ -128,6 +128,34 @@ class AuditEntry(models.Model):
         return f"{self.action} #{self.pk}"
 
 
+class AuditedMessage(models.Model):
+    """A message that an operator's action has requeued or discarded."""
+
+    id = models.BigAutoField(primary_key=True)
+    # The ``key`` of the action's entry. Not a foreign key, so that pruning can delete both in small steps.
+    entry_key = models.UUIDField()
+    message_id = models.UUIDField()
+    # "requeue" or "discard".
+    change = models.CharField(max_length=20)
+    # The consumer, publisher or dead-letter queue, or empty for the outbox itself.
+    place = ExactCharField(max_length=255, blank=True)
+    changed_at = models.DateTimeField(db_index=True)
+
+    class Meta:
+        required_db_features = DATABASE_FEATURES
+        verbose_name = _("audited message")
+        verbose_name_plural = _("audited messages")
+        default_permissions = ()
+        constraints = [
+            models.UniqueConstraint(
+                name="django_outbox_audited_once", fields=["message_id", "entry_key", "place"]
+            )
+        ]
+
+    def __str__(self) -> str:
+        return f"{self.change} {self.message_id}"
+
+
 class RetiredTenant(models.Model):
     """The name of a tenant that was deleted. A later tenant may have the same name.
 

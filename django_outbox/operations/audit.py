@@ -26,6 +26,7 @@ from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable, shortened
 from django_outbox.models import AuditEntry, AuditOrigin, AuditOutcome
+from django_outbox.operations.audit_trail import acting_as
 from django_outbox.tenants import current_tenant, retirement_of, sharing_tenant
 
 if TYPE_CHECKING:
@@ -49,7 +50,7 @@ ACTION_LABELS: dict[str, StrOrPromise] = {
     "messages.import": _("Import messages"),
     "messages.prune": _("Delete expired rows"),
     "messages.reveal": _("Reveal personal data"),
-    "deliveries.requeue": _("Retry a consumer's messages"),
+    "deliveries.requeue": _("Requeue or retry a consumer's messages"),
     "deliveries.discard": _("Discard a consumer's messages"),
     "deliveries.stop": _("Stop a running task or consumer"),
     "dead_letters.requeue": _("Requeue dead letters"),
@@ -197,7 +198,8 @@ def audited(
     writer = _Writer(entry)
     writer.write(must=entry.origin == AuditOrigin.ADMIN)
     try:
-        yield entry
+        with acting_as(entry):
+            yield entry
     except KeyboardInterrupt:
         entry.outcome = AuditOutcome.CANCELLED
         raise

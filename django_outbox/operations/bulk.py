@@ -22,6 +22,7 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import entries, now, require_autocommit, storable
+from django_outbox.operations.audit_trail import acting_as
 
 #: How long one request has the exclusive right to work on a bulk action. If its process is killed,
 #: the next request can continue after this time.
@@ -132,7 +133,8 @@ def advance(entry: AuditEntry, work: Callable[[Step], bool], seconds: float) -> 
 
 def _work_on(entry: AuditEntry, work: Callable[[Step], bool], step: Step) -> None:
     try:
-        is_complete = entry.outcome == AuditOutcome.UNFINISHED and work(step)
+        with acting_as(entry):
+            is_complete = entry.outcome == AuditOutcome.UNFINISHED and work(step)
     except _LeaseLostError:
         return
     except Exception as error:

@@ -24,6 +24,7 @@ def install() -> None:
         name = "dead_letters" if status is DeadLetterStatus.DEAD else f"{status}_dead_letters"
         register_expired(name, partial(on_use("operations.dead_letters.table.expired"), status))
     register_expired("audit_entries", on_use("operations.audit.expired"))
+    register_expired("audited_messages", on_use("operations.audit_trail.expired"))
     if apps.is_installed("django_tenants"):
         from django_outbox.operations.tenants import watch_tenants
 

@@ -17,6 +17,7 @@ from tests.support.status import deliver, process
 PAGES = [
     *("list", "dead messages", "dashboard", "message", "revealed message", "confirmation"),
     *("call", "answer about a call", "consumers", "consumer", "discarding for a consumer"),
+    "table of dead letters",
 ]
 CALLS = "/admin/django_outbox/externalcall/"
 
@@ -72,6 +73,7 @@ def open_page(somebody: Any, name: str, messages: dict[str, Any]) -> Page:
         "consumers": f"{LIST}consumers/",
         "consumer": f"{LIST}consumers/consumer/?name=send-the-welcome-mail-to-new-customers",
         "discarding for a consumer": f"{LIST}consumers/consumer/?name=ledger",
+        "table of dead letters": f"{LIST}dead-letters/",
         "confirmation": f"{LIST}?state=dead",
         "call": f"{CALLS}{messages['call'].pk}/change/",
         "answer about a call": f"{CALLS}{messages['call'].pk}/change/",

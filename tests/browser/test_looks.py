@@ -66,10 +66,10 @@ def test_dead_letters_can_be_read_by_everybody_and_on_a_telephone(
 ):
     somebody = sit_down("view", "requeue", "discard", viewport={"width": 400, "height": 800})
     page = somebody.visit(f"{LIST}dead-letters/")
-    for link in (None, letters[0]):
+    for link in (None, "View", letters[0]):
         if link:
-            page.get_by_role("link", name=link).click()
-            page.locator("pre").wait_for()
+            page.get_by_role("link", name=link, exact=link == "View").click()
+            page.locator(".outbox-letters" if link == "View" else "pre").wait_for()
         assert somebody.fits()
         assert somebody.complaints == []
         found = Axe().run(page, context={"exclude": [[each] for each in DJANGOS]})

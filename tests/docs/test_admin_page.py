@@ -12,6 +12,7 @@ from django_outbox.encryption.models import KeyFingerprint
 from django_outbox.models import ExternalCall, OutboxMessage
 from django_outbox.operations.messages.changes import CHUNK
 from django_outbox.operations.messages.delivery_lists import GROUPED, SEARCHED
+from django_outbox.operations.messages.faults import ERRORS_EACH
 from django_outbox.operations.pauses.status import RECENT
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/admin.md").read_text("utf-8")
@@ -37,11 +38,12 @@ def test_every_permission_has_its_row_and_no_other_is_shown() -> None:
 def test_the_numbers_are_the_real_ones() -> None:
     text = " ".join(PAGE.split())
     assert f"up to {lists.COUNTED:,}" in text
-    assert f"at most {actions.MOST:,} matches" in text
+    assert f"more than {actions.MOST:,} matches" in text
     assert (CHUNK, "a thousand messages at a time" in text) == (1_000, True)
     assert f"the {dashboard.STEPS} that most need attention" in text
-    assert (problems.ALIKE, "the first three are shown" in text) == (3, True)
-    assert f"up to {GROUPED:,} retrying, due and dead" in text
+    assert (problems.ALIKE, "names the first four" in text) == (3, True)
+    assert (ERRORS_EACH, "its three most frequent errors" in text) == (3, True)
+    assert f"up to {GROUPED:,} retrying and due" in text
     assert f"latest {SEARCHED:,} of all consumers" in text
     assert f"latest {RECENT:,} messages" in text
     assert (dashboard.SECONDS, "every five seconds" in text) == (5, True)

@@ -114,7 +114,7 @@ def test_every_rejected_message_is_stored_and_takes_effect_once_when_requeued(
     assert [each["attempt"] for each in workers.diary.entries("handling", first)] == [1, 2, 1, 2]
 
     broken.unlink()
-    form = {"action": "requeue", "_selected_action": str(first), "reason": "fixed"}
+    form = {"action": "requeue", "_selected_action": str(first), "reason": "fixed", "confirmed": 1}
     assert client.post(f"{PAGE}?queue={queue}.dead", form, follow=True).status_code == 200
     wait_until(LedgerEntry.objects.exists, "the admin has requeued it")
     assert "Requeued 7 messages" in command("--queue", queue, "--requeue", "--all")
@@ -208,6 +208,7 @@ def test_the_dead_letters_of_two_tasks_for_one_event_are_told_apart(
         assert len(set(keys)) == 2
     first = min(tasks, key=text.index)
     form = {"action": "discard", "_selected_action": keys[0], "reason": "done by hand"}
+    form["confirmed"] = 1
     assert client.post(page, form, follow=True).status_code == 200
     assert listed() == [task for task in tasks if task != first]
 

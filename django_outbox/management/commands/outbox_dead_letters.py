@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from argparse import ArgumentParser
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
@@ -19,11 +19,14 @@ from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import message_count_text
 from django_outbox.logs.times import in_words, shown
+from django_outbox.management import dead_deliveries
 from django_outbox.management.arguments import (
     ProgressLine,
     add_database_argument,
     add_shared_filters,
+    aggregate_name,
     errors_in_words,
+    not_empty,
     shared_selection,
 )
 from django_outbox.management.outboxes import in_each_outbox
@@ -46,6 +49,7 @@ from django_outbox.operations.dead_letters.queues import (
     keeps_in_table,
 )
 from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.messages.faults import fault_groups
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.startup.parts import uses_celery
 from django_outbox.transports.dead_letters import DeadLetter, Decision
@@ -85,6 +89,20 @@ class Command(OutboxCommand):
             default="",
             metavar="CODE",
             help="The stored cause of the failure, for example raised or missing_key.",
+        )
+        group.add_argument(
+            "--aggregate",
+            type=aggregate_name,
+            metavar="TYPE[:ID]",
+            help="Select the dead deliveries of one aggregate, or of all aggregates of one type. A"
+            " broker's dead letters are left out.",
+        )
+        group.add_argument(
+            "--location",
+            type=not_empty,
+            metavar="FILE:LINE",
+            help="Select the dead deliveries whose exception was raised in this line, as the list"
+            " shows it. A broker's dead letters are left out.",
         )
         group.add_argument(
             "--all",
@@ -139,11 +157,18 @@ class Command(OutboxCommand):
             name.startswith(("consumer:", "publisher:")) or name.endswith(IN_TABLE)
             for name in names
         )
-        stores = AllDeadLetters(needs_database=is_named)
+        is_for_deliveries = bool(selection.aggregate_type or selection.location)
+        stores = AllDeadLetters(needs_database=is_named or is_for_deliveries)
         if not is_main and not (names := stores.in_tables(names)):
             self.stdout.write("No such dead letters are stored here.")
             return
         queues = stores.queues(names)
+        of_deliveries = [each for each in queues if each in stores.deliveries.destinations]
+        if is_for_deliveries and not (queues := tuple(of_deliveries)):
+            raise CommandError(
+                "--aggregate and --location work only for the dead deliveries of the database"
+                " transport. For a broker's dead letters, use --id, --topic or --error."
+            )
         if not queues:
             raise CommandError(
                 "No queues are configured in the settings. Specify one with --queue."
@@ -151,8 +176,10 @@ class Command(OutboxCommand):
         decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
         self._requeued = defaultdict[str, set[UUID]](set)
         visit = partial(self._visit, stores, selection, options)
+        is_listing = decision is None and not selection.message_ids
+        summed_up = self._table(stores, of_deliveries, selection, options) if is_listing else ()
         _in_each(
-            sorted(queues, key=stores.is_on_broker),
+            sorted((each for each in queues if each not in summed_up), key=stores.is_on_broker),
             visit,
             decision.name.lower() if decision else "",
             which,
@@ -160,6 +187,28 @@ class Command(OutboxCommand):
         )
         if not self._has_written:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
+
+    def _table(
+        self,
+        stores: AllDeadLetters,
+        queues: Sequence[str],
+        selection: Selection,
+        options: dict[str, Any],
+    ) -> Sequence[str]:
+        """Write one table of the dead deliveries in these queues. Return those that need no list."""
+        if not queues:
+            return ()
+        ids = [stores.deliveries.destinations[each] for each in queues]
+        groups = fault_groups(
+            stores.deliveries.everywhere(selection).filter(destination_id__in=ids)
+        )
+        is_detailed = options["verbosity"] > 1 or bool(options["queue"] or selection.aggregate_id)
+        if groups:
+            self._write(lines(dead_deliveries.table(groups, is_complete=is_detailed)))
+        if is_detailed or len({each.name for each in groups}) <= _NAMED:
+            return () if groups else queues
+        self._write("To list the messages of a consumer, add --queue NAME.")
+        return queues
 
     def _move(self, names: Sequence[str], selection: Selection, options: dict[str, Any]) -> None:
         if not keeps_in_table():
@@ -239,14 +288,19 @@ class Command(OutboxCommand):
             found = store.find(queue, selection, with_bodies=is_shown)
         except DeadLettersUnavailable as error:
             return str(error)
+        is_delivery = queue in stores.deliveries.destinations
+        ids = [each.id for each in found.letters]
+        aggregates = dead_deliveries.aggregates_of(ids) if is_delivery and ids else {}
         if is_shown:
             for letter in found.letters:
-                self._write(lines(_page(queue, letter)))
+                facts = [f"  about     {aggregates[letter.id]}"] if letter.id in aggregates else []
+                facts += dead_deliveries.history(letter.id) if is_delivery else ()
+                self._write(lines(_page(queue, letter, facts)))
         elif found.letters:
             if decision is not None:
                 number = "at least " * found.is_cut + message_count_text(found.matching)
                 self._write(f"Would {decision.name.lower()} {number} from {queue}.")
-            self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED)))
+            self._write(lines(_list(found, sys.maxsize if verbosity > 1 else _NAMED, aggregates)))
         return shortfall(queue, found.visit)
 
     def _write(self, text: str) -> None:
@@ -297,7 +351,14 @@ def _selection(options: dict[str, Any]) -> Selection:
     """
     # Use the local clock, because dead letters get their timestamps from the consumers' clocks.
     selection = shared_selection(options, lambda: datetime.now(UTC))
-    selection = replace(selection, cause=options["cause"])
+    type_, _, id_ = (options["aggregate"] or "").partition(":")
+    selection = replace(
+        selection,
+        cause=options["cause"],
+        location=options["location"] or "",
+        aggregate_type=type_,
+        aggregate_id=id_,
+    )
     given = selection != Selection()
     if options["all"] and given:
         raise CommandError(
@@ -317,7 +378,7 @@ def _selection(options: dict[str, Any]) -> Selection:
     return selection
 
 
-def _list(found: FoundLetters, named: int) -> Iterator[str]:
+def _list(found: FoundLetters, named: int, aggregates: Mapping[UUID, str]) -> Iterator[str]:
     """Yield lines that group the dead letters by topic and reason, largest group first.
 
     Each group lists the ids of up to ``named`` of its oldest dead letters.
@@ -334,7 +395,9 @@ def _list(found: FoundLetters, named: int) -> Iterator[str]:
     for group in found.groups:
         yield f"{group.number:>10,}  {group.topic}  {group.reason}"
         letters = of_group[group.topic, group.reason][:named]
-        yield from (f"{'':>10}    {each.id}  {_age(each.given_up_at)}" for each in letters)
+        for each in letters:
+            about = aggregates.get(each.id, "")
+            yield f"{'':>10}    {each.id}  {_age(each.given_up_at)}  {about}".rstrip()
         if more := group.number - len(letters):
             which = f"and {more:,} more, the last one" if letters else "the last one"
             yield f"{'':>10}    {which} {_age(group.latest)}"
@@ -342,7 +405,7 @@ def _list(found: FoundLetters, named: int) -> Iterator[str]:
         yield f"{others:>10,}  with other topics or reasons"
 
 
-def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
+def _page(queue: str, letter: DeadLetter, facts: Sequence[str]) -> Iterator[str]:
     """Yield lines with the details of one dead letter. Personal data is masked."""
     yield f"{letter.id}  {letter.topic}"
     yield f"  in        {queue}"
@@ -350,6 +413,7 @@ def _page(queue: str, letter: DeadLetter) -> Iterator[str]:
         f", by {letter.queue}" if letter.queue else ""
     )
     yield f"  because   {letter.reason}"
+    yield from facts
     yield from content(letter).split("\n")
 
 

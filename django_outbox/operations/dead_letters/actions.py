@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from datetime import datetime
 from time import monotonic
 from typing import Any, Final, Protocol
+from uuid import UUID
 
+from django.db import Error as DatabaseError
 from django.db.models import Count, Max, QuerySet
 
 from django_outbox.brokers.celery.events.format import from_task_message, is_task_message
@@ -20,6 +23,7 @@ from django_outbox.logs import message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message, json_fault
+from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.publishers.registry import configured_brokers
 from django_outbox.transports.dead_letters import (
@@ -194,7 +198,7 @@ class BrokerQueues:
         The totals are logged. If the selection names message ids, each dead letter is logged too.
         ``seconds`` is ignored.
         """
-        seen = 0
+        seen, decided = 0, list[tuple[UUID, str]]()
 
         def decide(letter: DeadLetter) -> Decision:
             nonlocal seen
@@ -202,6 +206,7 @@ class BrokerQueues:
             progress(seen)
             if not selection.selects(letter):
                 return Decision.KEEP
+            decided.append((letter.id, queue))
             if not selection.message_ids:
                 return decision
             logger.info(
@@ -223,6 +228,10 @@ class BrokerQueues:
 
         visit = self._store.visit(self._own(queue), decide, self._reach)
         log_change(queue, visit, reason)
+        # A broker does not say which dead letters it has refused, and works without the database.
+        if visit.requeued + visit.discarded == len(decided):
+            with suppress(DatabaseError):
+                note_changes(decision.name.lower(), decided)
         return visit
 
 

@@ -7,15 +7,13 @@ from dataclasses import dataclass
 from functools import partial
 from uuid import UUID
 
-from django.db.models import Count
+from django.db.models import Count, QuerySet
 
 from django_outbox.databases.clock import as_utc
-from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import MalformedMessage
 from django_outbox.messages import Message
 from django_outbox.models import (
     Delivery,
-    DeliveryQuerySet,
     Destination,
     OutboxMessage,
 )
@@ -27,8 +25,9 @@ from django_outbox.operations.dead_letters.actions import (
     log_change,
     page_of,
 )
-from django_outbox.operations.messages.changes import CHUNK, discard_line
-from django_outbox.operations.messages.deliveries import operable_destinations
+from django_outbox.operations.messages.changes import CHUNK, DISCARD, REQUEUE
+from django_outbox.operations.messages.deliveries import change_deliveries, operable_destinations
+from django_outbox.operations.messages.delivery_lists import filtered
 from django_outbox.operations.messages.loading import messages_of
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
@@ -36,7 +35,7 @@ from django_outbox.transports.dead_letters import DeadLetter, Decision, Visit
 
 @dataclass(frozen=True)
 class DeadDeliveries:
-    """Gives the commands and the admin access to dead deliveries, as if they were in dead-letter
+    """Gives the commands access to dead deliveries, as if they were in dead-letter
     queues.
 
     Each consumer or publisher has one such queue, with a name like ``consumer:ledger``.
@@ -109,26 +108,28 @@ class DeadDeliveries:
         called with the number of deliveries read so far. No further chunk starts once ``seconds``
         have passed.
         """
-        visit = Visit(total=0, last=selection.after)
+        visit, dead = (
+            Visit(total=0, last=selection.after),
+            Delivery.objects.using(self.alias).dead(),
+        )
         for ids in chunks_of(self.matching(queue, selection), CHUNK, visit, seconds):
-            chunk = Delivery.objects.using(self.alias).dead().filter(id__in=ids)
             if decision is Decision.REQUEUE:
-                visit.requeued += store_for(self.alias).requeue(chunk)
+                visit.requeued += change_deliveries(REQUEUE, dead, ids, reason)
             elif decision is Decision.DISCARD:
-                visit.discarded += store_for(self.alias).discard(chunk, discard_line(reason))
+                visit.discarded += change_deliveries(DISCARD, dead, ids, reason)
             progress(visit.seen)
         log_change(queue, visit, reason)
         return visit
 
-    def count_matching(self, selection: Selection) -> int:
-        """Return how many dead deliveries in all queues match the selection."""
-        return sum(self.matching(queue, selection).count() for queue in self.destinations)
+    def everywhere(self, selection: Selection) -> QuerySet[Delivery]:
+        """Return the dead deliveries in all queues that match the selection's filters."""
+        dead = Delivery.objects.using(self.alias).dead()
+        return filtered(dead.filter(destination_id__in=self.destinations.values()), selection)
 
-    def matching(self, queue: str, selection: Selection) -> DeliveryQuerySet:
+    def matching(self, queue: str, selection: Selection) -> QuerySet[Delivery]:
         """Return the dead deliveries in this queue that match the selection's filters."""
         dead = Delivery.objects.using(self.alias).dead()
-        rows = dead.filter(destination_id=self.destinations[queue])
-        return rows.filter(selection.common_filter(self.alias, time="finished_at"))
+        return filtered(dead.filter(destination_id=self.destinations[queue]), selection)
 
 
 def queue_of(destination: Destination) -> str:

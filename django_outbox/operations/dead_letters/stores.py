@@ -41,10 +41,14 @@ class AllDeadLetters:
         with_brokers &= not is_secondary(outbox_alias())  # The main outbox covers them.
         delivers = uses_deliveries(outbox_settings())
         self._tables: list[SearchableStore] = []
+        self.deliveries = DeadDeliveries(outbox_alias(), {})
+        self.table: DeadLetterTable | None = None
         if delivers or needs_database:
-            self._tables.append(DeadDeliveries.stored_in(outbox_alias()))
+            self.deliveries = DeadDeliveries.stored_in(outbox_alias())
+            self._tables.append(self.deliveries)
         if needs_database or keeps_in_table() or own_stores():
-            self._tables.append(DeadLetterTable(outbox_alias()))
+            self.table = DeadLetterTable(outbox_alias())
+            self._tables.append(self.table)
         self._in_tables = {queue: store for store in self._tables for queue in store.queues()}
         needs_no_broker = delivers or bool(self._in_tables)
         # A project that has neither tables nor a broker gets the broker's error, which names the setting.
@@ -66,6 +70,10 @@ class AllDeadLetters:
             return (*self._in_tables, *(self._brokers.queues() if self._brokers else ()))
         return tuple(dict.fromkeys(queue for name in names for queue in self._named(name)))
 
+    def of_brokers(self) -> list[str]:
+        """Return the names of the brokers' dead-letter queues, including those that are in the table."""
+        return [queue for queue in self.queues() if queue not in self.deliveries.destinations]
+
     def in_tables(self, names: Sequence[str] = ()) -> list[str]:
         """Return the queues that are stored in the database, or those of them that ``names`` refers to."""
         return [queue for store in self._tables for queue in store.queues(names)]
@@ -84,8 +92,8 @@ class AllDeadLetters:
         return numbers
 
     def first_with_letters(self) -> str:
-        """Return the name of the first queue that has dead letters in the database, or an empty string."""
-        numbers = self.count(list(self._in_tables))
+        """Return the first queue that has dead letters in the table, or an empty string."""
+        numbers = self.table.count(self.table.queues()) if self.table else {}
         return next((queue for queue, number in numbers.items() if number), "")
 
     def is_on_broker(self, queue: str) -> bool:

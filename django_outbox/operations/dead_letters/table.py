@@ -6,13 +6,13 @@ from collections import Counter, defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import AbstractContextManager, ExitStack, suppress
 from dataclasses import replace
-from datetime import timedelta
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Final, NoReturn
 from uuid import UUID
 
 from django.db import connections
-from django.db.models import Count, Max, Q, QuerySet
+from django.db.models import Count, Max, Min, Q, QuerySet
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow, as_parameter, as_utc, read_clock
@@ -21,6 +21,7 @@ from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage
 from django_outbox.models import DeadLetterStatus, StoredDeadLetter
+from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.dead_letters.actions import (
     GROUPS,
     FoundLetters,
@@ -121,6 +122,14 @@ class DeadLetterTable:
             moved_until=max((as_utc(moved_at) for *_, moved_at in by_cause), default=None),
         )
 
+    def reasons(
+        self, queue: str, selection: Selection
+    ) -> Iterator[tuple[str, int, datetime, datetime]]:
+        """Yield each reason of the matching dead letters, their number, and their first and last time."""
+        rows = self.matching(queue, selection).order_by().values_list("reason")
+        for reason, number, *times in rows.annotate(Count("id"), Min("dead_at"), Max("dead_at")):
+            yield reason, number, as_utc(times[0]), as_utc(times[1])
+
     def change(
         self,
         queue: str,
@@ -149,6 +158,8 @@ class DeadLetterTable:
                     send = send or stack.enter_context(self._returning(queue))
                     self._requeue(queue, step, send, visit)
                 elif decision is Decision.DISCARD:
+                    named = step.values_list("message_id", flat=True)
+                    note_changes("discard", [(each, queue) for each in named])
                     visit.discarded += self._mark(step, DeadLetterStatus.DISCARDED)
                 progress(visit.seen)
         log_change(queue, visit, reason)
@@ -242,13 +253,15 @@ class DeadLetterTable:
             else:
                 rows.append(row)
         by_arrivals: defaultdict[int, list[int]] = defaultdict(list)
-        for position in send(raws, visit):
+        sent = send(raws, visit)
+        for position in sent:
             by_arrivals[rows[position].arrivals].append(rows[position].id)
             visit.requeued += 1
             visit.requeued_ids.add(rows[position].message_id)
         for arrivals, ids in by_arrivals.items():
             # A message that has already failed again keeps its row.
             self._mark(step.filter(id__in=ids, arrivals=arrivals), DeadLetterStatus.REQUEUED)
+        note_changes("requeue", [(rows[position].message_id, queue) for position in sent])
 
     def _mark(self, rows: QuerySet[StoredDeadLetter], status: DeadLetterStatus) -> int:
         now = as_parameter(read_clock(self.alias), connections[self.alias])

@@ -17,6 +17,7 @@ from django_outbox.deliveries.destinations import has_deliveries
 from django_outbox.deliveries.replay import clear_for_replay
 from django_outbox.messages.routing import CELERY_TASKS, EVENT_KINDS, INCOMING_WEBHOOKS, MAIL, Kind
 from django_outbox.models import OutboxMessageQuerySet, Status
+from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.forgotten import Forgotten, forgotten_among
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
@@ -59,6 +60,7 @@ def _requeue(rows: OutboxMessageQuerySet, reason: str) -> int:
     their attempt count and their position within their aggregate. ``last_error`` is not cleared, so
     it still shows why the message failed. Messages that a pause holds back are skipped.
     """
+    note_changes(REQUEUE.name, _about_to_change(REQUEUE, rows))
     return lifecycle.requeue(rows)
 
 
@@ -69,7 +71,14 @@ def _discard(rows: OutboxMessageQuerySet, reason: str) -> int:
     new line, so it must not contain personal data. The retention period of a discarded message
     starts now.
     """
+    note_changes(DISCARD.name, _about_to_change(DISCARD, rows))
     return lifecycle.discard(rows, discard_line(reason))
+
+
+def _about_to_change(action: Action, rows: OutboxMessageQuerySet) -> Iterator[tuple[UUID, str]]:
+    in_flight = set(rows.in_flight().values_list("message_id", flat=True))
+    taken = rows.filter(action.takes).values_list("message_id", flat=True)
+    yield from ((each, "") for each in taken if each not in in_flight)
 
 
 def discard_line(reason: str) -> str:

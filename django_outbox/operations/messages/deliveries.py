@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
+from uuid import UUID
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
 
@@ -13,6 +14,7 @@ from django_outbox.deliveries.lifecycle import State, is_discardable, is_waiting
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError
 from django_outbox.models import Delivery, DeliveryStatus, Destination, DestinationKind, Status
+from django_outbox.operations.audit_trail import note_changes
 from django_outbox.operations.messages.changes import (
     DISCARD,
     Action,
@@ -53,6 +55,43 @@ def consumer_named(name: str) -> Destination:
     )
 
 
+def applies_to(action: Action) -> Q:
+    """Return a filter for the deliveries that ``REQUEUE`` or ``DISCARD`` changes."""
+    return is_discardable() if action is DISCARD else State.DEAD.condition | is_waiting_for_retry()
+
+
+def change_deliveries(
+    action: Action,
+    selected: QuerySet[Delivery],
+    ids: Sequence[int],
+    reason: str,
+    record: Callable[[int], object] = lambda changed: None,
+) -> int:
+    """Requeue or discard those of the ``selected`` deliveries that have these ids, in one transaction.
+
+    A requeue makes waiting deliveries due now. Return the number of changed deliveries, with which
+    ``record`` is called inside the transaction.
+    """
+    store, rows = store_for(selected.db), selected.filter(applies_to(action), id__in=ids)
+
+    def named() -> Iterator[tuple[UUID, str]]:
+        yield from rows.values_list("message_id", "destination__name")
+
+    def change() -> int:
+        with store.database.transaction():
+            note_changes(action.name, named())
+            if action is DISCARD:
+                changed = store.discard(rows, discard_line(reason))
+            else:
+                changed = store.retry_now(rows) + store.requeue(rows)
+            record(changed)
+            return changed
+
+    changed = store.database.retrying(change)
+    store.unblock_after(Delivery.objects.filter(id__in=ids))
+    return changed
+
+
 @dataclass(frozen=True, slots=True)
 class SelectedDeliveries:
     """The deliveries that ``selection`` describes, for ``REQUEUE`` or ``DISCARD``.
@@ -67,9 +106,7 @@ class SelectedDeliveries:
 
     def changeable(self) -> QuerySet[Delivery]:
         """Return the selected deliveries that the action applies to."""
-        if self.action is DISCARD:
-            return self._matching().filter(is_discardable())
-        return self._matching().filter(State.DEAD.condition | is_waiting_for_retry())
+        return self._matching().filter(applies_to(self.action))
 
     def running(self) -> int:
         """Return how many selected deliveries cannot be discarded because their handler is running."""
@@ -81,14 +118,9 @@ class SelectedDeliveries:
 
     def apply(self, reason: str, progress: Callable[[int], object]) -> Changed:
         """Apply the action in chunks, and call ``progress`` with the number changed after each."""
-        store, rows = store_for(), self.changeable()
-        changed = 0
+        rows, changed = self.changeable(), 0
         for ids in id_chunks(rows):
-            chunk = rows.filter(id__in=ids)
-            if self.action is DISCARD:
-                changed += store.discard(chunk, discard_line(reason))
-            else:
-                changed += store.retry_now(chunk) + store.requeue(chunk)
+            changed += change_deliveries(self.action, rows, ids, reason)
             progress(changed)
         return Changed(changed, self.running())
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field, fields, replace
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, Final
 from uuid import UUID
 
 from django.db import connections
@@ -22,6 +22,10 @@ from django_outbox.operations.messages.states import MessageState
 
 if TYPE_CHECKING:
     from django_outbox.transports.dead_letters import DeadLetter
+
+
+#: The years that the time filters accept. The first and last year overflow in another time zone.
+YEARS: Final = range(2, 9999)
 
 
 def every_message() -> OutboxMessageQuerySet:
@@ -72,6 +76,8 @@ class Selection:
     """Match only rows with a lower id. This resumes a newest-first search that stopped early."""
     cause: str = ""
     """Match only rows and dead letters whose last failure has this stored ``Cause``."""
+    location: str = ""
+    """Match only deliveries whose last exception was raised in this line, such as ``shop/tasks.py:42``."""
     moved_until: datetime | None = None
     """Match only dead letters that were moved to the table at or before this time. Other stores ignore it."""
     letter_keys: tuple[str, ...] = ()
@@ -227,6 +233,8 @@ class Selection:
             yield "aggregate", _("aggregate"), ":".join(name)
         if self.cause:
             yield "cause", _("cause"), self.cause
+        if self.location:
+            yield "location", _("raised at"), self.location
         if self.error:
             yield "error", _("error containing"), repr(self.error)
         if self.since is not None:

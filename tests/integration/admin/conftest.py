@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import datetime
+import re
 import uuid
 from collections.abc import Iterator
+from html import unescape
 from typing import Any
 
 import pytest
@@ -65,6 +67,14 @@ def one_in_every_state() -> dict[str, OutboxMessage]:
         "published": make(Status.PUBLISHED, topic="a.published"),
         "discarded": make(Status.DISCARDED, topic="a.discarded"),
     }
+
+
+def hidden(page: Any) -> dict[str, list[str]]:
+    """The hidden inputs of a page."""
+    form: dict[str, list[str]] = {}
+    for name, value in re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page.text):
+        form.setdefault(name, []).append(unescape(value))
+    return form
 
 
 def to_the_end(client: Client, answer: Any) -> Any:

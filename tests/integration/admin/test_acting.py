@@ -18,7 +18,7 @@ from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import Action, Changed
 from tests.integration.admin.actions import REASON, confirm, everything
-from tests.integration.admin.conftest import LIST, hours, in_flight, make, to_the_end
+from tests.integration.admin.conftest import LIST, hidden, hours, in_flight, make, to_the_end
 from tests.support.databases import on_every_database
 
 
@@ -208,14 +208,18 @@ def test_the_admin_log_keeps_the_whole_filter_and_the_process_log_none_of_it(bro
 @pytest.mark.parametrize(
     "bound", ["admin.actions.MOST", "operations.messages.search.ROWS_PER_QUERY"]
 )
-def test_matches_beyond_those_that_were_counted_are_changed_too(browse, monkeypatch, bound):
+def test_too_many_matches_are_confirmed_only_after_all_were_counted(browse, monkeypatch, bound):
     for _ in range(5):
         make(Status.PUBLISHED, topic="a.b")
     monkeypatch.setattr(f"django_outbox.{bound}", 2)
     monkeypatch.setattr("django_outbox.admin.actions.SECONDS", 0)
     client = browse("view", "replay")
     page = everything(client, "replay", "?state=published&topic=a.*")
-    assert (page.context["preview"].number, page.context["preview"].has_rest) == (2, True)
+    assert "confirmed" not in hidden(page)
+    assert "will be changed" not in page.text
+    page = client.post(f"{LIST}act/replay/", hidden(page))
+    assert "5 messages will be changed." in page.text
+    make(Status.PUBLISHED, topic="a.b")
     to_the_end(client, confirm(client, "replay", page))
     assert OutboxMessage.objects.pending().count() == 5
 

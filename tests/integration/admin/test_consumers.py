@@ -12,7 +12,7 @@ from django.test.utils import CaptureQueriesContext
 from django.utils import timezone
 
 from django_outbox import enqueue
-from django_outbox.admin import bulk, deliveries, delivery_actions
+from django_outbox.admin import bulk, choosing, deliveries, delivery_actions
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.consumers.registry import register_declared
 from django_outbox.databases.clock import DatabaseNow
@@ -21,7 +21,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import AuditEntry, Delivery, Destination, OutboxMessage
 from django_outbox.operations.pauses import active_pauses
-from tests.integration.admin.conftest import LIST, make, to_the_end
+from tests.integration.admin.conftest import LIST, hidden, make, to_the_end
 from tests.integration.django_tasks.conftest import BACKEND, LOCAL
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.deliveries import SETTINGS, consume
@@ -79,17 +79,14 @@ def tasks(settings):
     ran.clear()
 
 
-def hidden(page):
-    found = re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page.text)
-    form = {}
-    for name, value in found:
-        form.setdefault(name, []).append(unescape(value))
-    return form
-
-
 def confirm(client, page, reason="fixed"):
     address = page.request["PATH_INFO"]
     return client.post(address, hidden(page) | {"reason": reason}, follow=True)
+
+
+def remember(monkeypatch, number):
+    for module in (choosing, delivery_actions):
+        monkeypatch.setattr(module, "REMEMBERED", number)
 
 
 def of_ledger(state, **more):
@@ -139,8 +136,7 @@ def test_the_totals_count_the_outbox_and_all_consumers(browse, failing):
     assert (dead().number, dead().url) == (3, f"{LEDGER}&state=dead")
     make()
     assert dead().number == 4
-    steps = client.get(dead().url).context["steps"]
-    assert [(each.name, each.number("dead")) for each in steps] == [("ledger", 3), ("Outbox", 1)]
+    assert client.get(dead().url).context["total"] == 4
 
 
 @pytest.mark.slow
@@ -197,14 +193,14 @@ def test_discarding_everything_asks_first_and_spares_what_failed_later(
 def test_discarding_all_due_messages_spares_those_that_they_were_blocking(
     browse, monkeypatch, chunk, counted
 ):
-    monkeypatch.setattr(delivery_actions, "COUNTED", counted)
+    remember(monkeypatch, counted)
     monkeypatch.setattr(delivery_actions, "CHUNK", chunk)
     for number in (0, 4, 5):
         for order in ("7", "8"):
             publish(number, aggregate=("order", order))
     client = browse(*OPERATOR)
     asked = client.post(DISCARD, of_ledger("due", everything="1"))
-    assert asked.context["preview"].number == min(counted, 2)
+    assert asked.context["preview"].number == 2
     confirm(client, asked)
     consume()
     assert states("ledger") == ["discarded"] * 2 + ["done"] * 4
@@ -230,7 +226,7 @@ def test_discarding_all_due_messages_spares_those_that_the_page_did_not_count(br
 
 
 def test_discarding_a_long_list_spares_what_has_become_due_since(browse, monkeypatch):
-    monkeypatch.setattr(delivery_actions, "COUNTED", 1)
+    remember(monkeypatch, 1)
     publish(4, 5, 6)
     last = to("ledger").filter(pk=to("ledger").last().pk)
     last.update(available_at=DatabaseNow() + timedelta(hours=1))
@@ -472,7 +468,7 @@ def test_a_thousand_failing_consumers_take_no_more_queries_and_fit_on_a_page(bro
         found = {}
         for address in (DASHBOARD, CONSUMERS, LEDGER, f"{LIST}dead-letters/"):
             with CaptureQueriesContext(connection) as queries:
-                assert len(client.get(address).content) < 100_000, address
+                assert len(client.get(address).content) < 130_000, address
             found[address] = len(queries)
         return found
 

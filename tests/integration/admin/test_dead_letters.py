@@ -16,7 +16,7 @@ from django.utils.html import escape
 
 from django_outbox.models import ExternalCall, StoredDeadLetter
 from django_outbox.operations.advice import advice_for
-from tests.integration.admin.conftest import LIST, NAME, TOPIC
+from tests.integration.admin.conftest import LIST, NAME, TOPIC, hidden
 from tests.integration.admin.dead_letters import PAGE, give_up, letters, plant
 from tests.support.databases import on_every_database
 from tests.support.publishing import make_message
@@ -25,19 +25,54 @@ from tests.support.threads import wait_until
 __all__ = ["letters", "plant"]
 
 
+def counted(client):
+    return {row.group.name: row.group.number for row in client.get(PAGE).context["rows"]}
+
+
+@pytest.mark.slow
+def test_a_queue_that_is_too_long_to_list_is_confirmed_with_its_length(
+    browse, plant, letters, monkeypatch
+):
+    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.SHOWN", 1)
+    client, address = browse("view", "discard"), f"{PAGE}?queue={plant.dead_letter_queue}"
+    assert "whole_queue" not in client.get(f"{address}&topic=%23").text
+    form = hidden(client.get(address)) | {"whole_queue": "on", "action": "discard"}
+    assert "2 dead letters will be discarded." in client.post(address, form).text
+    assert client.post(f"{address}&topic=%23", form).status_code == 400
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("place", ["broker", "table"])
+def test_a_letter_links_to_its_event_which_says_who_requeued_it(
+    browse, plant, person, outbox_settings, place
+):
+    outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": place})
+    give_up(plant, make_message(id=person.message_id))
+    if place == "table":
+        call_command("outbox_dead_letters", "--move", stdout=StringIO())
+    client, event = browse("view", "requeue", name="grace"), f"{LIST}{person.pk}/change/"
+    listed = client.get(PAGE, {"queue": plant.dead_letter_queue})
+    assert f'<a href="{event}">person 1</a>' in listed.text
+    asked = client.post(PAGE, hidden(listed) | {"everything": "on", "action": "requeue"})
+    client.post(PAGE, hidden(asked) | {"reason": "fixed"})
+    assert "by grace" in browse("view").get(event).text
+
+
 @pytest.mark.slow
 def test_letters_are_counted_listed_and_shown_without_what_is_personal(browse, plant, letters):
     client = browse("view")
     panel = client.get(f"{LIST}dashboard/panel/").content.decode()
     assert f"{plant.dead_letter_queue}&#x27; has 2 dead letters" in panel
     assert f"dead-letters/?queue={plant.dead_letter_queue}" in panel
-    listed = client.get(PAGE).content.decode()
+    (row,) = client.get(PAGE).context["rows"]
+    assert (row.group.name, row.group.number) == (plant.dead_letter_queue, 2)
+    listed = client.get(row.url).content.decode()
     assert all(letter in listed for letter in letters)
     assert 'name="action"' not in listed
     shown = client.get(PAGE, {"queue": plant.dead_letter_queue, "id": letters[1]}).content.decode()
     assert "&quot;id&quot;: 17" in shown
     assert NAME not in shown
-    filtered = client.get(PAGE, {"topic": "invoice.*"}).content.decode()
+    filtered = client.get(f"{row.url}&topic=invoice.*").content.decode()
     assert letters[0] in filtered
     assert letters[1] not in filtered
 
@@ -48,8 +83,10 @@ def test_one_is_requeued_and_the_rest_discarded_each_with_a_reason_in_the_log(
 ):
     client = browse("view", "requeue", "discard")
     one = {"_selected_action": letters[0], "action": "requeue"}
-    assert "enter a reason" in client.post(PAGE, one, follow=True).content.decode()
-    told = client.post(PAGE, {**one, "reason": "mended"}, follow=True).content.decode()
+    assert 'name="reason"' not in client.get(PAGE, {"queue": plant.dead_letter_queue}).text
+    asked = client.post(PAGE, {**one, "reason": "typed into a page of the last release"})
+    assert "1 dead letter will be requeued." in asked.text
+    told = client.post(PAGE, hidden(asked) | {"reason": "mended"}, follow=True).content.decode()
     assert "1 message requeued." in told
     assert [str(each) for each in plant.broker.ids(plant.queue)] == letters[:1]
     rest = {"everything": "on", "shown": letters[1], "action": "discard", "reason": "OPS-118"}
@@ -109,7 +146,7 @@ def test_a_dead_letter_queue_that_others_declared_is_reached_once_the_settings_n
     client = browse("view")
     assert client.get(PAGE, {"queue": dead}).status_code == 404
     outbox_settings(TOPOLOGY={**plant.settings, "DEAD_LETTER_QUEUES": [dead]})
-    assert f"{dead} (1)" in client.get(PAGE).content.decode()
+    assert counted(client) == {dead: 1}
     assert "reports.build" in client.get(PAGE, {"queue": dead}).content.decode()
     assert (
         f"{dead}&#x27; has 1 dead letter" in client.get(f"{LIST}dashboard/panel/").content.decode()
@@ -132,7 +169,8 @@ def test_from_a_queue_that_cannot_be_looked_at_the_others_are_reached(
     outbox_settings(TOPOLOGY={**plant.settings, "DEAD_LETTER_QUEUES": ["nowhere"]})
     page = browse("view").get(PAGE, {"queue": "nowhere"}).content.decode()
     assert "RabbitMQ has no queue &#x27;nowhere&#x27;" in page
-    assert f"{plant.dead_letter_queue} (2)" in page
+    assert counted(browse("view")) == {plant.dead_letter_queue: 2}
+    assert browse("view").get(PAGE).context["unknown"] == ["nowhere"]
 
 
 def test_a_broker_that_does_not_answer_is_said_on_the_page(browse, plant, outbox_settings):
@@ -150,7 +188,7 @@ def test_a_request_reads_only_the_start_of_a_queue_and_says_so(browse, plant, le
     client = browse("view", "discard")
     found = client.get(PAGE, {"id": letters[1]}).context["found"]
     assert (found.letters, found.is_cut) == ((), True)
-    form = {"action": "discard", "_selected_action": letters[1], "reason": "merged"}
+    form = {"action": "discard", "_selected_action": letters[1], "reason": "merged", "confirmed": 1}
     page = client.post(PAGE, form, follow=True)
     assert [each.level_tag for each in page.context["messages"]] == ["warning", "warning"]
     assert len(plant.dead_letters(2)) == 2
@@ -162,10 +200,10 @@ def test_moved_letters_are_listed_and_shown_without_what_is_personal(
 ):
     outbox_settings(TOPOLOGY=plant.settings, CONSUMERS={"DEAD_LETTERS_IN": "table"})
     client, queue = browse("view"), plant.dead_letter_queue
-    assert client.get(PAGE).context["numbers"] == {queue: 0, f"{queue}@broker": 2}
+    assert counted(client) == {f"{queue}@broker": 2}
     call_command("outbox_dead_letters", "--move", stdout=StringIO())
-    assert client.get(PAGE).context["numbers"] == {queue: 2}
-    assert not client.get(PAGE, {"cause": "raised"}).context["found"].letters
+    assert counted(client) == {queue: 2}
+    assert not client.get(PAGE, {"queue": queue, "cause": "raised"}).context["found"].letters
     shown = client.get(PAGE, {"queue": queue, "id": letters[1]}).content.decode()
     assert "&quot;id&quot;: 17" in shown
     assert NAME not in shown
@@ -181,10 +219,12 @@ def test_a_long_list_is_summarised_and_a_letter_shows_its_cause(
     give_up(plant, make_message(), make_message(), rare, **{"x-outbox-cause": "missing_key"})
     call_command("outbox_dead_letters", "--move", stdout=StringIO())
     client = browse("view", "requeue")
-    first = client.get(PAGE)
+    (row,) = client.get(PAGE).context["rows"]
+    assert (row.group.fault.error, row.group.number) == ("ValueError", 3)
+    first = client.get(row.url)
     assert [each.number for each in first.context["groups"]] == [2]
     assert first.text.index('href="#outbox-act"') < first.text.index('id="outbox-act"')
-    second = client.get(PAGE, {"after": first.context["found"].next_after})
+    second = client.get(f"{row.url}&after={first.context['found'].next_after}")
     assert not second.context["groups"]
     assert 'rel="first"' in second.text
     assert escape(advice_for("missing_key")) in client.get(PAGE, {"id": rare.id}).text
@@ -204,13 +244,13 @@ def test_all_matching_leaves_letters_that_were_moved_after_the_count(
     client, failed_again, late = browse("view", "discard"), make_message(), make_message()
     move(failed_again, make_message(), make_message())
     StoredDeadLetter.objects.filter(message_id=failed_again.id).update(status="requeued")
-    page = client.get(PAGE).text
+    page = client.get(PAGE, {"queue": plant.dead_letter_queue}).text
     assert "All 2 matching" in page
     move(failed_again, late)
     form = dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', page))
     asked = client.post(PAGE, form | {"everything": "on", "action": "discard", "reason": "merged"})
     assert "2 dead letters will be discarded." in asked.text
-    client.post(PAGE, dict(re.findall(r'type="hidden" name="(\w+)" value="(.*?)"', asked.text)))
+    client.post(PAGE, hidden(asked) | {"reason": "merged"})
     left = StoredDeadLetter.objects.filter(status="dead").values_list("message_id", flat=True)
     assert set(left) == {failed_again.id, late.id}
 

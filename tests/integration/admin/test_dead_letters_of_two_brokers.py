@@ -54,7 +54,10 @@ def test_the_admin_requeues_kafkas_dead_letter_and_leaves_the_other(browse, plan
     link = f"?queue=default%3A{dead}"
     assert link in client.get(PAGE).content.decode()
     assert letters[1] in client.get(PAGE + link).content.decode()
-    client.post(PAGE + link, {"_selected_action": letters, "action": "requeue", "reason": "fixed"})
+    client.post(
+        PAGE + link,
+        {"_selected_action": letters, "action": "requeue", "reason": "fixed", "confirmed": 1},
+    )
     [record] = kafka.records(f"{plant.queue}.retry", 1)
     assert header(record, "ce_id") == letters[1]
     assert listed(letters) == [True, False]

@@ -5,14 +5,12 @@ from django.contrib.admin.models import LogEntry
 from django.core.management import call_command
 from django.urls import reverse
 
-from django_outbox.admin import bulk
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption import rotation
 from django_outbox.models import AuditEntry, Destination
-from django_outbox.operations.dead_letters import deliveries as dead_deliveries
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.relay.loop import Relay
-from tests.integration.admin.conftest import NAME, to_the_end
+from tests.integration.admin.conftest import NAME
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
 
 PAGE = "admin:django_outbox_outboxmessage_dead_letters"
@@ -25,64 +23,6 @@ def project(database, outbox_settings):
         yield
 
 
-@pytest.mark.slow
-def test_all_matching_dead_deliveries_are_requeued_but_no_later_ones(browse, monkeypatch):
-    monkeypatch.setattr("django_outbox.operations.dead_letters.actions.PAGE", 2)
-    publish(*range(5))
-    end(to("ledger")[:3], "dead", days_ago=1, error="<b>ValueError</b>")
-    end(to("ledger")[3:4], "dead", days_ago=1, error="KeyError")
-    client, address = browse("view", "requeue"), f"{reverse(PAGE)}?error=value"
-    page = client.get(address)
-    found = page.context["found"]
-    assert (found.matching, len(found.letters)) == (3, 2)
-    assert b"<b>Value" not in page.content
-    assert len(client.get(f"{address}&after={found.next_after}").context["found"].letters) == 1
-    end(to("ledger")[4:], "dead", error="ValueError")
-    form = {"everything": "on", "shown_at": page.context["shown_at"], "reason": "fixed"}
-    assert client.post(address, {**form, "action": "discard"}).status_code == 403
-    assert client.post(address, {**form, "action": "requeue", "shown_at": "x"}).status_code == 400
-    client.post(address, {**form, "action": "requeue"})
-    assert [each.status for each in to("ledger")] == ["pending"] * 3 + ["dead"] * 2
-    assert LogEntry.objects.count() == 1
-
-
-@pytest.mark.slow
-def test_dead_deliveries_are_discarded_in_steps_with_one_audit_entry(browse, monkeypatch):
-    monkeypatch.setattr(dead_deliveries, "CHUNK", 1)
-    monkeypatch.setattr(bulk, "SECONDS", 0)
-    monkeypatch.setattr(bulk, "SECONDS_BY_HAND", 0)
-    publish(1, 2, 3)
-    end(to("ledger"), "dead", days_ago=1)
-    form = {"everything": "on", "shown_at": "2999-01-01", "reason": "old", "action": "discard"}
-    client = browse("view", "discard")
-    assert client.post(reverse(PAGE), form).context["matching"] == to("ledger").dead().count() == 3
-    page = client.post(reverse(PAGE), form | {"confirmed": "1"}, follow=True)
-    assert (to("ledger").dead().count(), page.context["progress"]["percent"]) == (2, 33)
-    to_the_end(client, page)
-    entry = AuditEntry.objects.get()
-    assert (to("ledger").dead().count(), entry.count, entry.outcome) == (0, 3, "done")
-
-
-@pytest.mark.slow
-def test_an_action_that_is_cancelled_during_a_step_reports_its_final_count(browse, monkeypatch):
-    publish(1, 2, 3)
-    end(to("ledger"), "dead", days_ago=1)
-    client, other, told = browse("view", "requeue"), browse("view", "requeue"), []
-    change = dead_deliveries.DeadDeliveries.change
-
-    def cancel_meanwhile(*args, **kwargs):
-        visit = change(*args, **kwargs)
-        told.append(other.post(AuditEntry.objects.get().plan["page"], {"cancel": ""}, follow=True))
-        return visit
-
-    monkeypatch.setattr(dead_deliveries.DeadDeliveries, "change", cancel_meanwhile)
-    form = {"everything": "on", "shown_at": "2999-01-01", "reason": "old", "action": "requeue"}
-    client.post(reverse(PAGE), form)
-    assert all(each in told[0].text for each in ("not final", "data-outbox-reload"))
-    final = other.get(AuditEntry.objects.get().plan["page"])
-    assert final.context["progress"]["text"] == "3 messages requeued."
-
-
 def test_the_command_has_a_dry_run_and_leaves_one_audit_entry(capsys):
     publish(1, 2, 3)
     end(to("ledger"), "dead")
@@ -93,12 +33,14 @@ def test_the_command_has_a_dry_run_and_leaves_one_audit_entry(capsys):
     assert AuditEntry.objects.values_list("action", "count").get() == ("dead_letters.requeue", 3)
 
 
-def test_personal_data_of_a_dead_delivery_is_masked_until_it_is_revealed(browse, person):
+def test_personal_data_of_a_dead_delivery_is_masked_on_the_page_to_which_its_id_leads(
+    browse, person
+):
     Relay().drain()
     end(to("ledger"), "dead")
-    client, address = browse("view", "reveal"), f"{reverse(PAGE)}?id={person.message_id}"
-    assert NAME not in client.get(address).content.decode()
-    assert NAME in client.post(address, {"action": "reveal"}).content.decode()
+    client = browse("view", "reveal")
+    page = client.get(f"{reverse(PAGE)}?id={person.message_id}", follow=True)
+    assert (page.context["message"], NAME in page.text) == (person, False)
 
 
 @pytest.mark.parametrize(("status", "remaining"), [("pending", 1), ("dead", 1), ("done", 0)])

@@ -1,8 +1,10 @@
 """The admin's index, and what all pages have in common."""
 
 import re
+from copy import deepcopy
 from html import unescape
 
+import django
 import pytest
 from django.contrib.admin import AdminSite
 from django.contrib.auth.models import User
@@ -106,3 +108,25 @@ def test_stored_text_cannot_reverse_a_page(owner):
     filtered = owner.get(LIST, {"error": error})
     assert filtered.context["cl"].result_count == 1
     assert f'value="{error}"' in unescape(filtered.text)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(django.VERSION < (6, 1), reason="the admin has nonces from Django 6.1")
+def test_every_script_and_style_has_the_nonce(owner, settings):
+    settings.MIDDLEWARE = [
+        *settings.MIDDLEWARE,
+        "django.middleware.csp.ContentSecurityPolicyMiddleware",
+    ]
+    templates = deepcopy(settings.TEMPLATES)
+    templates[0]["OPTIONS"]["context_processors"].append("django.template.context_processors.csp")
+    settings.TEMPLATES = templates
+    make()
+    owner.post(f"{LIST}act/discard/", {"filters": "?state=dead", "confirmed": 1, "reason": "old"})
+    pages = [
+        *entries(owner.get("/admin/django_outbox/")).values(),
+        AuditEntry.objects.get().plan["page"],
+    ]
+    for address in (*pages, "/admin/django_outbox_encryption/keyfingerprint/"):
+        tags = re.findall(r"<(?:script|style|link)\b[^>]*>", owner.get(address).text)
+        assert tags
+        assert [each for each in tags if 'nonce="' not in each] == [], address

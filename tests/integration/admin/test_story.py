@@ -117,10 +117,7 @@ def test_each_delivery_has_its_own_state(outbox_settings, browse):
 
     letter = f"{LIST}dead-letters/?queue=consumer%3Aledger&id={row.message_id}"
     assert f"{LIST}consumers/consumer/?name=ledger" in page
-    shown = viewer.get(letter).content.decode()
-    assert LOCATION in shown
-    assert "Lovelace" not in shown
-    assert ESCAPED in operator().post(letter, {"action": "reveal"}).content.decode()
+    assert viewer.get(letter, follow=True).context["message"] == row
 
 
 @pytest.mark.slow
@@ -157,6 +154,7 @@ def test_a_dead_letter_on_rabbitmq_is_not_shown_as_only_published(plant, setting
     receiver_for(queues=[plant.queue]).run(max_messages=1)
     plant.wait_for_dead(1)
     assert story(row)["consumer ledger"] == "dead"
+    assert "outbox-state outbox-dead" in operator().get(LIST).text
     queue = plant.dead_letter_queue
     move_queue(dead_letter_queues()[queue])
     assert story(row)[f"queue {queue}"] == "dead"
@@ -164,6 +162,7 @@ def test_a_dead_letter_on_rabbitmq_is_not_shown_as_only_published(plant, setting
     assert LOCATION in letter.content.decode()
     DeadLetterTable("default").change(queue, Selection(), Decision.REQUEUE)
     assert story(row)["consumer ledger"] == "requeued"
+    assert "outbox-state outbox-dead" not in operator().get(LIST).text
 
 
 @pytest.mark.thorough

@@ -113,7 +113,7 @@ def test_a_tenant_with_its_own_outbox_does_not_reach_the_broker(owner, settings,
             assert "of.beta" not in owner.get(page).text
             assert plant.queue not in owner.get(f"{LIST}dashboard/").text
             discard = {"action": "discard", "reason": "x", "_selected_action": letter.message_id}
-            owner.post(page, discard)
+            owner.post(page, discard | {"confirmed": 1})
         assert plant.broker.count(plant.dead_letter_queue) == 1
     finally:
         plant.remove()

@@ -95,21 +95,17 @@ def test_the_arguments_are_revealed_only_with_their_permission(project, browse, 
     message = OutboxMessage.objects.get()
     letter = f"{LIST}dead-letters/?queue=consumer:django-tasks&id={result.id}"
 
-    def pages(client):
-        masked = page_of(message, client) + client.get(letter).content.decode()
-        assert SECRET not in masked
-        return [
-            page_of(message, client, revealed=True),
-            client.post(letter, {"action": "reveal"}).content.decode(),
-        ]
+    def revealed(client):
+        assert SECRET not in client.get(letter, follow=True).text
+        return page_of(message, client, revealed=True)
 
     # The assertion's text quotes the argument, so only the section is compared.
     shown = f"&quot;fails&quot;: &quot;{SECRET}&quot;"
-    assert not any(shown in each for each in pages(browse("view", "reveal")))
+    assert shown not in revealed(browse("view", "reveal"))
     assert not AuditEntry.objects.exclude(details="").exists()
     allowed = browse("view", "reveal", "reveal_arguments_outboxmessage")
-    assert all(shown in each for each in pages(allowed))
-    assert AuditEntry.objects.filter(details__contains="arguments").count() == 2
+    assert shown in revealed(allowed)
+    assert AuditEntry.objects.filter(details__contains="arguments").count() == 1
 
 
 def test_a_traceback_starts_at_the_task_in_the_admin_and_in_the_log(caplog):

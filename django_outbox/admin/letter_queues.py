@@ -1,0 +1,346 @@
+"""The admin page that lists, requeues and discards the dead letters of one broker's queue.
+
+On a broker, only the queues named in the settings are accessible, because it may also have the queues
+of other services.
+"""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import replace
+from datetime import UTC, datetime
+from functools import partial
+from typing import Any
+from uuid import UUID, uuid4
+
+from django.contrib.admin.helpers import ACTION_CHECKBOX_NAME
+from django.core.exceptions import BadRequest, PermissionDenied
+from django.http import Http404, HttpRequest, HttpResponse
+from django.utils.translation import gettext as _
+
+from django_outbox.admin import actions
+from django_outbox.admin.arguments import (
+    WITH_ARGUMENTS,
+    arguments_html,
+    has_arguments,
+    may_reveal_arguments,
+)
+from django_outbox.admin.audit import audit_selection
+from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.bulk import MessagesBulkAction
+from django_outbox.admin.choosing import ReasonForm
+from django_outbox.admin.deliveries import events_of
+from django_outbox.admin.links import Links
+from django_outbox.admin.lists import LetterForm
+from django_outbox.admin.payload import masked_html, revealed_html
+from django_outbox.admin.story import failures_of_letters
+from django_outbox.databases import outbox_alias
+from django_outbox.databases.clock import read_clock
+from django_outbox.encryption.masking import MASK
+from django_outbox.encryption.tenancy import confined_tenant
+from django_outbox.exceptions import DeadLettersUnavailable, MalformedMessage, OutboxError
+from django_outbox.messages import Message
+from django_outbox.models import AuditEntry
+from django_outbox.operations.advice import advice_for
+from django_outbox.operations.audit import Actor, audited, described
+from django_outbox.operations.bulk import SELECTION, Step
+from django_outbox.operations.dead_letters.actions import (
+    FoundLetters,
+    Group,
+    SearchableStore,
+    content,
+    read,
+    shortfall,
+)
+from django_outbox.operations.dead_letters.queues import ON_BROKER
+from django_outbox.operations.dead_letters.stores import AllDeadLetters
+from django_outbox.operations.messages.selection import Selection
+from django_outbox.transports.dead_letters import Decision
+
+#: The actions by permission name. Dead letters use the same permissions and texts as outbox messages.
+ACTIONS = {name: actions.ACTIONS[name] for name in ("requeue", "discard")}
+
+
+#: The name of the permission and button that decrypt personal fields. Revealing changes nothing, so
+#: it does not ask for a reason.
+_REVEAL = "reveal"
+#: The maximum number of groups above the list, which they must not push far down the page.
+_GROUPS_SHOWN = 5
+#: The fields of the list's form that the confirmation page posts again.
+_CARRIED = (
+    "action",
+    ACTION_CHECKBOX_NAME,
+    "everything",
+    "whole_queue",
+    "shown",
+    "shown_at",
+    "moved_until",
+)
+
+
+def stores(with_brokers: bool = True) -> AllDeadLetters:
+    """Return the dead letters that the active tenant may use. A broker has those of all tenants."""
+    with_brokers &= confined_tenant() is None
+    return AllDeadLetters(needs_database=True, is_bounded=True, with_brokers=with_brokers)
+
+
+class BulkOnLetters(MessagesBulkAction):
+    """The admin's bulk action that requeues or discards the dead letters of one queue, on a broker
+    or in the database.
+    """
+
+    subject = "dead_letters"
+
+    def work(self, step: Step) -> bool:
+        """Requeue or discard the next dead letters, and return whether the action is complete."""
+        plan, queue, decision = step.plan, step.plan["queue"], Decision[self.name.upper()]
+        known = stores()
+        if queue not in known.queues():
+            return True  # A queue that is not in the settings is listed only while it has dead letters.
+        selection = replace(Selection.from_json(plan[SELECTION]), after=plan["after"])
+        visit = known.store_of(queue).change(
+            queue, selection, decision, reason=plan["reason"], seconds=step.seconds_left
+        )
+        changed, problem = visit.requeued + visit.discarded, shortfall(queue, visit)
+        if visit.interruption:
+            step.record(changed)
+            raise DeadLettersUnavailable(problem)
+        # A table continues after the last row. A broker's queue is read from its start in each step, so
+        # it is finished when a step changes nothing, and only that step counts what was refused.
+        done, named = (
+            plan.get("done", 0) + changed,
+            len(selection.letter_keys or selection.message_ids),
+        )
+        has_rest = visit.seen < visit.total and not 0 < named <= done
+        goes_on = has_rest and bool(visit.last or changed)
+        if has_rest and not goes_on:
+            text = _(
+                "Only the first %d dead letters were read. Use outbox_dead_letters for the rest."
+            )
+            problem = f"{problem} {text % visit.seen}".strip()
+        refused = visit.refused.total() if visit.last or not goes_on else 0
+        step.record(
+            changed,
+            refused,
+            after=visit.last,
+            done=done,
+            note=problem or plan.get("note", ""),
+            total=done + visit.total - visit.seen,
+        )
+        return not goes_on
+
+    def report(self, entry: AuditEntry) -> str:
+        """Return a text that tells the user how many dead letters were changed."""
+        return str(ACTIONS[self.name].done % entry.count)
+
+    def origin(self, entry: AuditEntry) -> str:
+        """Return the path of the page of dead letters."""
+        return Links(self.admin.admin_site, self.request).page("dead_letters")
+
+
+def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
+    """List the first dead letters of the queue that the URL names, or show one of them.
+
+    On POST, requeue or discard the selected dead letters, or reveal the personal data of one.
+    """
+    form = LetterForm(request.GET)
+    selection = form.selection()
+    revealed = request.POST.get("action") == _REVEAL
+    context: dict[str, Any] = {
+        "title": _("Dead letters"),
+        "form": form,
+        "is_revealed": revealed,
+        "actions": [
+            (name, action.title) for name, action in ACTIONS.items() if admin.may(request, name)
+        ],
+    }
+    try:
+        known = stores()
+        queues = known.of_brokers()
+        if selection is not None and queues:
+            queue = form.cleaned_data["queue"] or known.first_with_letters() or queues[0]
+            letter_id = form.cleaned_data["id"]
+            if queue not in queues:
+                raise Http404
+            store = known.store_of(queue)
+            if revealed:
+                _audit_reveal(admin, request, queue, letter_id)
+            elif request.method == "POST":
+                return _apply(admin, request, store, queue, selection)
+            if letter_id:
+                selection = replace(selection, message_ids=(letter_id,))
+            context["queue"] = queue
+            context["waits_for_move"] = queue.endswith(ON_BROKER)
+            # Read the time before counting, so that "all matching" includes no later dead letter.
+            context["shown_at"] = read_clock(outbox_alias()).isoformat()
+            context["found"] = found = store.find(queue, selection, with_bodies=bool(letter_id))
+            context["shown"] = ",".join(letter.key for letter in found.letters)
+            events = events_of(admin, request, (each.id for each in found.letters))
+            context["lines"] = [(each, events.get(each.id)) for each in found.letters]
+            context["event"] = events.get(letter_id)
+            # A broker can count a whole queue, but not the matches of a filter.
+            context["can_take_queue"] = found.is_cut and selection == Selection()
+            context["is_later_page"] = bool(selection.after)
+            context["groups"] = [] if selection.after else _frequent(found)
+            if letter_id:
+                pages = [(each, content(each, _masked)) for each in found.letters]
+                context["has_personal"] = any(MASK in text for _letter, text in pages)
+                context["failures"] = failures = failures_of_letters(
+                    found.letters, revealed=revealed
+                )
+                is_hidden = context["has_personal"] or any(each.row.traceback for each in failures)
+                context |= _arguments(admin, request, found, revealed=revealed)
+                is_hidden = is_hidden or context.get("can_reveal_arguments")
+                context["can_reveal"] = is_hidden and admin.may(request, _REVEAL)
+                if revealed:
+                    pages = [(each, content(each, _revealed)) for each in found.letters]
+                context["pages"] = [(each, text, advice_for(each.cause)) for each, text in pages]
+    except OutboxError as error:
+        # The error is safe to show: it names queues, hosts and settings, but no message data.
+        context["problem"] = str(error)
+    return admin.respond(request, "letter_queue.html", context, is_personal=revealed)
+
+
+def _arguments(
+    admin: MessagesAdmin, request: HttpRequest, found: FoundLetters, *, revealed: bool
+) -> dict[str, Any]:
+    """Return the template context for the arguments, if the dead letter is a call of a task."""
+    for letter in found.letters:
+        with suppress(MalformedMessage, ValueError, RecursionError):
+            if has_arguments((message := read(letter)).topic):
+                is_allowed = may_reveal_arguments(admin, request)
+                return {
+                    "has_arguments": True,
+                    "can_reveal_arguments": is_allowed,
+                    "arguments": arguments_html(message) if revealed and is_allowed else "",
+                }
+    return {}
+
+
+def _frequent(found: FoundLetters) -> list[Group]:
+    """Return the largest groups of dead letters with the same topic and reason, for a summary.
+
+    The list is empty if all matching dead letters fit on one page. Groups of one are left out, and
+    so are groups without a reason, because no filter selects them.
+    """
+    groups = [each for each in found.groups if each.number > 1 and each.reason]
+    return groups[:_GROUPS_SHOWN] if found.is_paged else []
+
+
+def _masked(message: Message) -> str:
+    return masked_html(message.topic, message.payload)
+
+
+def _revealed(message: Message) -> str:
+    __traceback_hide__ = True
+    return revealed_html(message.topic, message.payload, message.canonical_event_id)
+
+
+def _audit_reveal(
+    admin: MessagesAdmin, request: HttpRequest, queue: str, letter_id: UUID | None
+) -> None:
+    """Check the permission to reveal a dead letter's personal fields, and write the audit log."""
+    admin.require_permission(request, _REVEAL)
+    if letter_id is None:
+        raise BadRequest("The id of the dead letter is missing.")
+    with audited(
+        "dead_letters.reveal", f"{queue}: {letter_id}", by=Actor.of_request(request)
+    ) as entry:
+        audit_selection(request, f"{queue}: {letter_id}", _("Personal data revealed"))
+        entry.count = 1
+        if may_reveal_arguments(admin, request):
+            entry.details = WITH_ARGUMENTS
+
+
+def _apply(
+    admin: MessagesAdmin,
+    request: HttpRequest,
+    store: SearchableStore,
+    queue: str,
+    filters: Selection,
+) -> HttpResponse:
+    """Show the confirmation page for the selected dead letters, or start the action once it is confirmed."""
+    name = request.POST.get("action", "")
+    if name not in ACTIONS or not admin.may(request, name):
+        raise PermissionDenied
+    form = ReasonForm(request.POST if "confirmed" in request.POST else None)
+    chosen = request.POST.getlist(ACTION_CHECKBOX_NAME)
+    if "everything" in request.POST:  # that was shown, and nothing that came later
+        chosen = request.POST.get("shown", "").split(",")
+    is_paged = "everything" in request.POST and "shown" not in request.POST
+    takes_all = "shown_at" in request.POST and (is_paged or "whole_queue" in request.POST)
+    if not (chosen or takes_all):
+        text = _("Select at least one dead letter.")
+        return admin.redirect_with_message(request, text, request.get_full_path())
+    selection = _as_counted(filters, request) if takes_all else _by_keys(chosen)
+    if not form.is_valid():
+        carried = {name: request.POST.getlist(name) for name in _CARRIED}
+        matching, now = len(chosen), read_clock(outbox_alias())
+        found = store.find(queue, selection) if takes_all else None
+        if found and found.is_cut:
+            if filters != Selection():
+                raise BadRequest(
+                    "A broker cannot count the matches of a filter. Remove the filter."
+                )
+            matching, carried["shown_at"] = found.visit.total, [now.isoformat()]
+        elif found:
+            matching = found.matching
+        context = {
+            "title": ACTIONS[name].title,
+            "action": ACTIONS[name],
+            "queue": queue,
+            "parts": list(filters.parts()),
+            "matching": matching,
+            "carried": [(name, each) for name, values in carried.items() for each in values],
+            "form": form,
+            "key": uuid4(),
+            "back": request.get_full_path(),
+        }
+        return admin.respond(request, "confirm_letters.html", context)
+    which = f"{queue}: {selection.describe() if takes_all else ', '.join(map(str, selection.message_ids))}"
+    title, reason = str(ACTIONS[name].title), form.cleaned_data["reason"]
+    left = request.GET.copy()
+    left.pop("id", None)
+    left.pop("after", None)
+    return BulkOnLetters(admin, request, name).start(
+        {"queue": queue, SELECTION: selection.as_json(), "after": 0, "reason": reason},
+        f"{queue}: {described(selection)}",
+        reason=reason,
+        back=f"{request.path}?{left.urlencode()}",
+        write_admin_log=partial(audit_selection, request, which, title, reason),
+    )
+
+
+def _by_keys(chosen: list[str]) -> Selection:
+    try:
+        parts = [(UUID(text), rest) for text, _, rest in (each.partition(":") for each in chosen)]
+    except ValueError:
+        raise BadRequest("The id of the dead letter is not a valid UUID.") from None
+    keys = tuple(f"{message_id}:{rest}".removesuffix(":") for message_id, rest in parts)
+    return Selection(
+        message_ids=tuple(dict.fromkeys(message_id for message_id, _ in parts)),
+        letter_keys=keys if any(rest for _, rest in parts) else (),
+    )
+
+
+def _as_counted(filters: Selection, request: HttpRequest) -> Selection:
+    """Return a selection of the dead letters that matched ``filters`` when the page was shown.
+
+    The POST parameters ``shown_at`` and ``moved_until`` exclude those that were dead-lettered, or
+    moved to the database, later. Raise ``BadRequest`` if either is not a valid timestamp.
+    """
+    shown_at = request.POST["shown_at"]
+    try:
+        until = datetime.fromisoformat(shown_at).astimezone(UTC)
+        # A message can reach the table long after it was dead-lettered.
+        moved = datetime.fromisoformat(request.POST.get("moved_until") or shown_at).astimezone(UTC)
+    except (ValueError, OverflowError):
+        raise BadRequest("The time at which the page was shown is not valid.") from None
+    return Selection(
+        topics=filters.topics,
+        error=filters.error,
+        cause=filters.cause,
+        since=filters.since,
+        until=min(until, filters.until.astimezone(UTC)) if filters.until else until,
+        moved_until=moved,
+    )

@@ -1,0 +1,37 @@
+"""The lines in which the commands describe dead deliveries, as the admin's pages do."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Iterator, Sequence
+from uuid import UUID
+
+from django_outbox.logs import message_count_text
+from django_outbox.logs.times import shown
+from django_outbox.operations.audit import entries
+from django_outbox.operations.audit_trail import changes_of
+from django_outbox.operations.messages.faults import FaultGroup, summarised
+from django_outbox.operations.messages.selection import every_message
+
+
+def table(groups: Sequence[FaultGroup], *, is_complete: bool) -> Iterator[str]:
+    """Yield one table of the groups, largest first. Rare errors are merged unless it ``is_complete``."""
+    yield f"Dead deliveries: {message_count_text(sum(each.number for each in groups))}"
+    for each in groups if is_complete else summarised(groups):
+        error = f"{each.other_errors:,} other errors" if each.other_errors else each.fault
+        since = f"  since {shown(each.since)}" if each.since else ""
+        yield f"{each.number:>10,}  {each.kind} {each.name}  {error}{since}"
+
+
+def aggregates_of(ids: Collection[UUID]) -> dict[UUID, str]:
+    """Return the aggregate of each of these messages that has one, as ``--aggregate`` takes it."""
+    rows = every_message().filter(message_id__in=ids).exclude(aggregate_id="")
+    columns = ("message_id", "aggregate_type", "aggregate_id")
+    return {message_id: ":".join(names) for message_id, *names in rows.values_list(*columns)}
+
+
+def history(message_id: UUID) -> Iterator[str]:
+    """Yield a line for each requeue or discard that has included the message."""
+    for change, entry in changes_of([message_id], entries()):
+        place = f" for {change.place}" if change.place else ""
+        reason = f": {entry.reason}" if entry.reason else ""
+        yield f"  {change.change:<9} {shown(change.changed_at)}, by {entry.actor}{place}{reason}"

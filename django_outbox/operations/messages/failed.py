@@ -1,0 +1,99 @@
+"""Find out, for a whole list of messages at once, which of them have failed after they were published.
+
+``story.py`` says everything about one message, but needs several queries for each.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Collection, Iterable, Iterator
+from typing import NamedTuple
+from uuid import UUID
+
+from django.db.models import Q
+
+from django_outbox.consumers.inbox import inbox_alias
+from django_outbox.consumers.registry import consumer_named, is_registered
+from django_outbox.databases import alias_for, outbox_alias
+from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.encryption.scanning.locations import has_table
+from django_outbox.models import (
+    DeadLetterStatus,
+    Delivery,
+    DeliveryStatus,
+    DestinationKind,
+    FailureOutcome,
+    OutboxMessage,
+    ProcessedMessage,
+    Status,
+    StoredDeadLetter,
+    StoredFailure,
+)
+from django_outbox.operations.messages.story import Progress
+
+
+class Failure(NamedTuple):
+    """A consumer, publisher or queue at which a message is dead or waits for a retry."""
+
+    progress: Progress
+    name: str
+    error: str
+
+
+def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure]]:
+    """Return the failures of each published message that has any, with the dead ones first."""
+    ids = {each.message_id for each in messages if each.status == Status.PUBLISHED}
+    found = defaultdict[UUID, list[Failure]](list)
+    for message_id, failure in (*_of_deliveries(ids), *_on_brokers(ids)) if ids else ():
+        found[message_id].append(failure)
+    return {message_id: sorted(own) for message_id, own in found.items()}
+
+
+def _deliveries(ids: Collection[UUID], *conditions: Q) -> list[tuple[UUID, str, str, str]]:
+    if not ids or not has_deliveries(outbox_alias()):
+        return []
+    rows = Delivery.objects.using(outbox_alias()).filter(*conditions, message_id__in=ids)
+    return list(rows.values_list("message_id", "destination__name", "status", "last_error"))
+
+
+def _of_deliveries(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
+    # A running attempt is already counted, although it has not failed.
+    has_failed = Q(attempts__gt=1) | Q(attempts=1, is_running=False)
+    failed = Q(status=DeliveryStatus.DEAD) | Q(has_failed, status=DeliveryStatus.PENDING)
+    ours = Q(destination__kind__in=DestinationKind.values)
+    for message_id, name, status, error in _deliveries(ids, failed, ours):
+        progress = Progress.DEAD if status == DeliveryStatus.DEAD else Progress.RETRYING
+        yield message_id, Failure(progress, name, error)
+
+
+def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
+    """Yield the stored dead letters, and the last failure of consumers that have not succeeded since."""
+    moved = set[UUID]()
+    if has_table(StoredDeadLetter, outbox_alias()):
+        letters = StoredDeadLetter.objects.using(outbox_alias()).filter(message_id__in=ids)
+        for each in letters.defer("content"):
+            moved.add(each.message_id)
+            if each.status == DeadLetterStatus.DEAD:
+                yield each.message_id, Failure(Progress.DEAD, each.original_queue, each.reason)
+    alias = alias_for(ProcessedMessage)
+    if not has_table(StoredFailure, alias):
+        return
+    stored = StoredFailure.objects.using(alias).filter(message_id__in=set(ids) - moved)
+    failed = stored.filter(outcome__in=(FailureOutcome.DEAD, FailureOutcome.RETRYING))
+    rows = {(each.message_id, each.consumer): each for each in failed.defer("traceback")}
+    pairs = rows.keys() - {each[:2] for each in _deliveries({key[0] for key in rows})}
+    for pair in pairs - _handled(pairs):
+        row = rows[pair]
+        yield row.message_id, Failure(Progress(row.outcome), row.consumer, row.reason)
+
+
+def _handled(pairs: Collection[tuple[UUID, str]]) -> set[tuple[UUID, str]]:
+    """Return those pairs of a message id and a consumer's name that are in an inbox."""
+    names = {name for _, name in pairs}
+    aliases = {
+        inbox_alias(consumer_named(name)) if is_registered(name) else alias_for(ProcessedMessage)
+        for name in names
+    }
+    wanted = Q(consumer__in=names, message_id__in={message_id for message_id, _ in pairs})
+    inboxes = [ProcessedMessage.objects.using(alias).filter(wanted) for alias in aliases]
+    return {row for each in inboxes for row in each.values_list("message_id", "consumer")}
