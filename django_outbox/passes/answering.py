@@ -115,7 +115,11 @@ class Passes:
             if is_superseded:
                 published = publishing.publish_committed(relays)
             else:
-                published = publishing.publish_due(relays, seconds)
+                # While commits keep coming, the relay would use up the time of handlers that are behind.
+                once = bool(wake_up.hints.lanes) or (
+                    self._has_continued(work) and not publishing.is_behind
+                )
+                published = publishing.publish_due(relays, seconds, once=once)
         if publishing.is_behind and not is_superseded:
             self._continue(job, Hints(publishing.position), [work])
         if published.totals.published and job.work is Work.RELAY:
@@ -174,9 +178,12 @@ class Passes:
         tasks would wait for more and more of them. The answer is only briefly True, because the newer
         wake-up may be lost, and the sender's clock may be wrong.
         """
-        continued_at = self._continued_at.get(work, -inf)
+        return self._has_continued(work) and wake_up.sent_at < self._continued_at[work]
+
+    def _has_continued(self, work: Hashable) -> bool:
+        """Return whether this process has just sent a wake-up to continue the work."""
         brief = min(LONG_SLICE, self.settings.celery.tick.total_seconds())
-        return wake_up.sent_at < continued_at <= time() < continued_at + brief
+        return 0 <= time() - self._continued_at.get(work, -inf) < brief
 
     def _borrowed_relays(
         self, job: Job, *, is_tick: bool = False

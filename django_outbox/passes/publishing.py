@@ -33,7 +33,7 @@ class Publishing:
         self.position = 0
         """The due time from which to read, as in ``Hints.since``."""
         self.is_behind = False
-        """Whether the last call of ``publish_due()`` ran out of time."""
+        """Whether the last call of ``publish_due()`` has left a backlog."""
         self._latest = 0
         """The latest time that the database's clock is known to have reached."""
         self._committed = deque[int](maxlen=MOST_IDS)
@@ -45,14 +45,16 @@ class Publishing:
             self._latest = max(self._latest, hints.since)
         self._committed.extend(hints.ids)
 
-    def publish_due(self, relays: Sequence[Relay], seconds: float) -> Published:
-        """Let each relay publish for about ``seconds``. Recent commits then go before what is left."""
+    def publish_due(
+        self, relays: Sequence[Relay], seconds: float, *, once: bool = False
+    ) -> Published:
+        """Let each relay publish for about ``seconds``, or one batch. Recent commits go before the rest."""
         since, latest = self.position, self._latest
         published, is_behind = Published(Totals(), []), False
         for relay in relays:
             ends = monotonic() + seconds
-            totals = relay.publish_due(seconds, since=as_aware(since) if since else None)
-            is_behind |= totals.claimed > 0 and monotonic() > ends
+            totals = relay.publish_due(seconds, since=as_aware(since) if since else None, once=once)
+            is_behind |= relay.has_backlog and (once or monotonic() > ends)
             self._add(published, relay, totals)
         self.is_behind = is_behind
         if is_behind:

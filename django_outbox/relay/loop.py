@@ -161,6 +161,8 @@ class Relay:
         self._progress = Progress()
         self.new_lanes: set[Lane] = set()
         """The lanes in which the last call has created deliveries for consumers."""
+        self.has_backlog = False
+        """Whether the last claim took as much as it could, so that more messages were probably due."""
         self._since: datetime | None = None
         """The due time from which the running ``publish_due()`` reads the outbox."""
         self._may_find_more = True
@@ -227,6 +229,7 @@ class Relay:
         stop: StopFlag | None = None,
         *,
         since: datetime | None = None,
+        once: bool = False,
     ) -> Totals:
         """Publish due messages like ``drain()``, for a process that calls this method often.
 
@@ -234,7 +237,7 @@ class Relay:
         repeated log records.
 
         With ``since``, the relay may skip the messages that were due earlier, unless an aggregate's order
-        depends on them. The caller must sometimes leave it out.
+        depends on them. The caller must sometimes leave it out. With ``once``, it claims only one batch.
         """
         before = replace(self.totals)
         if self._scheduler is not None:
@@ -244,7 +247,9 @@ class Relay:
         self._since = since
         ends = inf if max_seconds is None else monotonic() + max_seconds
         try:
-            self._loop(lambda: self._iterate() and not postponed.are_repeating, stop, ends)
+            self._loop(
+                lambda: self._iterate() and not (once or postponed.are_repeating), stop, ends
+            )
         finally:
             self._postponed = self._since = None
         return self.totals.since(before)
@@ -417,6 +422,7 @@ class Relay:
             batch = self._gate.claim(limits, self._name)
         if self._gate.watch.paused.topic_pauses:
             self._cursor = ClaimCursor()  # Restored rows have their old due times.
+        self.has_backlog = batch is not None or self._gate.has_more
         if batch is None and self._gate.has_more:
             return True
         if batch is None and not limits.unroutable_apart and self._unroutable.search():
@@ -437,7 +443,8 @@ class Relay:
         self._publish(batch, is_full=is_full)
         # If the batch was not full, do not claim again until something has changed.
         size = sum(each.size for each in batch.claimed)
-        self._may_find_more = is_full or 2 * size >= limits.bytes or self._gate.has_more
+        self.has_backlog = is_full or 2 * size >= limits.bytes or self._gate.has_more
+        self._may_find_more = self.has_backlog
         return True
 
     def _forward(self) -> bool:
@@ -450,7 +457,7 @@ class Relay:
         has_claimed = False
         unavailable = {*self._breakers.outages, *self._in_flight.full_publishers}
         for alias, batch in self._forwarder.claim(unavailable):
-            has_claimed = True
+            has_claimed = self.has_backlog = True
             self._publish(batch, publisher=alias)
         return has_claimed or self._forwarder.has_parked
 
@@ -551,7 +558,7 @@ class Relay:
         """
         self._stop = stop
         self._cursor, self._moves_cursor = ClaimCursor(), False
-        self.new_lanes = set()
+        self.new_lanes, self.has_backlog = set(), False
         self._may_find_more = True
         self._forwarder.look_again()
         self._forwarder.is_exact = True

@@ -81,9 +81,7 @@ FAULTS = {
     "deliveries-ignore-topic-pauses": Fault(
         "worker", "(each.message and each.message.topic in topics)", "False"
     ),
-    "consumer-pauses-are-ignored": Fault(
-        "worker", "- skip - paused.consumers", "- skip"
-    ),
+    "consumer-pauses-are-ignored": Fault("worker", "- skip - paused.consumers", "- skip"),
     "paused-messages-are-overtaken": Fault("relay", "head and row.waits_for(head)", "False"),
     # cancel(), Unique, Replace and stop().
     "started-deliveries-are-cancellable": Fault("worker", "and each.started_at is None", ""),
