@@ -31,6 +31,7 @@ class EncryptionConfig(AppConfig):
         # Imported here: models are not ready when Django reads this module.
         from django_outbox.encryption import checks, compat, debug, patches, rotation
         from django_outbox.encryption.conversion import checks as conversion_checks
+        from django_outbox.encryption.conversion import stored_checks
         from django_outbox.encryption.decryptors import checks as decryptor_checks
         from django_outbox.encryption.erasure import addresses, fixtures
         from django_outbox.encryption.keys import checks as key_checks
@@ -43,7 +44,7 @@ class EncryptionConfig(AppConfig):
         register(checks.check_keyrings, Tags.security)
         register(checks.check_fingerprints, Tags.database)
         register(checks.check_models, Tags.models)
-        register(checks.check_stored, Tags.database)
+        register(stored_checks.check_stored, Tags.database)
         register(checks.check_admin, Tags.admin)
         register(conversion_checks.check_setting, Tags.models)
         register(conversion_checks.check_deployment, Tags.security, deploy=True)
@@ -64,6 +65,7 @@ class EncryptionConfig(AppConfig):
         pre_migrate.connect(_guard_ciphertext, sender=self)
         post_migrate.connect(addresses.remember_after_migrate, sender=self)
         post_migrate.connect(fingerprints.record_after_migrate, sender=self)
+        post_migrate.connect(_judge_result, sender=self)
 
 
 def _guard_ciphertext(using: str, plan: Any = None, **kwargs: Any) -> None:
@@ -72,3 +74,10 @@ def _guard_ciphertext(using: str, plan: Any = None, **kwargs: Any) -> None:
 
     if plan:
         Guard(plan, kwargs["apps"], using, kwargs.get("stdout", sys.stdout)).install()
+
+
+def _judge_result(plan: Any = None, **kwargs: Any) -> None:
+    from django_outbox.encryption.conversion.migration_guard import Guard
+
+    if plan and (guard := Guard.of(plan)):
+        guard.finish(kwargs["apps"])

@@ -14,10 +14,11 @@ from typing import Any
 from django.db.migrations import operations as ops
 from django.db.migrations.autodetector import MigrationAutodetector
 from django.db.migrations.operations.fields import FieldOperation
+from django.db.models import F, Q
 
 from django_outbox.encryption import compat
 from django_outbox.encryption.blind_index import BlindIndexField
-from django_outbox.encryption.checks import check_recorded_contexts
+from django_outbox.encryption.conversion.stored_checks import check_recorded_contexts
 
 _Key = tuple[str, str, str]
 
@@ -79,10 +80,7 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
             for option in ("constraints", "indexes"):
                 altered = getattr(self, f"altered_{option}")[app_label, model_name]
                 for each in state.options[option]:
-                    if (
-                        index in getattr(each, "fields", ())
-                        and each not in altered[f"added_{option}"]
-                    ):
+                    if index in fields_named_by(each) and each not in altered[f"added_{option}"]:
                         altered[f"removed_{option}"].append(each)
                         altered[f"added_{option}"].append(each)
 
@@ -134,8 +132,19 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
             for each in list(found):
                 named = getattr(each, "constraint", None) or getattr(each, "index", None)
                 if isinstance(each, ops.AddConstraint | ops.AddIndex) and named is not None:
-                    names = getattr(named, "fields", ())
+                    names = fields_named_by(named)
                     _move_after(found, each, _touches(each.model_name_lower, *names))
+
+
+def fields_named_by(option: Any) -> set[str]:
+    """Return the names of the fields that any part of a constraint or an index refers to."""
+    names = {name.removeprefix("-") for name in getattr(option, "fields", ())}
+    names.update(getattr(option, "include", ()))
+    # An exclusion constraint has pairs of an expression and an operator.
+    parts = [e[0] if isinstance(e, list | tuple) else e for e in getattr(option, "expressions", ())]
+    for part in filter(None, [*parts, getattr(option, "condition", None)]):
+        names |= Q(F(part) if isinstance(part, str) else part).referenced_base_fields
+    return names
 
 
 def _touches(model_name: str, *names: str) -> Callable[[Any], bool]:

@@ -8,9 +8,8 @@ from __future__ import annotations
 import stat
 import sys
 from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
-from functools import partial
 from typing import Any
 
 from django import db
@@ -18,7 +17,7 @@ from django.apps import apps
 from django.core import checks
 from django.core.checks import CheckMessage
 from django.core.exceptions import FieldError, ImproperlyConfigured
-from django.db import DatabaseError, connections, router, transaction
+from django.db import connections, router, transaction
 from django.db.models import (
     NOT_PROVIDED,
     CharField,
@@ -30,7 +29,7 @@ from django.db.models import (
     UniqueConstraint,
 )
 
-from django_outbox.encryption import compat, conf, crypto, normalisers, rotation
+from django_outbox.encryption import compat, conf, normalisers, rotation
 from django_outbox.encryption.blind_index import BlindIndexField
 from django_outbox.encryption.databases import uses_sql
 from django_outbox.encryption.exceptions import EncryptionError, KeyringError
@@ -42,8 +41,7 @@ from django_outbox.encryption.keys.keyrings import Key, Keyring, KeyState
 from django_outbox.encryption.keys.report import find_unreadable, unreadable
 from django_outbox.encryption.other_packages.event_tables import is_filled_by_trigger
 from django_outbox.encryption.providers import FileKeys, load_topic_keys
-from django_outbox.encryption.rotation import FieldSource
-from django_outbox.encryption.scanning.locations import Location, table_identity, tenants_to_check
+from django_outbox.encryption.scanning.locations import Location, tenants_to_check
 from django_outbox.encryption.scanning.survey import tables_of
 from django_outbox.encryption.search import searched_fields
 from django_outbox.encryption.search_box import index_at
@@ -124,7 +122,7 @@ def check_fingerprints(databases: Sequence[str] | None = None, **kwargs: Any) ->
             found += messages
     found += _check_topic_keys(local=False)
     seen: set[Any] = set()
-    for location in _locations(databases):
+    for location in locations_to_check(databases):
         # If the table of fingerprints does not exist yet, nothing has been encrypted.
         with suppress(db.Error), location.entered():
             found += [m for m in _check_known_keys(rings, location.alias) if m not in found]
@@ -133,7 +131,7 @@ def check_fingerprints(databases: Sequence[str] | None = None, **kwargs: Any) ->
     return found
 
 
-def _locations(databases: Sequence[str]) -> list[Location]:
+def locations_to_check(databases: Sequence[str]) -> list[Location]:
     """Return each of the databases without a tenant, and with each tenant."""
     try:
         return [Location(alias, tenant) for tenant in tenants_to_check() for alias in databases]
@@ -498,7 +496,7 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
         text = f"{label}: {first.name!r} already indexes {source.name!r} under the name {index.index_name!r}."
         hint = "Give each further blind index of a field its own index_name, or remove it."
         yield finding("E025", text, hint, index)
-    yield from _check_part(index)
+    yield from check_part(index)
     if any(index.name in names for names in index.model._meta.unique_together):
         text = (
             f"{label} is in Meta.unique_together, but Django would validate the tag of the"
@@ -510,7 +508,7 @@ def _check_index(index: BlindIndexField) -> Iterator[CheckMessage]:
         yield finding("E026", text, f"The normalisers are: {', '.join(normalisers.NAMES)}.", index)
 
 
-def _check_part(index: BlindIndexField) -> Iterator[CheckMessage]:
+def check_part(index: BlindIndexField) -> Iterator[CheckMessage]:
     is_date = isinstance(index.source, DateField) and not isinstance(index.source, DateTimeField)
     if index.part.kind == "year" and not is_date:
         text = f'{label_of(index)}: the part "year" needs an EncryptedDateField.'
@@ -571,219 +569,6 @@ def _check_contexts() -> Iterator[CheckMessage]:
         for context in sorted(contexts - known):
             text = f'OUTBOX_ENCRYPTION["{setting}"]: {context!r} is not an encrypted field.'
             yield finding("E027", text, "Name fields by their context, usually app.model.field.")
-
-
-# Checks of stored values: their encryption contexts, and the normalisers of their tags.
-
-
-def check_stored(databases: Sequence[str] | None = None, **kwargs: Any) -> list[CheckMessage]:
-    """Check on a sample of stored values that each encrypted field can decrypt and find them.
-
-    Decryption fails if the field's context (the column name that its values were encrypted for) has
-    changed, for example after a rename. Lookups miss rows if the blind index's normalisers (the
-    rules for which values count as equal) have changed.
-
-    This check runs only with ``check --database`` and ``migrate``.
-    """
-    fields = list(encrypted_fields())
-    if not databases or not fields or conf.settings_problems():
-        return []
-    # Imported here because no other process needs the migration machinery.
-    from django.db.migrations.loader import MigrationLoader
-
-    loader = MigrationLoader(None, ignore_no_migrations=True)
-    planned = loader.project_state()
-    sealed_for = _recorded_contexts(partial(_field_in, planned))
-    known = {field.seal_context for field in _fields_in(loader.disk_migrations.values())}
-    found: list[CheckMessage] = []
-    states: dict[frozenset[Any], Any] = {}
-    seen: set[tuple[Any, tuple[str, ...]]] = set()
-    for location in _locations(databases):
-        alias = location.alias
-        # Other checks and commands report a missing database, table, column or key.
-        with suppress(DatabaseError), location.entered():
-            state = _applied_state(alias, states)
-            sealed_for |= _recorded_contexts(partial(_field_before_move, state, planned))
-            for field in fields:
-                source = FieldSource(field)
-                with suppress(DatabaseError, EncryptionError), transaction.atomic(using=alias):
-                    if (table := (field, table_identity(field.model, alias))) in seen:
-                        continue
-                    seen.add(table)
-                    context = _context_of_values(source, alias, known)
-                    if context is not None:
-                        sealed_for[field] = context
-                    else:
-                        tags = _check_tags(source, alias, state)
-                        found += [each for each in tags if each not in found]
-    return [*_wrong_contexts(sealed_for), *found]
-
-
-def _applied_state(alias: str, states: dict[frozenset[Any], Any]) -> Any:
-    """Return the models as the applied migrations have left them. ``states`` caches the results."""
-    from django.db.migrations.loader import MigrationLoader
-    from django.db.migrations.recorder import MigrationRecorder
-
-    recorded = frozenset(MigrationRecorder(connections[alias]).applied_migrations())
-    if recorded not in states:
-        applied = MigrationLoader(connections[alias], ignore_no_migrations=True)
-        done = applied.graph.nodes.keys() & applied.applied_migrations.keys()
-        # Pass only the latest migrations, because Django collects the ancestors of each one.
-        children = {node: applied.graph.node_map[node].children for node in done}
-        last = [node for node in done if not any(c.key in done for c in children[node])]
-        states[recorded] = applied.project_state(last) if last else None
-    return states[recorded]
-
-
-def check_recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> list[CheckMessage]:
-    """Report fields that were renamed or moved without passing their old name as ``context``.
-
-    ``recorded`` takes a model's field and returns that field as the migrations define it.
-    """
-    return list(_wrong_contexts(_recorded_contexts(recorded)))
-
-
-def _recorded_contexts(recorded: Callable[[EncryptedField], Any]) -> dict[EncryptedField, str]:
-    """Return the old ``app.model.field`` name of each renamed field that has no ``context``.
-
-    The old name comes from the migrations. The stored values were encrypted for that name.
-    """
-    found = {}
-    for field in encrypted_fields():
-        before = None if field.has_given_context else recorded(field)
-        # A hand-written migration may not record the context.
-        context = before.seal_context if isinstance(before, EncryptedField) else ""
-        if context and context != field.seal_context:
-            found[field] = context
-    return found
-
-
-def _field_in(state: Any, field: Any) -> Any:
-    """Return the field as a migration state defines it, or None if it is not in that state."""
-    meta = field.model._meta
-    model = None if state is None else state.models.get((meta.app_label, meta.model_name))
-    return None if model is None else model.fields.get(field.name)
-
-
-def _field_before_move(applied: Any, planned: Any, field: Any) -> Any:
-    """Return the field's old definition if a pending migration moves its model to another app.
-
-    Otherwise return None. ``applied`` and ``planned`` are the migration states before and after the
-    pending migrations.
-    """
-    if applied is None or _field_in(applied, field) is not None:
-        return None
-    for key, model in applied.models.items():
-        if key not in planned.models and key[1] == field.model._meta.model_name:
-            return model.fields.get(field.name)
-    return None
-
-
-def _fields_in(migrations: Iterable[Any]) -> Iterator[EncryptedField]:
-    """Yield every encrypted field that one of these migrations creates or alters."""
-    pending = [operation for migration in migrations for operation in migration.operations]
-    while pending:
-        operation = pending.pop()
-        pending += getattr(operation, "state_operations", [])
-        pending += getattr(operation, "database_operations", [])
-        fields = [field for _, field in getattr(operation, "fields", [])]
-        for field in [*fields, getattr(operation, "field", None)]:
-            if isinstance(field, EncryptedField):
-                yield field
-
-
-def _context_of_values(source: FieldSource, alias: str, known: Iterable[str]) -> str | None:
-    """Return the field's former ``context`` if stored values are still encrypted for it, or None.
-
-    ``known`` holds the candidates: the ``app.model.field`` names that the field may have had. Each
-    is tried on a sample of the values in the database ``alias``.
-    """
-    ring, own = conf.keyring(), source.field.seal_context
-    for raw in filter(crypto.looks_encrypted, source.stored(alias, sample=True)):
-        for context in (own, *known):
-            with suppress(EncryptionError):
-                if key_id := crypto.subject_key_id(raw):
-                    crypto.open_for_subject(raw, subject_keys.secret_by_id(key_id, alias), context)
-                else:
-                    crypto.open_stored(raw, ring, context)
-                if context not in (own, source.field.original_context):
-                    return context
-                break
-    return None
-
-
-def _wrong_contexts(sealed_for: Mapping[EncryptedField, str]) -> Iterator[CheckMessage]:
-    # Fields inherited from an abstract parent, or copied to a history table, share one declaration.
-    by_line: dict[int, dict[EncryptedField, str]] = defaultdict(dict)
-    for field, context in sealed_for.items():
-        by_line[field.creation_counter][field] = context
-    for line, contexts in by_line.items():
-        shared = [f for f in encrypted_fields() if f.creation_counter == line]
-        contexts |= {f: f.seal_context for f in shared if f.has_given_context and f not in contexts}
-        written = repr(next(iter(contexts.values())))
-        if len(shared) > 1:
-            named = (
-                f'"{f.model._meta.label_lower}": "{context}"' for f, context in contexts.items()
-            )
-            written = f"{{{', '.join(named)}}}"
-        text = (
-            f"{', '.join(map(label_of, contexts))}: the stored values were encrypted for a"
-            " different context than the field has now, so they cannot be decrypted. This"
-            " usually follows a rename."
-        )
-        yield finding(
-            "E031", text, f"Add this argument to the field: context={written}", next(iter(contexts))
-        )
-
-
-def _check_tags(source: FieldSource, alias: str, applied: Any) -> Iterator[CheckMessage]:
-    field, indexes = source.field, source.field.blind_indexes.values()
-    if any(normalisers.unknown(each.normalisers) or list(_check_part(each)) for each in indexes):
-        return  # Reported by the check of the index.
-    default = field.blind_index
-    before = default and _field_in(applied, default)
-    # While a migration of the normalisers is pending, all values are checked and not a sample.
-    changes = (
-        default
-        and isinstance(before, BlindIndexField)
-        and before.normalisers != default.normalisers
-    )
-    # With the name of a column, the command would leave out its history tables.
-    hint = "Run: manage.py outbox_reencrypt --index"
-    labels = {index.label for index in indexes}
-    unindexed, has_leftovers = set(), False
-    for raw in filter(crypto.is_well_formed, source.stored(alias, sample=not changes)):
-        tags = crypto.parse(raw).tags
-        named = tags.by_label()
-        has_leftovers |= not named.keys() <= labels
-        right = source.right_tags(raw, alias) if indexes else []
-        for index in indexes if right else ():
-            if not (index.label in named if index.is_named else tags.tag):
-                unindexed.add(index)
-            # If the tag's key was removed from the keyring, the check of the keys reports that.
-            elif tags.kid in conf.keyring(conf.INDEX).keys and not any(
-                each.by_label()[index.label] == named[index.label]
-                if index.is_named
-                else each.tag == tags.tag
-                for each in right
-            ):
-                rule = "another version of its part" if index.is_named else "other normalisers"
-                text = (
-                    f"{label_of(index)}: the stored values were indexed with {rule} or another key."
-                    " Lookups would miss them, and duplicates would not be detected."
-                )
-                # Before a migration, other columns may be missing. Each table gets its own error.
-                yield finding("E032", text, f"{hint} {source.name}" if changes else hint, index)
-                return
-    for index in sorted(unindexed):
-        effect = "are slow or refused" if index.is_named else "do not find them"
-        text = f"{label_of(index)}: some values are not indexed yet, so lookups {effect}."
-        yield finding("W031", text, hint, index)
-    if has_leftovers:
-        text = (
-            f"{label_of(field)}: some values still have tags of a removed or changed blind index."
-        )
-        yield finding("W032", text, hint, field)
 
 
 # Checks of admin classes that would search, filter or sort by ciphertext.

@@ -23,13 +23,19 @@ from django_outbox.encryption.exceptions import EncryptionError, SubjectErased, 
 from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.guards.queries import stored_text
 from django_outbox.encryption.rotation import next_batch
-from django_outbox.encryption.scanning.locations import all_rows
+from django_outbox.encryption.scanning.locations import all_rows, hides_stored_rows
 
 _GUIDE = "docs/howto/encrypt-a-column.md"
 _SECOND_COLUMN = (
     "Add a new field, copy the values in Python, and remove the old field."
     f" See {_GUIDE}#use-a-second-column."
 )
+HIDDEN_ROWS = (
+    "Its values cannot be inspected, because row-level security may hide rows. Run migrate as a"
+    " database user with BYPASSRLS."
+)
+#: The number of rows that one query reads.
+BATCH = 500
 _LIMITED_TEXT = ("CharField", "SlugField", "FileField", "FilePathField")
 #: A subclass of a text field may have another column type, such as an enum.
 _TEXT_TYPE = re.compile(r"\b((var)?char|(long|ci)?text|string)\b", re.IGNORECASE)
@@ -43,10 +49,19 @@ def capacity(field: Any) -> float:
     return inf if kind == "TextField" else 0
 
 
-def damage(model: Any, old: Any, new: Any, using: str, dropped: Collection[str] = ()) -> str | None:
+def damage(
+    model: Any,
+    old: Any,
+    new: Any,
+    using: str,
+    dropped: Collection[str] = (),
+    *,
+    was_encrypted: bool,
+) -> str | None:
     """Return why the field ``old`` must not become ``new``, and what to do instead, or None.
 
-    ``dropped`` names the model's fields that will be gone by then.
+    ``dropped`` names the model's fields that will be gone by then. ``was_encrypted`` says whether
+    any migration has declared the column as encrypted.
     """
     __traceback_hide__ = True
     rows = all_rows(model, using)
@@ -57,6 +72,8 @@ def damage(model: Any, old: Any, new: Any, using: str, dropped: Collection[str] 
     limit = capacity(new)
     if limit >= capacity(old) or not _TEXT_TYPE.search(old.db_type(connections[using]) or ""):
         return None
+    if was_encrypted and hides_stored_rows(model, using):
+        return f"{_name(model, old)} may hold ciphertext, which would be destroyed. {HIDDEN_ROWS}"
     too_long = rows.filter(GreaterThan(Length(stored_text(old)), limit))
     if any(_encrypted(too_long, old)):
         return (
@@ -75,10 +92,16 @@ def damage(model: Any, old: Any, new: Any, using: str, dropped: Collection[str] 
 def exposure(model: Any, old: Any, new: Any, using: str) -> str | None:
     """Return a warning if ``new`` is a plain field that would show ciphertext, or else None."""
     becomes_plain = isinstance(old, EncryptedField) and not isinstance(new, EncryptedField)
-    if not (becomes_plain and any(_encrypted(all_rows(model, using), old))):
+    if not becomes_plain:
+        return None
+    if any(_encrypted(all_rows(model, using), old)):
+        holds = "still holds ciphertext"
+    elif hides_stored_rows(model, using):
+        holds = "may hold ciphertext in rows that row-level security hides"
+    else:
         return None
     return (
-        f"{_name(model, old)} still holds ciphertext, which {type(new).__name__} will show in place"
+        f"{_name(model, old)} {holds}, which {type(new).__name__} will show in place"
         f" of the values. Undo this step before anybody edits them. {_way_back(model, old)}"
     )
 
@@ -90,6 +113,8 @@ def _unusable(rows: Any, old: Any, new: Any, indexes: list[Any]) -> str | None:
     if type(old).from_plaintext is type(new).from_plaintext and not (indexes and places_differ):
         return None
     name, kind = _name(rows.model, old), type(new).__name__
+    if hides_stored_rows(rows.model, rows.db):
+        return f"{name} may hold values that {kind} could not read or find. {HIDDEN_ROWS}"
     for pk, raw in _encrypted(rows, old):
         try:
             plaintext = old.decrypt(raw, keyring(), rows.db)
@@ -124,7 +149,7 @@ def _encrypted(rows: Any, field: Any) -> Iterator[tuple[Any, str]]:
     if not getattr(field, "db_collation", None):
         rows = rows.filter(Contains(stored, Value(f"{crypto.VERSION}.")))
     after = None
-    while batch := next_batch(rows, after, 500):
+    while batch := next_batch(rows, after, BATCH):
         for pk, raw in batch:
             if raw == crypto.ERASED or crypto.contains_token(raw):
                 yield pk, raw

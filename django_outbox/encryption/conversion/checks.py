@@ -15,6 +15,8 @@ from django.db.models.lookups import Contains
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.blind_index import lookups_of
 from django_outbox.encryption.checks import finding
+from django_outbox.encryption.conversion.samples import at_both_ends
+from django_outbox.encryption.conversion.stored_checks import will_replace_values
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
 from django_outbox.encryption.field_types import EncryptedBinaryField
 from django_outbox.encryption.fields import EncryptedField, column_text, encrypted_fields
@@ -24,8 +26,6 @@ from django_outbox.encryption.scanning.locations import Location
 
 _SETTING = 'OUTBOX_ENCRYPTION["WRITE_PLAINTEXT"]'
 _GUIDE = "See docs/howto/encrypt-a-column.md."
-#: The number of rows at each end of a table that are searched for plaintext.
-_ROWS = 10_000
 
 
 def _listed() -> list[str]:
@@ -76,51 +76,56 @@ def check_plaintext(databases: Sequence[str] | None = None, **kwargs: Any) -> li
     """
     if not databases or conf.settings_problems():
         return []
-    found = []
+    found: list[CheckMessage] = []
     with suppress(ImproperlyConfigured):  # Another check reports a wrong OUTBOX_TENANTS.
-        for field, location in _with_plaintext(databases):
-            text = (
-                f"{label_of(field)} ({location}) contains plaintext, which cannot be read and which"
-                " lookups do not find."
-            )
-            hint = (
-                f'List "{field.seal_context}" in {_SETTING} while any process has the plain field,'
-                f" and then in ALLOW_PLAINTEXT until outbox_reencrypt has succeeded. {_GUIDE}"
-            )
-            found.append(finding("W007", text, hint, field))
+        found += _with_plaintext(databases)
     return found
 
 
-def _with_plaintext(databases: Sequence[str]) -> Iterator[tuple[EncryptedField, Location]]:
-    fields = [
-        field
-        for field in encrypted_fields()
-        if not (field.previously or conf.allows_plaintext(field.seal_context))
-    ]
+def _with_plaintext(databases: Sequence[str]) -> Iterator[CheckMessage]:
     seen: set[tuple[EncryptedField, tuple[str, ...]]] = set()
     for tenant in locations.tenants_to_check():
         with locations.in_tenant(tenant):
             for alias in filter(locations.is_configured, databases):
-                for field in fields:
+                for field in encrypted_fields():
                     # A pending migration may create the table or the column.
                     with suppress(Error), transaction.atomic(using=alias):
                         column = (field, locations.table_identity(field.model, alias))
-                        if column not in seen and _has_plaintext(field, alias):
-                            yield field, Location(alias, tenant)
-                        seen.add(column)
+                        if column not in seen:
+                            seen.add(column)
+                            warning = plaintext_warning(field, field, Location(alias, tenant))
+                            if warning and not will_replace_values(field, alias):
+                                yield warning
+
+
+def plaintext_warning(
+    field: EncryptedField, column: EncryptedField, location: Location
+) -> CheckMessage | None:
+    """Return a warning if there is plaintext that the field does not allow, or else None.
+
+    ``column`` is the field through which the table is read, which may be that of a migration.
+    """
+    is_allowed = field.previously or conf.allows_plaintext(field.seal_context)
+    if is_allowed or not _has_plaintext(column, location.alias):
+        return None
+    text = (
+        f"{label_of(field)} ({location}) contains plaintext, which cannot be read and which"
+        " lookups do not find."
+    )
+    hint = (
+        f'List "{field.seal_context}" in {_SETTING} while any process has the plain field,'
+        f" and then in ALLOW_PLAINTEXT until outbox_reencrypt has succeeded. {_GUIDE}"
+    )
+    return finding("W007", text, hint, field)
 
 
 def _has_plaintext(field: EncryptedField, alias: str) -> bool:
     __traceback_hide__ = True
-    rows, stored = locations.all_rows(field.model, alias), stored_text(field)
-    values = rows.filter(**{f"{field.name}__isnull": False}).values_list(stored, flat=True)
-    values = values.exclude(Contains(stored, Value(f"{crypto.VERSION}.")))
-    for order, lookup in (("pk", "pk__lt"), ("-pk", "pk__gt")):
-        beyond = list(rows.order_by(order).values_list("pk", flat=True)[_ROWS : _ROWS + 1])
-        near_the_end = values.filter(**{lookup: beyond[0]}) if beyond else values
+    stored = stored_text(field)
+    for rows in at_both_ends(field.model, alias):
+        values = rows.filter(**{f"{field.name}__isnull": False}).values_list(stored, flat=True)
+        values = values.exclude(Contains(stored, Value(f"{crypto.VERSION}.")))
         # Another library's ciphertext needs other advice, which the check E062 gives.
-        if not all(map(foreign_format, map(column_text, near_the_end.order_by(order)[:20]))):
+        if not all(map(foreign_format, map(column_text, values[:20]))):
             return True
-        if not beyond:
-            break
     return False

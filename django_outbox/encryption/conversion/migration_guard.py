@@ -5,6 +5,8 @@ By then, earlier steps may have dropped a blind index for good, because MySQL ca
 and other databases commit each migration. So the whole plan is also checked before its first step.
 An alteration that only changes the state never reaches the schema editor, and is checked before its
 operation.
+
+``results`` judges what no single alteration shows, such as a rename that changes the context.
 """
 
 from __future__ import annotations
@@ -15,23 +17,31 @@ from functools import cached_property, partial
 from typing import Any, NamedTuple
 
 from django.core.management import CommandError
-from django.db import connections, router
+from django.db import connections
 from django.db.migrations import Migration
 from django.db.migrations import operations as ops
 from django.db.migrations.loader import MigrationLoader
 
 from django_outbox.encryption.conversion.alterations import capacity, damage, exposure
+from django_outbox.encryption.conversion.lineage import Lineage, in_order, key_of, runs_code
+from django_outbox.encryption.conversion.results import Results, is_migrated
 from django_outbox.encryption.databases import lock_before_altering
 from django_outbox.encryption.fields import EncryptedField
-from django_outbox.encryption.scanning.locations import all_rows, has_table
+from django_outbox.encryption.scanning.locations import all_rows, hides_stored_rows
 from django_outbox.migrating import compat
 
 #: The name of a model in lower case, and the name of one of its fields.
 _Column = tuple[str, str]
+#: The attribute of a plan's first migration that keeps the guard until ``post_migrate``.
+_ATTRIBUTE = "outbox_encryption_guard"
 
 
 class AlterationRefused(CommandError):
     """Raised by ``migrate`` instead of altering a column whose values would be lost."""
+
+
+class ValuesUnreadable(CommandError):
+    """Raised by ``migrate`` if a run leaves values that their field cannot read."""
 
 
 class _Alteration(NamedTuple):
@@ -63,6 +73,8 @@ class Guard:
         self.apps = apps
         self.using = using
         self.stdout = stdout
+        #: None until a migration runs, and so for the whole of ``migrate --fake``.
+        self.results: Results | None = None
         #: The alterations of columns that the plan goes on to drop, as ``migrate app zero`` does.
         self.exempt = {
             (each.migration, each.column)
@@ -74,12 +86,46 @@ class Guard:
         """Add the checks to the migrations of the plan."""
         for each in self.migrations:
             compat.wrap(each, "unapply" if self.backwards else "apply", partial(self._run, each))
+        setattr(self.migrations[0], _ATTRIBUTE, self)
+
+    @staticmethod
+    def of(plan: compat.Plan) -> Guard | None:
+        """Return the guard that was installed for the plan, if there is one."""
+        return getattr(plan[0][0], _ATTRIBUTE, None)
+
+    def finish(self, apps: Any) -> None:
+        """Judge the run's result. ``apps`` has the models as they are after the run."""
+        if self.results is None:
+            return
+        for warning in self.results.warnings(apps):
+            self.stdout.write(f"Warning: {warning}\n")
+        self._refuse_unreadable(
+            self.results.problems(apps, is_applied=True),
+            "The migrations have run, but have left unreadable values in the database {}. Correct"
+            " this, and then run migrate again.",
+        )
+
+    def _start(self) -> Results:
+        planned, applied = set(map(key_of, self.migrations)), self._loader.applied_migrations
+        migrations = in_order(self._loader)
+        done = applied.keys() - planned
+        earlier = [each for each in migrations if key_of(each) in done]
+        steps = [each for each in migrations if key_of(each) in planned]
+        lineage = Lineage(earlier, steps, self._loader.unmigrated_apps)
+        done |= set() if self.backwards else planned
+        unfinished = {each.app_label for each in migrations if key_of(each) not in done}
+        self.results = Results(lineage, self.using, unfinished, backwards=self.backwards)
+        self._check_ahead(self.migrations, self.apps, "Nothing was changed.")
+        self._refuse_unreadable(
+            self.results.foresee(self.apps),
+            "The migrations would leave unreadable values in the database {}. Nothing was changed.",
+        )
+        return self.results
 
     def _run(self, migration: Migration, step: compat.Step, state: Any, editor: Any) -> Any:
-        if migration is self.migrations[0]:
-            self._check_ahead(self.migrations, self.apps, "Nothing was changed.")
+        cannot_undo = self.results is not None and not editor.connection.in_atomic_block
+        results = self.results or self._start()
         alterations = list(self._alterations([migration]))
-        cannot_undo = migration is not self.migrations[0] and not editor.connection.in_atomic_block
         if alterations and cannot_undo:
             apps = (migration.mutate_state(state) if self.backwards else state).apps
             self._check_ahead([migration], apps, "The run has stopped before it.")
@@ -92,7 +138,25 @@ class Guard:
                 if each.is_declared:
                     check = partial(self._check_declared, each)
                     stack.enter_context(compat.before_operation(each.outer, name, check))
-            return step(state, editor)
+            state = step(state, editor)
+        # A rollback helps only if it undoes everything that has led to the result.
+        if editor.atomic_migration and results.involved == [migration]:
+            self._refuse_unreadable(
+                results.problems(state.apps, is_applied=False),
+                f"{migration} would leave unreadable values in the database {{}}, so its changes"
+                " were rolled back.",
+            )
+        return state
+
+    def _refuse_unreadable(self, problems: list[str], summary: str) -> None:
+        if problems:
+            raise ValuesUnreadable("\n".join([summary.format(repr(self.using)), *problems]))
+
+    def _damage(self, model: Any, old: Any, new: Any, dropped: Sequence[str] = ()) -> str | None:
+        place = (model._meta.db_table, old.column)
+        columns = self.results.lineage.encrypted if self.results else ()
+        was_encrypted = isinstance(old, EncryptedField) or any(place in c.places for c in columns)
+        return damage(model, old, new, self.using, dropped, was_encrypted=was_encrypted)
 
     def _check_declared(self, alteration: _Alteration, state: Any) -> None:
         for _, old, new in self._changes([alteration._replace(earlier=[])], state.apps):
@@ -103,7 +167,7 @@ class Guard:
             return
         if isinstance(old, EncryptedField) and capacity(new) < capacity(old):
             lock_before_altering(connections[self.using], model._meta.db_table)
-        if problem := damage(model, old, new, self.using):
+        if problem := self._damage(model, old, new):
             raise self._refusal(migration, "The column was not changed.", problem)
         if warning := exposure(model, old, new, self.using):
             self.stdout.write(f"\nWarning: {warning}\n")
@@ -115,7 +179,7 @@ class Guard:
                 for field in old.model._meta.local_fields
                 if any(_adds_or_drops(step, (each.column[0], field.name)) for step in each.earlier)
             ]
-            if problem := damage(old.model, old, new, self.using, dropped):
+            if problem := self._damage(old.model, old, new, dropped):
                 raise self._refusal(each.migration, outcome, problem)
 
     def _changes(
@@ -145,11 +209,8 @@ class Guard:
         )
 
     def _has_rows(self, model: Any) -> bool:
-        return bool(
-            model._meta.can_migrate(self.using)
-            and router.allow_migrate_model(self.using, model)
-            and has_table(model, self.using)
-            and all_rows(model, self.using).exists()
+        return is_migrated(model, self.using) and (
+            hides_stored_rows(model, self.using) or all_rows(model, self.using).exists()
         )
 
     def _is_text_column(self, field: Any) -> bool:
@@ -204,21 +265,13 @@ class Guard:
 
     def _runs_code(self, operation: Any) -> bool:
         """Return whether the operation may read or change values, for example to decrypt them."""
-        if isinstance(operation, ops.RunPython):
-            code = operation.reverse_code if self.backwards else operation.code
-            return code is not ops.RunPython.noop
-        if isinstance(operation, ops.RunSQL):
-            return bool(operation.reverse_sql if self.backwards else operation.sql)
-        return isinstance(operation, ops.SeparateDatabaseAndState)
+        is_separate = isinstance(operation, ops.SeparateDatabaseAndState)
+        return is_separate or runs_code([operation], backwards=self.backwards)
 
     def _restored_field(self, alteration: _Alteration) -> Any:
         """Return the field that reversing the alteration brings back, or None if it is unknown."""
         migration = alteration.migration
-        key = (migration.app_label, migration.name)
-        loader = self._loader
-        if key not in loader.graph.nodes:  # The run's target is a part of a squashed migration.
-            loader = MigrationLoader(None, ignore_no_migrations=True, replace_migrations=False)
-        state = loader.project_state(key, at_end=False)
+        state = self._loader.project_state(key_of(migration), at_end=False)
         for operation in migration.operations[: migration.operations.index(alteration.outer)]:
             operation.state_forwards(migration.app_label, state)
         model_name, name = alteration.column
@@ -226,7 +279,11 @@ class Guard:
 
     @cached_property
     def _loader(self) -> MigrationLoader:
-        return MigrationLoader(connections[self.using], ignore_no_migrations=True)
+        load = partial(MigrationLoader, connections[self.using], ignore_no_migrations=True)
+        loader = load()
+        if all(key_of(each) in loader.graph.nodes for each in self.migrations):
+            return loader
+        return load(replace_migrations=False)  # The run's target is a part of a squashed migration.
 
 
 def _alter_fields(operation: Any) -> list[Any]:

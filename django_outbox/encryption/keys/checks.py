@@ -15,6 +15,7 @@ from django.db import Error, transaction
 
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.checks import finding
+from django_outbox.encryption.conversion.stored_checks import will_replace_values
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys import fingerprints
 from django_outbox.encryption.keys.report import undecryptable
@@ -65,6 +66,8 @@ def _check_source(
             yield _not_verified(source, location, "row-level security may hide rows")
         with transaction.atomic(using=alias):
             failed = undecryptable(source, location)
+            if failed and isinstance(source, rotation.FieldSource):
+                failed = [] if will_replace_values(source.field, alias) else failed
         # The check E013 already reports keys that are missing according to the fingerprints.
         if failed and location.tenant is None:
             known = fingerprints.keys_are_missing([conf.keyring()], alias)

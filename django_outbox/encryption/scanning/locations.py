@@ -169,6 +169,16 @@ def has_hidden_rows(model: type[Model], alias: str) -> bool:
     return bool(_select(alias, sql, _quoted(model, alias))[0][0])
 
 
+def hides_stored_rows(model: type[Model], alias: str) -> bool:
+    """Return whether ``has_hidden_rows()`` is true for a table that has ever stored a row."""
+    # A table's size is visible whatever its policies are. A parent's rows are in its partitions.
+    sql = (
+        "SELECT relhassubclass OR pg_relation_size(oid) > 0 FROM pg_catalog.pg_class"
+        " WHERE oid = to_regclass(%s)"
+    )
+    return has_hidden_rows(model, alias) and bool(_select(alias, sql, _quoted(model, alias))[0][0])
+
+
 # The catalogue lists a table whatever the search path and the user's privileges are.
 _NAMESAKES = """
 SELECT c.oid::bigint, n.nspname, format('%%I.%%I', n.nspname, c.relname), quote_ident(a.attname),

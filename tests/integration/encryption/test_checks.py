@@ -38,8 +38,8 @@ from django_outbox.encryption.checks import (
     check_fingerprints,
     check_keyrings,
     check_models,
-    check_stored,
 )
+from django_outbox.encryption.conversion.stored_checks import check_stored
 from django_outbox.encryption.exceptions import KeyringError
 from django_outbox.encryption.keys.keyrings import Keyring
 from tests.encryptionapp.models import Customer

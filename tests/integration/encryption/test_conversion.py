@@ -13,7 +13,7 @@ from django.test.utils import CaptureQueriesContext
 
 from django_outbox import encryption
 from django_outbox.encryption import blind_index, rotation
-from django_outbox.encryption.conversion import checks
+from django_outbox.encryption.conversion import checks, samples
 from django_outbox.encryption.conversion.decryption import DecryptingSource
 from django_outbox.encryption.scanning.row_writer import RowWriter
 from tests.encryptionapp.models import Customer, Everything
@@ -307,7 +307,7 @@ def test_the_warning_for_a_deployment_names_the_lookups_that_remain(rings):
 
 
 def test_plaintext_that_no_setting_allows_is_searched_for_at_both_ends(rings, monkeypatch):
-    monkeypatch.setattr(checks, "_ROWS", 1)
+    monkeypatch.setattr(samples, "ROWS", 1)
     rows = [Customer.objects.create() for _ in range(3)]
     for row, name in zip(rows, ("tax_id", "surname", "notes"), strict=True):
         put_stored(row, name, "1")

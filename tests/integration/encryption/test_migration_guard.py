@@ -13,6 +13,7 @@ from django_outbox.encryption import (
     EncryptedDecimalField,
     EncryptedIntegerField,
 )
+from django_outbox.encryption.conversion import alterations
 from django_outbox.encryption.conversion.migration_guard import AlterationRefused
 from tests.integration.encryption.conftest import put_stored
 from tests.integration.encryption.history import (
@@ -217,3 +218,17 @@ def test_a_column_with_ciphertext_can_be_dropped(database):
             cards(2).all().delete()
             cards(2).create(value="123")
             assert "Warning" not in migrate(target)
+
+
+@pytest.mark.parametrize("new", [PLAIN, EncryptedIntegerField(null=True)])
+def test_every_batch_of_rows_is_inspected(new, monkeypatch):
+    monkeypatch.setattr(alterations, "BATCH", 2)
+    with history(create(ENCRYPTED), alter(new)):
+        migrate(1)
+        for _ in range(4):
+            row = cards(1).create(value="1")
+            if new is PLAIN:  # The database cannot tell this text from a token.
+                put_stored(row, "value", "ob1. is how every token begins")
+        cards(1).create(value="no number")
+        with pytest.raises(AlterationRefused, match="holds ciphertext"):
+            migrate(2)

@@ -22,6 +22,7 @@ from django_outbox.encryption import (
     rotation,
     untagged,
 )
+from django_outbox.encryption.conversion.stored_checks import check_tags
 from django_outbox.encryption.exceptions import DecryptionFailed
 from tests.encryptionapp.models import Customer, Order
 from tests.integration.encryption.conftest import entry, put_stored, stored
@@ -124,7 +125,8 @@ def test_values_without_a_tag_are_found_and_then_indexed(members):
     assert cities(tax_id__last4="6789") == {"old", "new"}
     assert cities(~Q(tax_id__last4="6789")) == {"other"}
     assert source_of("tax_id").census("default").untagged == 2
-    found = checks._check_tags(source_of("tax_id"), "default", None)
+    source = source_of("tax_id")
+    found = check_tags(source.field, source.stored("default"), "default")
     assert [each.id[-4:] for each in found] == ["W031", "W031"]
     with pytest.raises(ValidationError, match="phone"):
         Member(phone="1").validate_unique()
