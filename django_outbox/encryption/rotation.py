@@ -532,12 +532,12 @@ class FieldSource:
             rows = self._rows(using).filter(_token_starts_with(self._stored, crypto.header(kid)))
             for order in ("pk", "-pk"):
                 sample.update(rows.order_by(order).values_list(self._stored, flat=True)[:_SAMPLE])
-        ring = keyring()
+        keyring()  # A keyring that cannot be loaded is an error, and not a failed value.
         for raw in sample:
             if not crypto.is_well_formed(raw) or self.field.is_clear(raw, using):
                 continue
             try:
-                self.field.decrypt(raw, ring, using)
+                self._plaintext(raw, using)
             except (SubjectErased, KeyringError):
                 continue  # The checks of the keyrings report a missing keyring.
             except EncryptionError:

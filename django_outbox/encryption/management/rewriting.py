@@ -92,6 +92,7 @@ class RewritingCommand(BaseCommand):
             table = source.field.model if isinstance(source, rotation.FieldSource) else source.name
             tables[table, location].append(source)
         problems: list[str] = []
+        left = 0
         for (_, location), together in tables.items():
             there = replace(task, using=location.alias)
             try:
@@ -103,7 +104,8 @@ class RewritingCommand(BaseCommand):
             for source, result in zip(together, results, strict=True):
                 self._print(source, location, result, task)
                 action.skipped += result.left
-        if (left := action.skipped) and not task.dry_run:
+                left += result.left
+        if left and not task.dry_run:
             problems.append(f"Not done: {left:,} values are left. See the rows listed above.")
         return problems
 

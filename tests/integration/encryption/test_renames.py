@@ -324,3 +324,115 @@ def test_a_plaintext_column_becomes_encrypted_and_indexed_in_one_migration(proje
     project.write("crm/models.py", HEAD + CUSTOMER.replace("tax_id", "a"))
     project.run("$ makemigrations crm", "$ migrate", CHANGED)
     project.run(STORE.format(model="Customer", field="a"), OPEN.format(model="Customer", field="a"))
+
+
+def migration(*operations: str, code: str = "") -> str:
+    return f"""
+from django.db import migrations, models
+from django_outbox.encryption import *
+{code}
+class Migration(migrations.Migration):
+    dependencies = [("crm", "0001_initial"), ("django_outbox_encryption", "0001_initial")]
+    operations = [{", ".join(f"migrations.{each}" for each in operations)}]
+"""
+
+
+def test_a_column_that_was_written_under_both_names_is_repaired(project: SmallProject):
+    project.write("crm/models.py", HEAD + CUSTOMER)
+    project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
+    renamed = HEAD + CUSTOMER.replace("tax_id", "vat")
+    project.write("crm/models.py", renamed)
+    store = "from crm.models import *; Customer.objects.create(vat='7')"
+    project.run("$ makemigrations crm", answers="y")
+    # Earlier releases applied this migration if the checks were skipped.
+    unguarded = """
+from django.db import connection
+from django.db.migrations.executor import MigrationExecutor
+executor = MigrationExecutor(connection)
+executor.migrate(executor.loader.graph.leaf_nodes())
+"""
+    project.run(unguarded, store)
+    assert "outbox_reencrypt crm.customer.vat\n" in project.run("$ migrate", fails=True)
+    read = OPEN.format(model="Customer", field="vat")
+    assert "W285" in project.run("$ outbox_reencrypt", "$ migrate", read)
+
+    # The former context can be had back too.
+    project.write("crm/models.py", renamed.replace("=20", "=20, context='crm.customer.tax_id'"))
+    assert "W285" not in project.run("$ outbox_reencrypt crm", "$ migrate", CHANGED, read)
+
+
+@with_every_project_database
+def test_a_second_column_can_take_the_name_of_the_first(project: SmallProject):
+    models = (
+        HEAD
+        + "from django_outbox.encryption import *\nclass Customer(models.Model):\n    born = {}"
+    )
+    project.write("crm/models.py", models.format("EncryptedDateTimeField()"))
+    store = "from crm.models import *; Customer.objects.create(born='1984-03-09T12:00:00Z')"
+    project.run("$ makemigrations crm", "$ migrate", store)
+    field = "EncryptedDateField(null=True, context='crm.customer.birthday')"
+    code = """
+def copy(apps, editor):
+    rows = apps.get_model("crm", "Customer").objects
+    rows.update(birthday=rows.get().born.date())
+"""
+    steps = [f"AddField('customer', 'birthday', {field})", "RunPython(copy)"]
+    steps += ["RemoveField('customer', 'born')", "RenameField('customer', 'birthday', 'born')"]
+    project.write("crm/migrations/0002_date.py", migration(*steps, code=code))
+    project.write("crm/models.py", models.format(field))
+    read = "from crm.models import *; assert str(Customer.objects.get().born) == '1984-03-09'"
+    assert "context" not in project.run("$ migrate", CHANGED, read)
+
+
+def test_the_model_decides_whether_a_renamed_field_is_readable(project: SmallProject):
+    models = HEAD + "class Customer(models.Model):\n    {} = EncryptedCharField(max_length=20{})"
+    project.write("crm/models.py", models.format("tax_id", ""))
+    project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
+    rename = "RenameField('customer', 'tax_id', 'vat')"
+    project.write("crm/migrations/0002_vat.py", migration(rename))
+    project.write("crm/models.py", models.format("vat", ", context='misspelt'"))
+    line = line_to_write(project.run("$ migrate", fails=True))
+
+    widen = "AlterField('customer', 'vat', EncryptedCharField(max_length=40))"
+    project.write("crm/migrations/0002_vat.py", migration(rename, widen))
+    project.write("crm/models.py", models.format("vat", f", {line}"))
+    read = "from crm.models import *; assert Customer.objects.get().vat == '123-456'"
+    assert "Warning" in project.run("$ migrate", read)
+    assert "Warning" not in project.run("$ makemigrations crm", "$ migrate", read)
+
+
+@pytest.mark.parametrize("project", ["postgresql", "sqlite"], indirect=True)
+def test_a_rename_keeps_every_constraint_and_index_that_refers_to_the_blind_index(
+    project: SmallProject,
+):
+    models = (
+        HEAD
+        + """
+from django.db.models import CheckConstraint, Index, Q, UniqueConstraint
+from django.db.models.functions import Lower
+
+class Customer(models.Model):
+    branch = models.CharField(max_length=9)
+    tax_id = EncryptedCharField(max_length=20)
+    tag = BlindIndexField("tax_id")
+
+    class Meta:
+        constraints = [
+            UniqueConstraint(Lower("branch"), "tag", name="a"),
+            UniqueConstraint(fields=["branch"], condition=Q(tag__isnull=True), name="b"),
+            CheckConstraint(condition=Q(tag__isnull=False) | Q(branch=""), name="c"),
+        ]
+        indexes = [Index(fields=["-tag"], name="d"), Index(fields=["id"], include=["tag"], name="e")]
+"""
+    )
+    project.write("crm/models.py", models)
+    project.run("$ makemigrations crm", "$ migrate")
+    renamed = models.replace("tax_id", "vat").replace("=20", "=20, context='crm.customer.tax_id'")
+    project.write("crm/models.py", renamed)
+    inspect = """
+from django.db import connection
+found = connection.introspection.get_constraints(connection.cursor(), "crm_customer")
+assert set("abcde") <= set(found), found
+"""
+    project.run("$ makemigrations crm", "$ migrate", CHANGED, inspect, answers="y")
+    project.run("$ migrate crm 0001", inspect)

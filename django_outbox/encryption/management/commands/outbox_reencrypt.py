@@ -11,6 +11,8 @@ from django.core.management.base import CommandError
 
 from django_outbox.encryption import conf, rotation
 from django_outbox.encryption.audit import audited
+from django_outbox.encryption.conversion.contexts import FormerContextSource
+from django_outbox.encryption.conversion.lineage import Lineage
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.keys.keyrings import Keyring
 from django_outbox.encryption.keys.report import Undecryptable, find_unreadable, undecryptable
@@ -19,6 +21,8 @@ from django_outbox.encryption.management.rewriting import RewritingCommand, Work
 from django_outbox.encryption.models import SubjectKey
 from django_outbox.encryption.scanning.survey import locations_of
 from django_outbox.encryption.subjects.rotation import NewKeys
+
+_OTHER_CONTEXT = "If they were encrypted for another context, name it with --from-context."
 
 
 class Command(RewritingCommand):
@@ -45,10 +49,20 @@ class Command(RewritingCommand):
             help="after a leak: first give a new key to each person whose key is older than the"
             " primary key of the keyring subjects",
         )
+        parser.add_argument(
+            "--from-context",
+            action="append",
+            default=[],
+            metavar="CONTEXT",
+            help="also convert the values of one field that were encrypted for this context, such as"
+            " that of a column which SQL has copied; may be given several times",
+        )
         super().add_arguments(parser)
 
     def verb(self, source: rotation.Source) -> str:
         """Return what happens to the source's values, for the output."""
+        if isinstance(source, FormerContextSource):
+            return "converted from another context"
         return "created" if isinstance(source, NewKeys) else super().verb(source)
 
     @database_errors_in_words()
@@ -60,6 +74,7 @@ class Command(RewritingCommand):
         task = replace(self.task(options), index=options["index"])
         rings = _rings()
         selected = selected_sources(sources)
+        converters = _converters(selected, options["from_context"], is_named=bool(sources))
         if options["new_keys"]:
             selected = [_new_keys(), *selected]
             self.stdout.write(
@@ -67,8 +82,8 @@ class Command(RewritingCommand):
                 " are kept. If that key has leaked too, rotate the keyring subjects again."
             )
         tasks, problems = self.locate(selected, options)
-        failed = _try_primary_key(tasks, rings)
-        problems += (f"{each} {each.hint}" for each in failed)
+        failed = _try_primary_key([(converters.get(s.name, s), at) for s, at in tasks], rings)
+        problems += (f"{each} {each.hint} {_OTHER_CONTEXT}" for each in failed)
         if any(each.is_total for each in failed):
             # The primary key may be the wrong key. Stop here, because re-encrypting would move
             # readable values under it.
@@ -77,7 +92,9 @@ class Command(RewritingCommand):
         with audited(
             "keys.reencrypt", ", ".join(sources) or "all sources", dry_run=task.dry_run
         ) as action:
-            unfinished = self.rewrite(tasks, task, options["verbosity"], action)
+            unfinished = []
+            for work in (_conversions(tasks, converters, task), tasks):
+                unfinished += self.rewrite(work, task, options["verbosity"], action)
             problems += [*_unreadable(tasks, rings), *unfinished]
             for note in _kept_as_plaintext(selected):
                 if sources:
@@ -86,6 +103,36 @@ class Command(RewritingCommand):
                     self.stderr.write(note)
             if problems:
                 raise CommandError("\n".join(problems))
+
+
+def _converters(
+    selected: list[rotation.Source], named: list[str], *, is_named: bool
+) -> dict[str, FormerContextSource]:
+    """Return a source for each field that has had another context, or for which one is named."""
+    columns = [source for source in selected if isinstance(source, rotation.FieldSource)]
+    if named and not (is_named and len(columns) == 1):
+        raise CommandError("--from-context needs exactly one field. Name it as app.model.field.")
+    if not columns:
+        return {}
+    lineage = Lineage.of_pending(None)
+    return {
+        source.name: FormerContextSource(source.field, former)
+        for source in columns
+        if (former := [*named, *lineage.former_contexts(source.field)])
+    }
+
+
+def _conversions(
+    tasks: Work, converters: dict[str, FormerContextSource], task: rotation.Task
+) -> Work:
+    """Return the places that hold values of a former context."""
+    work: Work = []
+    for source, location in tasks:
+        if converter := converters.get(source.name):
+            with location.entered():
+                if converter.remaining(replace(task, using=location.alias)):
+                    work.append((converter, location))
+    return work
 
 
 def _kept_as_plaintext(selected: list[rotation.Source]) -> list[str]:
