@@ -214,6 +214,11 @@ class ClaimedDelivery:
     ``Lifecycle.start()`` sets this. A loop that is certain of the opposite resets it, and the
     delivery can then be cancelled again once it has been released.
     """
+    must_not_repeat: bool = False
+    """Whether its handler has been called, and may not run again unless its consumer decides that.
+
+    Releasing such a delivery only ends its lease, so that the next claim finds it interrupted.
+    """
     prepared: Any = field(default=None, repr=False)
     """The result of ``Consumer.prepare`` for the message, until the handler takes it."""
 
@@ -509,6 +514,19 @@ class Lifecycle(DeliveryTable):
             return is_held, False
         return True, bool(self._mark_started([then_start], then_start.failures + 1))
 
+    def finish_late(self, delivery: ClaimedDelivery) -> None:
+        """Mark a delivery as done whose handler has succeeded after the loss of its lease.
+
+        Another worker may have taken it for interrupted, and an operator could then requeue it.
+        """
+        values = {**_ENDED, "status": DeliveryStatus.DONE, "last_error": "", "last_cause": ""}
+        self._update(self._rows.filter(pk=delivery.id), _OPEN | State.DEAD.condition, values)
+
+    def change_lane(self, delivery: ClaimedDelivery, queue: str, niceness: int) -> None:
+        """Give a leased delivery another queue and priority for its next attempt."""
+        rows = self._rows.filter(pk=delivery.id, lease_token=delivery.token)
+        rows.update(queue=queue, niceness=niceness)
+
     def execute(self, statement: Statement, delivery: ClaimedDelivery) -> None:
         """Run a statement about the delivery immediately, on this thread's connection."""
         source = f"{self._words['table']} AS delivery WHERE id = {delivery.id}"
@@ -600,7 +618,10 @@ class Lifecycle(DeliveryTable):
         """
         alike = defaultdict[tuple[Any, ...], list[ClaimedDelivery]](list)
         for each in deliveries:
-            alike[each.token, *_keeps_mark(each), each.failures].append(each)
+            if each.must_not_repeat:
+                self.extend([each], 0)
+            else:
+                alike[each.token, *_keeps_mark(each), each.failures].append(each)
         locked: list[ClaimedDelivery] = []
         released: set[int] = set()
         for (_, *params), same in alike.items():
@@ -840,6 +861,13 @@ class Lifecycle(DeliveryTable):
         if count and is_ordered:
             on_commit(unblock, self.database.alias)
         return count
+
+    def hurry(self, deliveries: QuerySet[Delivery]) -> int:
+        """Make unfinished deliveries that are not running due now, because their message has changed.
+
+        A loop that has claimed one of them loses its lease, and with it the earlier message.
+        """
+        return self._update(deliveries, _NOT_RUNNING, _DUE_NOW)
 
     # What operators do.
 

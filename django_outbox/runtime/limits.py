@@ -63,6 +63,7 @@ class Call:
         """The connections that the handler may be using."""
         self.began = monotonic()
         self.deadline = inf if limit is None else self.began + limit
+        self._is_trusted = False
         self.error: Exception | None = None
         """Once the call has been interrupted, the exception that replaces its outcome."""
         self.is_committed = False
@@ -115,10 +116,19 @@ class Call:
             sleep(0)  # An asynchronous exception that is still pending is raised here.
             self._cancelling.join(GRACE)  # It must not cancel a later statement.
 
+    def allow(self, limit: float | None) -> None:
+        """Let the call run for ``limit`` seconds, or forever, whatever the settings for consumers say."""
+        self.limit, self._is_trusted = limit, True
+        self.deadline = inf if limit is None else self.began + limit
+
     def is_overdue(self, seconds: float) -> bool:
         """Return whether the call has run for longer than ``seconds``, and is not within a limit of its own."""
         now = monotonic()
-        return now > self.began + seconds and not now < self.deadline + GRACE < inf
+        return (
+            not self._is_trusted
+            and now > self.began + seconds
+            and not now < self.deadline + GRACE < inf
+        )
 
     def time_out(self, why: str, error: Exception | None = None) -> None:
         """Interrupt the handler with ``error`` or a ``TimeLimitExceeded``, which says why, and where it was."""

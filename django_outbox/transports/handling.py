@@ -514,7 +514,8 @@ class Handlers:
         return True
 
     def _warn_if_slow(self, consumer: Consumer, seconds: float) -> None:
-        if seconds > self._timeout and consumer.name not in self._slow_consumers:
+        is_slow = seconds > self._timeout and not consumer.may_run_long
+        if is_slow and consumer.name not in self._slow_consumers:
             self._slow_consumers.add(consumer.name)
             logger.error(
                 "%s took %.1f s in one call. %s",
