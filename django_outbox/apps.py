@@ -18,6 +18,7 @@ from django_outbox.conf import (
     celery_app_path,
     derive_routes,
     excluded_modules,
+    has_durable_setting,
     task_backends,
 )
 from django_outbox.encryption.query_caches import exclude_from_query_caches
@@ -69,9 +70,11 @@ class OutboxConfig(AppConfig):
         _autodiscover()
         if "celery.app.base" in sys.modules:  # The project has created a Celery app.
             on_use("brokers.celery.early_calls.watch_calls")()
+        _install_durable_tasks()
         _register_task_consumer()
         setting_changed.connect(_follow_tasks_setting)
         setting_changed.connect(_wake_on_commit)
+        setting_changed.connect(_install_durable_tasks)
 
 
 def _mail_routes() -> dict[Route, PublisherConfig]:
@@ -87,6 +90,11 @@ def _wake_on_commit(*, setting: str = "OUTBOX", **kwargs: object) -> None:
     if setting == "OUTBOX":
         receiver = on_use("passes.on_commit.wake_on_commit")
         (message_enqueued.connect if celery_app_path() else message_enqueued.disconnect)(receiver)
+
+
+def _install_durable_tasks(*, setting: str = "OUTBOX", **kwargs: object) -> None:
+    if setting == "OUTBOX" and "celery.app.base" in sys.modules and has_durable_setting():
+        on_use("brokers.celery.durable.installing.follow_setting")()
 
 
 def _register_task_consumer() -> bool:

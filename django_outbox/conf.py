@@ -30,6 +30,7 @@ from django_outbox.messages.policies import (
     RetryPolicy,
 )
 from django_outbox.messages.routing import (
+    DURABLE_TASKS,
     Kind,
     OnDead,
     Ordering,
@@ -202,6 +203,11 @@ def celery_app_path() -> str:
     celery = raw.get("CELERY") if isinstance(raw, Mapping) else None
     path = celery.get("APP") if isinstance(celery, Mapping) else None
     return path if isinstance(path, str) else ""
+
+
+def has_durable_setting() -> bool:
+    """Return whether ``OUTBOX["CELERY"]`` has both ``APP`` and ``DURABLE``, even if it is invalid."""
+    return bool(celery_app_path()) and django_settings.OUTBOX["CELERY"].get("DURABLE") is not None
 
 
 def task_backends() -> dict[str, Mapping[str, Any]]:
@@ -552,7 +558,19 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
     )
     reader.find_unknown()
     _find_contradictions(reader, parsed)
-    return parsed
+    return parsed if celery.durable is None else with_durable_route(parsed)
+
+
+def with_durable_route(settings: OutboxSettings) -> OutboxSettings:
+    """Return the settings with the route and the publisher for the calls of durable tasks.
+
+    Celery's workers always have them, so that stored calls still run without ``DURABLE``.
+    """
+    if DURABLE_TASKS in settings.publishers:
+        return settings
+    route = Route(f"{DURABLE_TASKS}.#", DURABLE_TASKS, kind=Kind.DURABLE_TASK)
+    publishers = {**settings.publishers, DURABLE_TASKS: PublisherConfig(DATABASE_PUBLISHER)}
+    return replace(settings, publishers=publishers, routes=Routes((route, *settings.routes.routes)))
 
 
 def _default_source() -> str:
@@ -707,6 +725,7 @@ def _celery(reader: SettingsReader) -> CelerySettings:
     given = reader.given(
         OUTSIDE_TRANSACTION=outside,
         EXCLUDE=pattern_list,
+        DURABLE=lambda value: None if value is None else pattern_list(value),
         SEAL=flag,
         APP=_app_path,
         TICK=_tick,
@@ -754,6 +773,11 @@ def topic_pattern(value: Any, hint: str = "") -> str:
 
 
 def _find_contradictions(reader: SettingsReader, parsed: OutboxSettings) -> None:
+    if parsed.celery.durable is not None and not parsed.celery.app:
+        reader.add(
+            "OUTBOX['CELERY']['DURABLE'] needs OUTBOX['CELERY']['APP'], whose workers run the tasks.",
+            'Add the import path of your Celery app, as in "APP": "shop.celery:app".',
+        )
     for route in parsed.routes.routes:
         for alias in sorted(set(route.publishers) - parsed.publishers.keys()):
             reader.add(

@@ -179,7 +179,18 @@ class UnknownSchemaVersion(MalformedMessage):
 
 
 class UnknownTask(OutboxError):
-    """A worker's code lacks a Django task, or its backend or queue. The task was not run."""
+    """A worker's code lacks a task, or a Django task's backend or queue. The task was not run."""
+
+
+class CallNotCommitted(OutboxError):
+    """Code has waited for the result of a durable task inside the transaction that made the call."""
+
+    def __init__(self, task_id: str) -> None:
+        super().__init__(
+            f"The task {task_id!r} cannot start before the transaction that has called it commits, so"
+            " waiting for its result here would never end. Wait after the atomic() block, or list the"
+            " task in OUTBOX['CELERY']['EXCLUDE']. With ATOMIC_REQUESTS, the whole view is such a block."
+        )
 
 
 class InvalidReceivedPayload(MalformedMessage):

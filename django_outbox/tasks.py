@@ -77,6 +77,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
 _WAKE_UP_OPTIONS: dict[str, Any] = {
     "bind": True,
     "base": OwnTask,
+    "Request": "django_outbox.brokers.celery.durable.worker:WakeUpRequest",
     "Strategy": "django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
 }
 

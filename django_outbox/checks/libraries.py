@@ -11,7 +11,7 @@ from django.core.checks import CheckMessage
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.libraries import names
 from django_outbox.libraries.missing import check_features
-from django_outbox.messages.routing import CELERY_TASKS
+from django_outbox.messages.routing import CELERY_TASKS, DURABLE_TASKS
 from django_outbox.startup.parts import uses_topology
 
 
@@ -23,7 +23,9 @@ def check_private_names(**kwargs: Any) -> list[CheckMessage]:
     features = list(names.DJANGO)
     if celery_app_path() or has_tasks or "celery" in backends:
         features += names.CELERY
-    if CELERY_TASKS in publishers:
+    if DURABLE_TASKS in publishers:
+        features += names.DURABLE_CALLS
+    elif CELERY_TASKS in publishers:
         features += names.CELERY_CALLS
     if uses_topology() or "rabbitmq" in backends:
         features += names.PIKA

@@ -20,8 +20,16 @@ from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import EVENT_KINDS, Kind, covers, may_subscribe, overlap
+from django_outbox.messages.routing import (
+    DURABLE_CONSUMER,
+    EVENT_KINDS,
+    Kind,
+    covers,
+    may_subscribe,
+    overlap,
+)
 from django_outbox.models import Delivery, Destination, DestinationKind, OutboxMessage, Status
+from django_outbox.startup.lazy import on_use
 
 
 def database_publishers() -> list[str]:
@@ -145,6 +153,8 @@ def store_consumers(
     """
     chosen = routed_consumers() if consumers is None else consumers
     wanted = {each.name: each.patterns for each in chosen}
+    if DURABLE_CONSUMER in wanted:
+        on_use("brokers.celery.durable.matching.store_names")(using or outbox_alias())
     return store_destinations(DestinationKind.CONSUMER, wanted, using=using)
 
 

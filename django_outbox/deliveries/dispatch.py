@@ -14,7 +14,6 @@ from typing import Final
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.claims import Lease
-from django_outbox.deliveries.fan_out import TASK_CONSUMER as TASK_CONSUMER
 from django_outbox.deliveries.fan_out import stored_queue
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import Finder
@@ -22,6 +21,8 @@ from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.limits import Limiter, is_limited, offset_of
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore, Lane
+from django_outbox.messages.routing import TASK_CONSUMER as TASK_CONSUMER
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.pauses.state import PauseWatch
 
 #: A claim takes as many deliveries as the consumer is expected to handle in this many seconds.
@@ -93,7 +94,7 @@ def lanes_served(names: Collection[str], task_queues: Collection[str]) -> Callab
     queues = {stored_queue(each) for each in task_queues}
 
     def serves(lane: Lane) -> bool:
-        is_narrowed = queues and lane.name == TASK_CONSUMER
+        is_narrowed = queues and lane.name in TASK_CONSUMERS
         return lane.name in names and (not is_narrowed or lane.queue in queues)
 
     return serves
@@ -278,7 +279,7 @@ class Claimer:
         if (
             heads
             and len(claimed) < rows
-            and lane.name != TASK_CONSUMER
+            and lane.name not in TASK_CONSUMERS
             and not services.is_down("")
         ):
             size -= sum(len(each.message.body) for each in claimed if each.message)

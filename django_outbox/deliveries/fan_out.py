@@ -20,14 +20,19 @@ from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.table import NewDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DJANGO_TASKS, OnDead, Ordering, niceness_of
+from django_outbox.messages.routing import (
+    DJANGO_TASKS,
+    DURABLE_TASKS,
+    TASK_CONSUMERS,
+    OnDead,
+    Ordering,
+    niceness_of,
+)
 from django_outbox.models import Destination, DestinationKind
 
-#: The name of the consumer that runs Django tasks.
-TASK_CONSUMER: Final = "django-tasks"
-_TASKS: Final = f"{DJANGO_TASKS}."
+_TASKS: Final = (f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
 #: The size of the column ``Delivery.queue``.
-_QUEUE_LENGTH: Final = 100
+QUEUE_LENGTH: Final = 100
 
 
 class _Relayed(NamedTuple):
@@ -85,7 +90,7 @@ def fan_out(
     offsets: dict[tuple[int, str], int] = {}
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
-        # The aggregate of a task is its lock, to which the route's options do not apply.
+        # The aggregate of a task is its lock or its order header, to which the route's options do not apply.
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
         key = ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None
@@ -123,19 +128,19 @@ def ordering_key(aggregate_type: str, aggregate_id: str) -> int:
 
 def stored_queue(name: str) -> str:
     """Return the name of a Django task queue, shortened if necessary to fit ``Delivery.queue``."""
-    return fitted(name, _QUEUE_LENGTH)
+    return fitted(name, QUEUE_LENGTH)
 
 
 def _offset_at(alias: str, destination_id: int, task: str) -> int:
     """Return what a limited task adds to its niceness, which is 0 unless this destination runs it."""
     runner = Destination.objects.using(alias).filter(
-        pk=destination_id, kind=DestinationKind.CONSUMER, name=TASK_CONSUMER
+        pk=destination_id, kind=DestinationKind.CONSUMER, name__in=TASK_CONSUMERS
     )
     return offset_for(store_for(alias), destination_id, task) if runner.exists() else 0
 
 
 def _lane_of(message: Message) -> tuple[str, int, str]:
-    """Return the queue and the negated priority of a Django task, and its name if it has a limit.
+    """Return the queue and the negated priority of a task, and its name if it has a limit.
 
     For any other message, return empty strings and 0.
     """

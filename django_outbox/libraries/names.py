@@ -145,13 +145,37 @@ STORED_CALLS: Final = Feature(
 LATE_SUBSCRIPTION: Final = Feature(
     "calling a task fails while a Redis result backend is down",
     {
-        "celery.app.base:Celery": "_get_backend",
+        "celery.app.base:Celery": "_get_backend _backend",
         "celery.backends.redis:ResultConsumer": (
             "subscribed_to consume_from cancel_for on_wait_for_pending drain_events on_state_change"
         ),
     },
 )
 CELERY_CALLS: Final = (STORED_CALLS, LATE_SUBSCRIPTION)
+
+DURABLE_RUNS: Final = Feature(
+    "durable tasks cannot run",
+    {
+        "celery.app.base:Celery": "control_cls",
+        "celery.app.trace": "build_tracer task_has_custom",
+        "celery.worker.request:Request": "_context request_dict store_errors maybe_expire revoked",
+        "celery.worker.state": "revoked revoked_stamps",
+        "celery.worker.strategy": "proto1_to_proto2",
+    },
+    is_essential=True,
+)
+OWN_TIME_LIMITS: Final = Feature(
+    "a durable task may be ended at the worker's time limit instead of its own",
+    {
+        "billiard.pool:ApplyResult": "_on_timeout_cancel _timeout _soft_timeout",
+        "celery.worker.request:Request": "_apply_result",
+    },
+)
+TASK_EVENTS: Final = Feature(
+    "durable tasks send no monitoring events",
+    {_CONSUMER: "event_dispatcher", "celery.events.dispatcher:EventDispatcher": "groups enabled"},
+)
+DURABLE_CALLS: Final = (*CELERY_CALLS, DURABLE_RUNS, OWN_TIME_LIMITS, TASK_EVENTS)
 
 # Django and its database drivers.
 

@@ -99,6 +99,8 @@ class CelerySettings:
     """
     exclude: tuple[str, ...] = ()
     """Name patterns of the tasks that Celery sends directly, without the outbox."""
+    durable: tuple[str, ...] | None = None
+    """Name patterns of the tasks whose calls stay in the database until they have run, if it is set."""
     seal: bool = False
     """Whether task arguments are encrypted while they are stored in the outbox table."""
     app: str = ""

@@ -26,6 +26,11 @@ _NO_WORD = re.compile(r"[\s.*#\x00-\x1f\x7f-\x9f]+")
 DJANGO_TASKS = "django-task"
 #: The first word of the topics of Celery task messages. It is also the alias of their publisher.
 CELERY_TASKS = "celery-task"
+#: The first word of the topics of durable Celery tasks. It is also the alias of their publisher.
+DURABLE_TASKS = "durable-task"
+#: The names of the consumers that run Django tasks and durable Celery tasks. Their deliveries have a
+#: queue and a priority.
+TASK_CONSUMER, DURABLE_CONSUMER = TASK_CONSUMERS = "django-tasks", "celery-tasks"
 #: The first word of the topics of e-mail.
 MAIL = "django-mail"
 #: The first word of the topics of incoming webhooks.
@@ -33,6 +38,8 @@ INCOMING_WEBHOOKS = "incoming-webhook"
 #: The topic prefixes of e-mail and incoming webhooks. Any part of their payload may be personal
 #: data.
 DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")
+#: The prefixes of the topics that only a pattern with the same first word subscribes to.
+_NOT_FOR_WILDCARDS = (*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")
 #: The header of a stored e-mail that holds the blind index tags of several recipients.
 RECIPIENTS_HEADER = "outbox-recipients"
 
@@ -107,8 +114,8 @@ def _compiled(pattern: str) -> re.Pattern[str]:
 def subscribes(pattern: str, topic: str) -> bool:
     """Return whether a consumer or an endpoint with this pattern receives the topic.
 
-    This differs from ``matches`` for e-mail and incoming webhooks. They are not the project's own events,
-    so a pattern has to spell out the first word of their topics, and ``#`` alone does not receive them.
+    This differs from ``matches`` for e-mail, incoming webhooks and durable tasks. They are not the
+    project's own events, so a pattern has to spell out the first word of their topics.
     """
     return matches(pattern, topic) and may_subscribe(pattern, topic)
 
@@ -116,11 +123,11 @@ def subscribes(pattern: str, topic: str) -> bool:
 def may_subscribe(pattern: str, topics: str) -> bool:
     """Return whether a subscription with this pattern is allowed to receive ``topics``.
 
-    ``topics`` is a topic or a pattern. If it is for e-mail or incoming webhooks, ``pattern`` must
-    start with the same first word, so ``#`` alone is not allowed. For all other topics, the result
-    is True. This function does not check whether the pattern matches.
+    ``topics`` is a topic or a pattern. If it is for e-mail, incoming webhooks or durable tasks,
+    ``pattern`` must start with the same first word, so ``#`` alone is not allowed. For all other
+    topics, the result is True. This function does not check whether the pattern matches.
     """
-    return not topics.startswith(DOCUMENT_PREFIXES) or pattern.startswith(
+    return not topics.startswith(_NOT_FOR_WILDCARDS) or pattern.startswith(
         topics[: topics.index(".") + 1]
     )
 
@@ -244,6 +251,8 @@ class Kind(StrEnum):
     """An event that a relay publishes through the publisher of its route."""
     CELERY_TASK = "celery_task"
     """A Celery task message, which a relay sends through the project's Celery app."""
+    DURABLE_TASK = "durable_task"
+    """A call of a durable Celery task, for which a relay creates a delivery."""
     DEBEZIUM = "debezium"
     """An event that Debezium reads from the database's change log. Relays ignore it."""
     MAIL = "mail"
@@ -254,6 +263,8 @@ class Kind(StrEnum):
 
 #: The kinds of rows that ``enqueue()`` writes.
 EVENT_KINDS = (Kind.EVENT, Kind.DEBEZIUM)
+#: The kinds of rows that hold a call of a Celery task.
+CALL_KINDS = (Kind.CELERY_TASK, Kind.DURABLE_TASK)
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from typing import Any, Final
 
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, NO_HINTS, Hints, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.sender import continue_in_background, wake_in_background
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases import database_for
 from django_outbox.deliveries.dispatch import lanes_served
@@ -193,7 +193,7 @@ class Passes:
                 return mail_relays(self._database, self.settings, is_task=True)
             relay = Relay(
                 self._database,
-                without_mail(self.settings),
+                without_mail(with_durable_route(self.settings)),
                 runs_schedules=is_tick,
                 task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
                 pauses=self.waker.pauses,

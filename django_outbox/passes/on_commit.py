@@ -2,14 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from django_outbox.brokers.celery.durable.waking import wake_for_call
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
-from django_outbox.databases.clock import as_microseconds
+from django_outbox.databases.clock import as_microseconds, as_utc
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
@@ -33,17 +34,22 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         goes_first = len(messages) <= MOST_IDS and isinstance(first.pk, int)
         ids = [each.pk for each in messages] if goes_first else []
         hints = Hints(as_microseconds(first.created_at), ids)
-        on_commit(partial(_wake, job, (first.pk, messages[-1].pk), hints), using=alias)
+        send = partial(wake_for_commit, job, hints)
+        if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
+            due_at = as_utc(first.available_at)
+            is_later = due_at > as_utc(first.created_at)
+            send = partial(wake_for_call, job, first.payload, hints, due_at if is_later else None)
+        on_commit(partial(_wake, job, (first.pk, messages[-1].pk), send), using=alias)
 
 
-def _wake(job: Job, id_range: tuple[int, int], hints: Hints) -> None:
+def _wake(job: Job, id_range: tuple[int, int], send: Callable[[], None]) -> None:
     try:
         if project_app().conf.task_always_eager:
             from django_outbox.relay.on_commit import publish_committed
 
             publish_committed(job.database, id_range)
         else:
-            wake_for_commit(job, hints)
+            send()
     except Exception as error:  # The transaction has committed, so its caller must not fail.
         logger.error(
             "Waking the consumers after a commit raised %s. The messages stay in the outbox.\n%s",

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Mapping, Sequence
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from django.db import connections
 
+from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, task_of
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
@@ -17,13 +19,13 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases.features import uses_sql
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import full_survey
+from django_outbox.deliveries.limits import offset_of
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.passes import counting
 from django_outbox.pauses.state import PauseWatch
@@ -36,7 +38,7 @@ _RUNNER_INTERVAL: Final = timedelta(seconds=30)
 class _Consumers(NamedTuple):
     """The consumers of this process, and what has been worked out about them."""
 
-    declared: list[Consumer]
+    declared: list[Consumer] | None
     by_name: dict[str, Consumer]
     by_route: dict[Sequence[Any], dict[str, Consumer]]
 
@@ -65,7 +67,7 @@ class Waker:
         self._has_deliveries = uses_sql(connections[relay.database])
         self._are_stored = False
         self._routes: dict[tuple[Work, str, str], WakeUpRoute] = {}
-        self._known = _Consumers([], {}, {})
+        self._known = _Consumers(None, {}, {})
         if self._has_deliveries:
             self._store = store_for(relay.database)
             self._gate = DeliveryGate(self._store, self.pauses)
@@ -88,6 +90,8 @@ class Waker:
         declared = all_consumers() if self._has_deliveries else []
         if declared != self._known.declared:
             by_name = {each.name: each for each in with_reactions(declared)}
+            if self._has_deliveries:  # Stored calls still run after the setting is removed.
+                by_name.setdefault(DURABLE_CONSUMER, durable.CONSUMER)
             self._known = _Consumers(declared, by_name, {})
         return self._known.by_name
 
@@ -103,7 +107,7 @@ class Waker:
             own = self._known.by_route[wake_up.route] = {
                 each.name: each
                 for each in by_name.values()
-                if each.name != TASK_CONSUMER
+                if each.name not in TASK_CONSUMERS
                 and self._route(Work.CONSUMER, each.name) == wake_up.route
             }
         return own | {name: by_name[name]} if name in by_name and name not in own else own
@@ -156,7 +160,10 @@ class Waker:
 
     def job_of(self, lane: Lane) -> Job:
         """Return the job that handles the lane's deliveries."""
-        return self._relay.on_same_outbox(Work.CONSUMER, lane.name, lane.queue)
+        job = self._relay.on_same_outbox(Work.CONSUMER, lane.name, lane.queue)
+        if lane.name == DURABLE_CONSUMER:
+            return replace(job, priority=abs(lane.niceness - offset_of(lane)))
+        return job
 
     def wake_runners(self, *, is_tick: bool = False) -> None:
         """Wake the runners that have due work. In a tick, also wake those that have long been idle."""

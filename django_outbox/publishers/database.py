@@ -6,7 +6,7 @@ these deliveries.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import ClassVar
 
 from django.db import Error as DatabaseError
@@ -14,11 +14,13 @@ from django.db import IntegrityError
 
 from django_outbox.conf import celery_app_path
 from django_outbox.databases.errors import is_unmigrated
+from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.fan_out import fan_out, fan_out_alias, note_lanes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name
 from django_outbox.messages import Message
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 from django_outbox.models import DestinationKind, OutboxMessage
 from django_outbox.publishers.base import ConsumersPublisher, Outcome, Receipt
 
@@ -46,8 +48,7 @@ class DatabasePublisher(ConsumersPublisher):
         the outcome ``BROKER_DOWN``.
         """
         try:
-            consumers_of = store_for(fan_out_alias()).subscribers(DestinationKind.CONSUMER)
-            by_topic = {topic: consumers_of(topic) for topic in {each.topic for each in messages}}
+            by_topic = self._consumers_by_topic({each.topic for each in messages})
             rows = fan_out((message, by_topic[message.topic]) for message in messages)
         except (DatabaseError, ImproperlyConfiguredOutbox) as error:
             return fan_out_failed(error, messages)
@@ -58,6 +59,16 @@ class DatabasePublisher(ConsumersPublisher):
     def destinations_of(cls, message: OutboxMessage, using: str) -> list[int]:
         """Return the ids of the consumers that would get the message if it were published now."""
         return list(store_for(using).subscribers(DestinationKind.CONSUMER)(message.topic))
+
+    def _consumers_by_topic(self, topics: set[str]) -> dict[str, Mapping[int, str]]:
+        store, kind = store_for(fan_out_alias()), DestinationKind.CONSUMER
+        consumers_of = store.subscribers(kind)
+        if self.alias == DURABLE_TASKS and not all(map(consumers_of, topics)):
+            # A web process may have got the setting before migrate and the workers.
+            patterns: dict[str, tuple[str, ...]] = {DURABLE_CONSUMER: (f"{DURABLE_TASKS}.#",)}
+            store_destinations(kind, patterns, using=store.database.alias)
+            consumers_of = store.subscribers(kind)
+        return {topic: consumers_of(topic) for topic in topics}
 
     def _receipt(self, message: Message, has_consumers: bool) -> Receipt:
         if has_consumers:

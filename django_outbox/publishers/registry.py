@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 from django.core.signals import setting_changed
 from django.utils.module_loading import import_string
 
-from django_outbox.conf import OutboxSettings, outbox_settings
+from django_outbox.conf import OutboxSettings, outbox_settings, with_durable_route
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.publishers.base import Bounded, Publisher
 
@@ -44,7 +44,7 @@ def make_publisher(alias: str) -> Publisher:
     :raises ImproperlyConfiguredOutbox: If the publisher cannot be created.
     """
     settings = outbox_settings()
-    config = settings.publishers.get(alias)
+    config = with_durable_route(settings).publishers.get(alias)
     if config is None:
         raise ImproperlyConfiguredOutbox(f"OUTBOX['PUBLISHERS'] has no {alias!r}.")
     try:

@@ -1,7 +1,6 @@
 """A project whose Celery workers run the deliveries, with real workers and a real beat."""
 
 import json
-import sys
 from uuid import uuid4
 
 import pytest
@@ -25,13 +24,13 @@ class Woken:
         url = self.app.conf.broker_url
         more = {"CHILD_CONF": json.dumps(self.conf), "CHILD_HEARTBEAT": "0.3", **environment}
         return self.workers.celery(
-            self.outbox, url, self.queue, *arguments, app=woken_app.PATH, **more
+            self.outbox, url, self.queue, *arguments, app=self.outbox["CELERY"]["APP"], **more
         )
 
     def beat(self, *arguments, **environment):
         schedule = f"--schedule={self.workers.folder / 'schedule'}"
         return self.workers._run(
-            ["-m", "celery", "--app", woken_app.PATH, "beat", schedule, *arguments],
+            ["-m", "celery", "--app", self.outbox["CELERY"]["APP"], "beat", schedule, *arguments],
             self.outbox,
             CHILD_BROKER=self.app.conf.broker_url,
             CHILD_QUEUE=self.queue,
@@ -65,13 +64,18 @@ class Woken:
 @pytest.fixture
 def woken(request, database, workers, outbox_settings, monkeypatch):
     """The project on Redis, or on the broker that the parameter names."""
+    yield from project_of(woken_app, request, workers, outbox_settings, monkeypatch)
+
+
+def project_of(module, request, workers, outbox_settings, monkeypatch, **celery):
+    """Yield the ``Woken`` for the app of this module. ``celery`` has further keys of ``OUTBOX["CELERY"]``."""
     broker, queue, conf = getattr(request, "param", "redis"), f"woken-{uuid4().hex[:8]}", {}
     server = request.getfixturevalue("redis_server" if broker == "redis" else broker)
     if broker == "sqs":
         conf["broker_transport_options"] = {**server.options, "polling_interval": 0.1}
-    app = woken_app.make_app(server.url, task_default_queue=queue, **conf)
-    monkeypatch.setattr(sys.modules[woken_app.__name__], "app", app, raising=False)
-    outbox = {"CELERY": {"APP": woken_app.PATH}, "LEASE": 6, "CONFIRM_TIMEOUT": 1}
+    app = module.make_app(server.url, task_default_queue=queue, **conf)
+    monkeypatch.setattr(module, "app", app, raising=False)
+    outbox = {"CELERY": {"APP": module.PATH, **celery}, "LEASE": 6, "CONFIRM_TIMEOUT": 1}
     request.getfixturevalue("settings").OUTBOX = outbox
     outbox_settings(ALERT_LAG=1)
     yield Woken(workers, app, conf, outbox)

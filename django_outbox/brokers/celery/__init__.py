@@ -1,6 +1,7 @@
-"""The Celery integration, with one folder for each of its three features.
+"""The Celery integration, with one folder for each of its four features.
 
 - ``wakeups``: Celery's workers run the deliveries, and its messages only wake them.
+- ``durable``: task calls stay in the database until they have run.
 - ``calls``: task calls are sent through the outbox.
 - ``events``: Celery's messages carry the events.
 

@@ -22,11 +22,13 @@ from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.calls.origin import enter_origin, leave_origin
 from django_outbox.brokers.celery.calls.task_classes import OutboxTask, adapt, uses_outbox
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
+from django_outbox.brokers.celery.state import durable_apps
 from django_outbox.conf import add_route, celery_app_path, outbox_settings
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.policies import PublisherConfig
 from django_outbox.messages.routing import CELERY_TASKS, Kind, Route
 from django_outbox.startup.installation import check_app_is_installed
+from django_outbox.startup.lazy import on_use
 
 #: The base classes that Celery itself gives to tasks.
 _STOCK_TASKS = ("celery.app.task:Task", "celery.contrib.django.task:DjangoTask")
@@ -70,19 +72,25 @@ def send_through_outbox(app: Celery) -> None:
     _installed.clear()
     _installed[app] = caller
     anything: Any = app  # The type stubs lack the class attributes that are set below.
-    anything.amqp_cls = _through_outbox(symbol_by_name(anything.amqp_cls))
+    anything.amqp_cls = _extended(symbol_by_name(anything.amqp_cls), _SendsThroughOutbox)
     if anything.task_cls in _STOCK_TASKS:
         anything.task_cls = OutboxTask
     compat.forget_cached_classes(app)
-    compat.for_every_task(app, adapt)
-    compat.for_every_backend(app, compat.subscribe_late)
-    _follow_origins()
+    intercept_sending(app)
     send_heartbeats()
     checks.register(_check_app_is_installed, "django_outbox")
     add_route(
         Route(f"{CELERY_TASKS}.#", publisher=CELERY_TASKS, kind=Kind.CELERY_TASK),
         PublisherConfig("django_outbox.brokers.celery.calls.publisher.CallPublisher", {"APP": app}),
     )
+
+
+def intercept_sending(app: Any) -> None:
+    """Let this package decide whether each of the app's task calls is stored or sent."""
+    compat.replace_class(app, "amqp", partial(_extended, mixin=_Intercepts))
+    compat.for_every_task(app, adapt)
+    compat.for_every_backend(app, compat.subscribe_late)
+    _follow_origins()
 
 
 def _follow_origins() -> None:
@@ -128,11 +136,10 @@ def _caller(app: Celery) -> tuple[str, int]:
     )
 
 
-class _SendsThroughOutbox:
+class _Intercepts:
     """A mixin for the class of ``app.amqp``, through which Celery sends every task message."""
 
     app: Any
-    sends_through_outbox = True
 
     @cached_property
     def send_task_message(self) -> Any:
@@ -140,26 +147,41 @@ class _SendsThroughOutbox:
         return partial(_send_task_message, self.app, sender.send_task_message)
 
 
-class OutboxAMQP(_SendsThroughOutbox, AMQP):
+class _SendsThroughOutbox(_Intercepts):
+    """Also stores the calls of tasks that are not durable, until a relay sends them."""
+
+    sends_through_outbox = True
+
+
+class DurableAMQP(_Intercepts, AMQP):
+    """Celery's ``app.amqp`` class, extended to store the calls of durable tasks."""
+
+
+class OutboxAMQP(_SendsThroughOutbox, DurableAMQP):
     """Celery's ``app.amqp`` class, extended to send task messages through the outbox."""
 
 
-def _through_outbox(amqp_cls: Any) -> Any:
-    if issubclass(amqp_cls, _SendsThroughOutbox):
+def _extended(amqp_cls: Any, mixin: type) -> Any:
+    if issubclass(amqp_cls, mixin):
         return amqp_cls
-    if amqp_cls is AMQP:
-        return OutboxAMQP
-    return type(amqp_cls.__name__, (_SendsThroughOutbox, amqp_cls), {})
+    if amqp_cls in (AMQP, DurableAMQP):  # A spawned process must be able to import the class.
+        return DurableAMQP if mixin is _Intercepts else OutboxAMQP
+    return type(amqp_cls.__name__, (mixin, amqp_cls), {})
 
 
-def _send_task_message(app: Any, send: Any, *args: Any, **options: Any) -> Any:
-    if not apps.models_ready or args[1:2] == (WAKE_UP_TASK,):
-        # Django is not set up, as in `celery call`, so there is no outbox and no transaction.
-        # A wake-up is not worth storing.
-        return send(*args, **options)
-    from django_outbox.brokers.celery.calls.storing import send_task_message
+def _send_task_message(
+    app: Any, send: Any, producer: Any, name: str, message: Any, **options: Any
+) -> Any:
+    # If Django is not set up, as in `celery call`, there is no outbox and no transaction.
+    if apps.models_ready and name != WAKE_UP_TASK:
+        store_if_durable = on_use("brokers.celery.durable.storing.store_if_durable")
+        if app in durable_apps and store_if_durable(app, send, producer, name, message, options):
+            return None
+        if uses_outbox(app):
+            from django_outbox.brokers.celery.calls.storing import send_task_message
 
-    return send_task_message(app, send, *args, **options)
+            return send_task_message(app, send, producer, name, message, **options)
+    return send(producer, name, message, **options)
 
 
 @worker_process_init.connect

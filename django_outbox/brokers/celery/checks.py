@@ -5,6 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from importlib.util import find_spec
 from typing import Any, Final
 
 from django.conf import settings as django_settings
@@ -16,7 +17,8 @@ from django_outbox.brokers.rabbitmq.checks import (
     no_dead_letters,
     valid_topology,
 )
-from django_outbox.conf import outbox_settings
+from django_outbox.conf import has_durable_setting, outbox_settings
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.messages.routing import Kind
 from django_outbox.startup.parts import unloaded_celery_apps
 
@@ -33,11 +35,13 @@ def check_calls(**kwargs: Any) -> Iterator[CheckMessage]:
     """
     app = outbox_app()
     if app is None:
-        if _FOR_CALLS.intersection(getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()):
+        given = getattr(django_settings, "OUTBOX", {}).get("CELERY") or ()
+        if _FOR_CALLS.intersection(given) and not has_durable_setting():
             yield no_celery_app()
         else:
             yield from map(app_not_loaded, unloaded_celery_apps())
-    elif str(app.conf.result_backend or "").startswith("rpc"):
+    storing = app or _durable_app()
+    if storing and str(storing.conf.result_backend or "").startswith("rpc"):
         yield results_need_the_broker()
     if "django_outbox.brokers.celery.app" in sys.modules:
         yield from _check_current_app(app)
@@ -48,6 +52,16 @@ def outbox_app() -> Any:
     settings = outbox_settings()
     routes = settings.routes.of_kind(Kind.CELERY_TASK).routes
     return next((settings.publishers[route.publisher].options["APP"] for route in routes), None)
+
+
+def _durable_app() -> Any:
+    """Return the Celery app if it has durable tasks and can be imported, or else None."""
+    if outbox_settings().celery.durable and find_spec("celery"):
+        from django_outbox.brokers.celery.project import project_app
+
+        with suppress(ImproperlyConfiguredOutbox):
+            return project_app()
+    return None
 
 
 def _check_current_app(app: Any) -> Iterator[CheckMessage]:
@@ -88,17 +102,26 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
     from celery.contrib.django.task import DjangoTask
 
     from django_outbox.brokers.celery.calls.bypass import is_excluded
-    from django_outbox.brokers.celery.calls.task_classes import OutboxTask, uses_outbox
+    from django_outbox.brokers.celery.calls.task_classes import (
+        OutboxTask,
+        is_for_outbox,
+        uses_outbox,
+    )
 
-    app = outbox_app()
-    if app is None:
+    app = outbox_app() or _durable_app()
+    if app is None and not has_durable_setting():
         names = [name for name, task in current_app.tasks.items() if isinstance(task, OutboxTask)]
         if names and not uses_outbox(current_app):
             yield _base_class_alone(f"The task {max(names)!r}")
+    if app is None:
         return
     with suppress(Exception):  # A worker reports a task module that cannot be imported.
         app.loader.import_default_modules()
-    tasks = {name: task for name, task in sorted(app.tasks.items()) if not is_excluded(name)}
+    tasks = {
+        name: task
+        for name, task in sorted(app.tasks.items())
+        if is_for_outbox(app, name) and not is_excluded(name)
+    }
     locking = [name for name, task in tasks.items() if _takes_a_lock(task)]
     if locking:
         yield unsuitable_task_class(

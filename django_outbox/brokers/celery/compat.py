@@ -18,6 +18,7 @@ from typing import Any
 
 from celery import Task, _state, current_app, signals, states
 from kombu.transport import virtual
+from kombu.utils.imports import symbol_by_name
 
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import (
@@ -57,6 +58,16 @@ def forget_cached_classes(app: Any) -> None:
         app.__dict__.pop(name, None)
 
 
+def replace_class(app: Any, part: str, extend: Callable[[Any], Any]) -> None:
+    """Give ``app.amqp`` or ``app.control`` the class that ``extend`` returns for its present one."""
+    cls = extend(symbol_by_name(getattr(app, f"{part}_cls")))
+    setattr(app, f"{part}_cls", cls)
+    existing = vars(app).get(part)  # In a worker, it knows which queues were selected.
+    if existing is not None and type(existing) is not cls:
+        existing.__class__ = cls
+        vars(existing).pop("send_task_message", None)
+
+
 @needs(STORED_CALLS)
 def for_every_task(app: Any, callback: Callable[[Any], None]) -> None:
     """Call ``callback`` with every task of the app, including those that are registered later.
@@ -67,16 +78,18 @@ def for_every_task(app: Any, callback: Callable[[Any], None]) -> None:
     if not isinstance(registry, _NotifyingRegistry):
         known = type(registry)
         registry.__class__ = type(known.__name__, (known, _NotifyingRegistry), {})
-    registry.on_registered = callback
+        registry.on_registered = {}
+    registry.on_registered[callback] = None
     for task in registry.values():
         callback(task)
 
 
 class _NotifyingRegistry(dict[str, Any]):
-    on_registered: Callable[[Any], None]
+    on_registered: dict[Callable[[Any], None], None]
 
     def __setitem__(self, name: str, task: Any) -> None:
-        self.on_registered(task)
+        for callback in self.on_registered:
+            callback(task)
         super().__setitem__(name, task)
 
 
@@ -411,6 +424,8 @@ def for_every_backend(app: Any, callback: Callable[[Any], None]) -> None:
         return backend
 
     app._get_backend = get_backend
+    if app._backend is not None:
+        callback(app._backend)
 
 
 def subscribe_late(backend: Any) -> None:

@@ -76,6 +76,8 @@ def is_resending() -> bool:
 
 #: The apps for which ``add_periodic_tasks()`` was called.
 periodic_apps: Final = WeakSet[Any]()
+#: The apps whose tasks can be durable.
+durable_apps: Final = WeakSet[Any]()
 
 _is_worker_or_beat = False
 

@@ -25,10 +25,9 @@ from django_outbox.deliveries.destinations import (
     has_deliveries,
     stored_consumers,
 )
-from django_outbox.deliveries.fan_out import TASK_CONSUMER
 from django_outbox.deliveries.replay import deliver_again
 from django_outbox.messages import Message
-from django_outbox.messages.routing import subscribes
+from django_outbox.messages.routing import TASK_CONSUMER, subscribes
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,

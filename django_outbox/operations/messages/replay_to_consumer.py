@@ -131,7 +131,9 @@ def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
     consumer uses the database transport and no broker ``queue`` is given.
     """
     is_in_database = not queue and _patterns_in_database(name)
-    return (*EVENT_KINDS, Kind.INCOMING_WEBHOOK) if is_in_database else EVENT_KINDS
+    return (
+        (*EVENT_KINDS, Kind.INCOMING_WEBHOOK, Kind.DURABLE_TASK) if is_in_database else EVENT_KINDS
+    )
 
 
 def _patterns_in_database(name: str) -> Sequence[str]:

@@ -15,7 +15,7 @@ from django.db import Error as DatabaseError
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import database_for
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import InvalidKey
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import CELERY_TASKS, fitting_topic, matches
@@ -41,6 +41,9 @@ class Bypass(StrEnum):
     RETRY = "retry"
     NOT_MIGRATED = "not_migrated"
     DATABASE_DOWN = "database_down"
+    UNKNOWN_TASK = "unknown_task"
+    NO_SINGLE_QUEUE = "no_single_queue"
+    TOO_LARGE = "too_large"
 
 
 _EXPLANATIONS: Final = {
@@ -56,6 +59,25 @@ _EXPLANATIONS: Final = {
     Bypass.RETRY: (logging.INFO, "it retries or replaces a running task"),
     Bypass.NOT_MIGRATED: (logging.WARNING, "the migrations of django_outbox are not applied yet"),
     Bypass.DATABASE_DOWN: (logging.WARNING, "the database is unreachable"),
+    Bypass.UNKNOWN_TASK: (
+        logging.WARNING,
+        (
+            "neither this process nor the database knows a durable task of that name. If it is one of"
+            " this project's tasks, run migrate. Otherwise list it in OUTBOX['CELERY']['EXCLUDE']"
+        ),
+    ),
+    Bypass.NO_SINGLE_QUEUE: (
+        logging.WARNING,
+        (
+            "it is a broadcast, or its exchange and routing key do not lead to exactly one of the app's"
+            " queues. Route it to a queue whose name has at most 100 characters, or list it in"
+            " OUTBOX['CELERY']['EXCLUDE']"
+        ),
+    ),
+    Bypass.TOO_LARGE: (
+        logging.WARNING,
+        "it follows another call, and is larger than OUTBOX['MAX_MESSAGE_BYTES']",
+    ),
 }
 
 
@@ -67,18 +89,21 @@ def is_excluded(task: str) -> bool:
     return any(matches(each, task) for each in (_OWN_TASKS, *outbox_settings().celery.exclude))
 
 
-def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | None:
+def reason_to_bypass(
+    app: Any, task: str, *, has_key: bool = False, is_durable: bool = False
+) -> Bypass | None:
     """Return why a task call made now bypasses the outbox, or None if it is to be stored there.
 
     ``has_key`` says whether the call has a ``Replace`` or ``Unique`` key. Such a call is stored
-    even outside a transaction, because these keys only work in the outbox.
+    even outside a transaction, because these keys only work in the outbox. So is the call of a task
+    that ``is_durable``.
 
     :raises InvalidKey: The call has a key, but the task is excluded.
     :raises NotInTransaction: The call would bypass the outbox because no transaction is open, and
         ``OUTSIDE_TRANSACTION`` is ``"error"``. Calls from a Celery worker, beat or a migration
         never raise this.
     """
-    if state.is_resending():
+    if state.is_resending() and (not is_durable or database_for(outbox_alias()).is_in_transaction):
         return Bypass.RETRY
     if is_excluded(task):
         if has_key:
@@ -86,19 +111,19 @@ def reason_to_bypass(app: Any, task: str, *, has_key: bool = False) -> Bypass | 
             raise InvalidKey(fitting_topic(CELERY_TASKS, task), "key", reason)
         return Bypass.EXCLUDED
     alias, outside = database_to_write().alias, outbox_settings().celery.outside_transaction
-    if database_for(alias).is_in_transaction or outside == "enqueue" or has_key:
-        # If the database is down, storing the call fails too, and the caller handles that.
-        with suppress(DatabaseError):
-            if state.is_migrating() and not state.has_outbox_table(alias):
-                return Bypass.NOT_MIGRATED
-        return None
-    if app.current_worker_task is None:
-        if state.is_worker_or_beat():
-            return Bypass.SENT_BY_CELERY
+    if not (database_for(alias).is_in_transaction or outside == "enqueue" or has_key):
+        is_in_task = app.current_worker_task is not None
+        is_by_celery = not is_in_task and state.is_worker_or_beat()
         # A migration cannot always open a transaction, and old migrations are not edited.
-        if outside == "error" and not state.is_migrating():
+        if outside == "error" and not (is_in_task or is_by_celery or state.is_migrating()):
             require_transaction(fitting_topic(CELERY_TASKS, task))
-    return Bypass.OUTSIDE_TRANSACTION
+        if not is_durable:
+            return Bypass.SENT_BY_CELERY if is_by_celery else Bypass.OUTSIDE_TRANSACTION
+    # If the database is down, storing the call fails too, and the caller handles that.
+    with suppress(DatabaseError):
+        if state.is_migrating() and not state.has_outbox_table(alias):
+            return Bypass.NOT_MIGRATED
+    return None
 
 
 #: The bypass reasons that this process has already logged, by task name.

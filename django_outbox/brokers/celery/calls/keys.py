@@ -11,10 +11,10 @@ from typing import TYPE_CHECKING, Any, Final
 
 from celery.canvas import Signature
 
-from django_outbox.brokers.celery.calls.task_classes import uses_outbox
+from django_outbox.brokers.celery.calls.task_classes import is_for_outbox
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.keys import Cancellation, Key, KeyedResult, KeyOutcome
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import CALL_KINDS
 
 if TYPE_CHECKING:
     from celery.result import AsyncResult
@@ -53,7 +53,7 @@ def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResul
     :returns: A ``KeyedResult`` with the task's ``AsyncResult`` and a ``KeyOutcome``. If the call
         was dropped as a duplicate, the ``AsyncResult`` is that of the existing task.
     :raises TypeError: The signature is a group, a chain or a chord, or is not a signature.
-    :raises ImproperlyConfiguredOutbox: The task's app does not use the outbox.
+    :raises ImproperlyConfiguredOutbox: The task is not durable, and its app does not use the outbox.
     :raises InvalidKey: The key cannot be used, for example because the task is excluded.
     """
     __traceback_hide__ = True
@@ -62,10 +62,10 @@ def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResul
             "send_with_key() takes the signature of a single task, such as add.s(1, 2)."
         )
     app = signature.type.app
-    if not uses_outbox(app):
+    if not is_for_outbox(app, str(signature.task)):
         raise ImproperlyConfiguredOutbox(
-            f"The task {signature.task!r} cannot have a key, because its Celery app does not use the"
-            " outbox. Create the app with OutboxCelery, or call send_through_outbox(app)."
+            f"The task {signature.task!r} cannot have a key, because its calls are not stored in the"
+            " outbox. List it in OUTBOX['CELERY']['DURABLE'], or create the app with OutboxCelery."
         )
     call = KeyedCall(key)
     options: dict[str, Any] = {KEY_OPTION: call}
@@ -76,13 +76,13 @@ def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResul
 
 
 def cancel_task(task_id: str) -> Cancellation:
-    """Cancel a Celery task whose message no relay has attempted to send.
+    """Cancel a Celery task whose message no relay has attempted to send, or a durable one that has not started.
 
     The cancellation commits or rolls back with the current transaction.
 
     :param task_id: The ``id`` of the task's ``AsyncResult``.
     :returns: ``Cancellation.CANCELLED``, ``TOO_LATE`` if a relay has already attempted to send the
-        message, or ``NOT_FOUND`` if the outbox has no message for this task.
+        message or the durable task has started, or ``NOT_FOUND`` if the outbox has no message for this task.
     :raises TypeError: The id is empty or is not a string.
     :raises django.db.NotSupportedError: The outbox is on MongoDB.
     """
@@ -94,7 +94,7 @@ def cancel_task(task_id: str) -> Cancellation:
 
     def cancel_all(database: Database) -> Cancellation:
         rows = OutboxMessage.objects.using(database.alias)
-        rows = rows.filter(kind=Kind.CELERY_TASK, correlation_id=task_id)
+        rows = rows.filter(kind__in=CALL_KINDS, correlation_id=task_id)
         # Pending and settled rows are in different indexes. A project may reuse a task id.
         parts = (rows.filter(status=Status.PENDING), rows.exclude(status=Status.PENDING))
         ids = {each for part in parts for each in part.values_list("message_id", flat=True)}

@@ -39,9 +39,15 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member, seal_member, wrap
 from django_outbox.encryption.keys.fingerprints import verify_for_writing
 from django_outbox.exceptions import InvalidIdentifier, InvalidKey, UnsendableMessage
-from django_outbox.messages import JSON_CONTENT_TYPE, Message, read_json
+from django_outbox.messages import JSON_CONTENT_TYPE, HeaderValue, Message, read_json
 from django_outbox.messages.cloudevents import TRACE_HEADERS
-from django_outbox.messages.routing import CELERY_TASKS, Kind, fitting_topic
+from django_outbox.messages.routing import (
+    CALL_KINDS,
+    CELERY_TASKS,
+    DURABLE_TASKS,
+    Kind,
+    fitting_topic,
+)
 from django_outbox.models import OutboxMessage
 from django_outbox.observers import carried_headers
 from django_outbox.producer.draft import stored_aggregate_type, uuid7
@@ -70,20 +76,18 @@ def send_task_message(
     if reason:
         report_bypass(name, reason)
         return send(producer, name, message, **options)
-    kept = _CapturingProducer(
-        producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
-    )
-    with set_to(uncommitted_consumer, ""):  # A stored call needs no warning.
-        send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
-    destination = _destination(app, kept.declared)
+    call = capture(send, producer, name, message, options)
+    fields = _destination(app, call.declared)
+    is_encrypted = outbox_settings().celery.seal
+    new = new_call(call, Kind.CELERY_TASK, fields, keyed, is_encrypted=is_encrypted)
     database = database_for(outbox_alias())
     if database.is_in_transaction:
-        _write(database, name, message, kept, destination, keyed)
+        new.write(database)
         return None
     is_written = False
     try:
         with database.atomic():
-            _write(database, name, message, kept, destination, keyed)
+            new.write(database)
             is_written = True
     except DatabaseError as error:
         # If the database is down, send the call directly. Otherwise, a worker that calls the next
@@ -94,6 +98,41 @@ def send_task_message(
         report_bypass(name, Bypass.DATABASE_DOWN)
         return send(producer, name, message, **options)
     return None
+
+
+@dataclass(slots=True)
+class Captured:
+    """A task message that Celery has built, and would have sent."""
+
+    task: str
+    details: Mapping[str, Any] = field(repr=False)
+    """The task's metadata. Celery's protocol 1 has it in the body, and protocol 2 in the headers."""
+    message: dict[str, Any] = field(repr=False)
+    """The fields of a ``StoredCall``, with the body in base64."""
+    declared: list[declarations.Entity]
+
+    @property
+    def due_at(self) -> datetime | None:
+        """The end of the call's countdown, or None if it has none."""
+        return _moment(self.details.get("eta"))
+
+    @property
+    def text(self) -> str:
+        """The call as it is stored."""
+        return json.dumps({**self.message, "expires": self.details.get("expires")})
+
+
+def capture(
+    send: Callable[..., Any], producer: Any, name: str, message: Any, options: Mapping[str, Any]
+) -> Captured:
+    """Let Celery's ``send`` build the message and send its signals, and return the message unsent."""
+    kept = _CapturingProducer(
+        producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
+    )
+    with set_to(uncommitted_consumer, ""):  # A stored call needs no warning.
+        send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
+    details = message.headers if "id" in message.headers else message.body
+    return Captured(name, details, kept.message, kept.declared)
 
 
 def _destination(app: Any, declared: Sequence[declarations.Entity]) -> dict[str, str | None]:
@@ -194,36 +233,55 @@ class _CapturingProducer(Producer):
         self.message["sent_event"] = fields
 
 
-def _write(
-    database: Database,
-    task: str,
-    message: Any,
-    kept: _CapturingProducer,
-    destination: Mapping[str, Any],
+@dataclass(frozen=True, slots=True)
+class NewCall:
+    """The outbox row of a task call, ready to be inserted."""
+
+    row: NewMessage = field(repr=False)
+    payload: dict[str, Any] = field(repr=False)
+    headers: dict[str, HeaderValue] = field(repr=False)
+    expires: datetime | None
+    keyed: KeyedCall | None
+
+    def write(self, database: Database) -> None:
+        """Insert the row in the open transaction, and apply its key."""
+        __traceback_hide__ = True
+        row, keyed = self.row, self.keyed
+        if is_wrapper(self.payload["call"]):
+            verify_for_writing(keyring(), database.alias)
+        key, expires_first = keyed.key if keyed else None, partial(_expires_before, self.expires)
+        stored = insert(database, row, self.payload, self.headers, key, expires_first)
+        if keyed is not None and stored.key_outcome is not None:
+            if stored.kind not in CALL_KINDS:
+                reason = f"is in use by a {stored.topic!r} message. Choose another name."
+                raise InvalidKey(row.topic, "key", reason)
+            keyed.outcome, keyed.task_id = stored.key_outcome, stored.correlation_id
+
+
+def new_call(
+    call: Captured,
+    kind: Kind,
+    fields: Mapping[str, Any],
     keyed: KeyedCall | None,
-) -> None:
+    *,
+    is_encrypted: bool,
+) -> NewCall:
+    """Build the outbox row of a call, without using the database. ``fields`` are added to its payload."""
     __traceback_hide__ = True
-    # Celery's protocol 1 has the task's metadata in the body. Protocol 2 has it in the headers.
-    details = message.headers if "id" in message.headers else message.body
-    topic, message_id = topic_of_task(task), uuid7()
-    due = _moment(details.get("eta"))
+    topic, message_id = topic_of_task(call.task, kind), uuid7()
+    task_headers, due = call.message["headers"], call.due_at
     if due is not None and keyed is not None and getattr(keyed.key, "max_wait", None):
-        if details is not message.headers:
+        if "id" not in task_headers:
             reason = "max_wait cannot shorten a countdown in Celery's protocol 1. Use protocol 2."
             raise InvalidKey(topic, "key", reason)
         # The relay waits for the due time. A worker would wait for the ETA, even beyond max_wait.
-        kept.message["headers"] = {**kept.message["headers"], "eta": None}
-    text = json.dumps({**kept.message, "expires": details.get("expires")})
-    payload: dict[str, Any] = {**destination, "call": text}
-    if outbox_settings().celery.seal:
-        ring = keyring()
-        verify_for_writing(ring, database.alias)
-        token = seal_member(json.dumps(text), keyring=ring, **_place_of_call(topic, message_id))
-        payload["call"] = wrap(token)
+        call.message["headers"] = {**task_headers, "eta": None}
+    stored = encrypted_call(call.text, topic, message_id) if is_encrypted else call.text
+    payload: dict[str, Any] = {**fields, "call": stored}
     payload_text = json_text(topic, payload)
-    given = {name: message.headers[name] for name in TRACE_HEADERS if name in message.headers}
+    given = {name: task_headers[name] for name in TRACE_HEADERS if name in task_headers}
     headers, headers_text = headers_of(topic, carried_headers(topic, message_id, given))
-    order_key = message.headers.get(ORDER_KEY)
+    order_key = task_headers.get(ORDER_KEY)
     row = NewMessage(
         message_id,
         topic,
@@ -233,20 +291,21 @@ def _write(
         sequence=None,
         payload=payload_text,
         headers=headers_text,
-        correlation_id=_searchable(topic, details["id"]),
+        correlation_id=_searchable(topic, call.details["id"]),
         causation_id=current_context().causation_id,
         size=byte_length(payload_text) + byte_length(headers_text),
-        kind=Kind.CELERY_TASK.value,
+        kind=kind.value,
         available_at=due,
         is_fresh=True,
     )
-    expires_first = partial(_expires_before, _moment(details.get("expires")))
-    stored = insert(database, row, payload, headers, keyed.key if keyed else None, expires_first)
-    if keyed is not None and stored.key_outcome is not None:
-        if stored.kind != Kind.CELERY_TASK:
-            reason = f"is in use by a {stored.topic!r} message. Choose another name."
-            raise InvalidKey(topic, "key", reason)
-        keyed.outcome, keyed.task_id = stored.key_outcome, stored.correlation_id
+    return NewCall(row, payload, headers, _moment(call.details.get("expires")), keyed)
+
+
+def encrypted_call(text: str, topic: str, message_id: UUID) -> Any:
+    """Return the payload's field ``call`` with this text, encrypted for one outbox message."""
+    __traceback_hide__ = True
+    place = _place_of_call(topic, message_id)
+    return wrap(seal_member(json.dumps(text), keyring=keyring(), **place))
 
 
 def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
@@ -255,7 +314,7 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
     ``limit`` is None for never.
     """
     __traceback_hide__ = True
-    if waiting.kind != Kind.CELERY_TASK:
+    if waiting.kind not in CALL_KINDS:
         return False
     message = Message(id=waiting.message_id, topic=waiting.topic, body=json.dumps(waiting.payload))
     try:
@@ -269,12 +328,12 @@ def _expires_before(limit: datetime | None, waiting: OutboxMessage) -> bool:
 
 
 @lru_cache(maxsize=1024)
-def topic_of_task(task: str) -> str:
+def topic_of_task(task: str, kind: Kind = Kind.CELERY_TASK) -> str:
     """Return the outbox topic for calls of the named task.
 
-    The topic is the prefix ``CELERY_TASKS`` followed by the task's name, adjusted to be valid.
+    The topic is the prefix for this kind of call followed by the task's name, adjusted to be valid.
     """
-    return fitting_topic(CELERY_TASKS, task)
+    return fitting_topic(DURABLE_TASKS if kind is Kind.DURABLE_TASK else CELERY_TASKS, task)
 
 
 def _searchable(topic: str, task_id: Any) -> str:
@@ -316,6 +375,11 @@ class StoredCall:
     """The definitions, as JSON text, of queues and exchanges that the caller passed to
     ``apply_async`` and that are not in the app's settings. The relay declares them.
     """
+    returned: list[str] | None = field(default=None, repr=False)
+    """The return value of a durable task that has committed, until its next steps are stored.
+
+    It is given as its content type, its encoding and its bytes in base64.
+    """
 
     def arguments(self) -> dict[str, Any]:
         """Return the ``args`` and ``kwargs``, to show them to an operator.
@@ -339,14 +403,19 @@ def stored_call(message: Message) -> StoredCall:
     """
     __traceback_hide__ = True
     payload = read_json(message.body)
-    text = payload["call"]
-    if is_wrapper(text):
-        place = _place_of_call(message.topic, message.id)
-        text = read_json(open_member(text[WRAPPER], keyring=keyring(), **place))
-    call = json.loads(text)
+    call = json.loads(call_text(payload["call"], message.topic, message.id))
     call["expires"], call["body"] = _moment(call["expires"]), base64.b64decode(call["body"])
     call["headers"] = {**message.headers, **call["headers"]}
-    return StoredCall(**call, queue=payload["queue"], declare=payload.get("declare", ""))
+    return StoredCall(**call, queue=payload.get("queue"), declare=payload.get("declare", ""))
+
+
+def call_text(stored: Any, topic: str, message_id: UUID) -> str:
+    """Return the text in the payload's field ``call``, decrypting it if necessary."""
+    __traceback_hide__ = True
+    if is_wrapper(stored):
+        place = _place_of_call(topic, message_id)
+        stored = read_json(open_member(stored[WRAPPER], keyring=keyring(), **place))
+    return str(stored)
 
 
 def _place_of_call(topic: str, message_id: UUID) -> dict[str, Any]:

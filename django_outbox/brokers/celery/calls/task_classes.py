@@ -14,6 +14,7 @@ from django.db import transaction
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.brokers.celery.state import resending
+from django_outbox.startup.lazy import on_use
 
 
 class _RetriesDirectly(Task):  # type: ignore[type-arg] # generic in the stubs only
@@ -75,6 +76,11 @@ def uses_outbox(app: Any) -> bool:
     return getattr(symbol_by_name(app.amqp_cls), "sends_through_outbox", False)
 
 
+def is_for_outbox(app: Any, task: str) -> bool:
+    """Return whether the task is durable, or belongs to an app that sends its calls through the outbox."""
+    return uses_outbox(app) or on_use("brokers.celery.durable.matching.is_durable")(app, task)
+
+
 def _is_stored_now(task: Any) -> bool:
     """Return whether ``delay_on_commit`` should store the call in the outbox now.
 
@@ -82,7 +88,7 @@ def _is_stored_now(task: Any) -> bool:
     transaction is in another database than the outbox, because the relay could then send the task
     before the caller commits.
     """
-    if task.app.conf.task_always_eager or not uses_outbox(task.app):
+    if task.app.conf.task_always_eager or not is_for_outbox(task.app, task.name):
         return False
     from django_outbox.brokers.celery.calls.bypass import reason_to_bypass
     from django_outbox.databases import database_for, outbox_alias
@@ -117,6 +123,11 @@ def adapt(task: Any) -> None:
     if not isinstance(task, Task) or isinstance(task, _RetriesDirectly):
         return
     is_safe = isinstance(task, DjangoTask) and not acts_when_called(task)
-    cls: Any = type(task)
+    rebase(task, type(task), OutboxTask if is_safe else _RetriesDirectly)
+
+
+def rebase(task: Any, *bases: type) -> None:
+    """Give the task a new class with these bases, under the name of its present class."""
+    cls = type(task)
     names = {name: getattr(cls, name) for name in ("__module__", "__qualname__", "__doc__")}
-    task.__class__ = type(cls.__name__, (cls, OutboxTask if is_safe else _RetriesDirectly), names)
+    task.__class__ = type(cls.__name__, bases, names)

@@ -11,8 +11,10 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.task import ConsumerMixin
+from django_outbox.conf import has_durable_setting
 from django_outbox.consumers.registry import Consumer, InvalidConsumer
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
 from django_outbox.logs import class_name, raised_at
@@ -81,6 +83,7 @@ def project_tasks() -> ProjectTasks:
 def task_consumers() -> list[Consumer]:
     """Return the consumers that stand for the app's tasks, or none if the app cannot be imported."""
     try:
-        return project_tasks().consumers
+        consumers = project_tasks().consumers
     except ImproperlyConfiguredOutbox:  # The system checks report it.
         return []
+    return [*consumers, durable.CONSUMER] if has_durable_setting() else consumers

@@ -17,7 +17,9 @@ from typing import Any, Final, TypeAlias
 from django.conf import settings
 
 from django_outbox.brokers.celery.names import RELAY_TASK
+from django_outbox.brokers.celery.project import project_app
 from django_outbox.conf import task_backends
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER
 
 #: The longest slice, in seconds. It applies to a wake-up that has long waited in its queue, and to
 #: the webhook sender, which keeps connections open.
@@ -53,7 +55,11 @@ class Job:
     name: str = ""
     """The name of the consumer or runner."""
     queue: str = ""
-    """The queue of Django tasks."""
+    """The queue of Django tasks, or of durable tasks."""
+    priority: int = 0
+    """For durable tasks, the priority of the wake-up. Only its sender needs this field and the next."""
+    eta: float = 0.0
+    """For durable tasks, the Unix time until which Celery holds the wake-up back."""
 
     def on_same_outbox(self, work: Work, name: str = "", queue: str = "") -> Job:
         """Return another job on this job's outbox."""
@@ -68,6 +74,8 @@ class Job:
     @property
     def own_route(self) -> str:
         """The name under which Celery routes the job's wake-ups, unless it is a consumer task."""
+        if self.name == DURABLE_CONSUMER:
+            return f"django_outbox.durable_tasks.{self.queue}"
         if self.work is Work.CONSUMER and self.queue:
             return f"django_outbox.django_tasks.{self.queue}"
         if self.work is Work.CONSUMER:
@@ -174,13 +182,13 @@ class WakeUp:
 
 
 def jobs_of(consumer: str) -> list[Job]:
-    """Return the jobs of a consumer. The one that runs Django tasks has a job for each task queue."""
-    from django_outbox.deliveries.dispatch import TASK_CONSUMER
-
+    """Return the jobs of a consumer. Those that run tasks have a job for each queue."""
     queues = {""}
     if consumer == TASK_CONSUMER:
         backends = (settings.TASKS[alias] for alias in task_backends())
         queues = {queue for each in backends for queue in each.get("QUEUES") or ["default"]}
+    elif consumer == DURABLE_CONSUMER:
+        queues = set(project_app().amqp.queues)
     return [Job(Work.CONSUMER, name=consumer, queue=queue) for queue in sorted(queues)]
 
 

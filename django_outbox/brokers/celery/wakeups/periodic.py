@@ -25,7 +25,13 @@ from django_outbox.brokers.celery.names import (
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.other_apps import name_project, warn_of_second_app
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
-from django_outbox.conf import OutboxSettings, celery_app_path, outbox_settings, settings_problems
+from django_outbox.conf import (
+    OutboxSettings,
+    celery_app_path,
+    has_durable_setting,
+    outbox_settings,
+    settings_problems,
+)
 from django_outbox.startup.installation import check_app_is_installed
 from django_outbox.startup.lazy import on_use
 
@@ -42,6 +48,8 @@ def add_periodic_tasks(app: Celery) -> None:
     """
     import_module("django_outbox.tasks")
     state.periodic_apps.add(app)
+    if apps.models_ready and has_durable_setting():
+        on_use("brokers.celery.durable.installing.follow_setting")()
     add = partial(_add_entries, app)
     add()
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.

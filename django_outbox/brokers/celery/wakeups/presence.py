@@ -21,6 +21,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.datagrams import DATAGRAM_BYTES, datagram_pair
+from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.prefetching import passing_on_prefetched
@@ -241,11 +242,11 @@ class ResumesJobs(bootsteps.StartStopStep):
 @needs(WORKER_REPORTS, otherwise=skip)
 def _warn_of_weak_limits(worker: Any, jobs: dict[Job, str]) -> None:
     """Log the consumers with a time limit that this kind of pool cannot enforce."""
-    pool = worker.pool_cls.__module__.rpartition(".")[2]
+    pool = pool_name(worker)
     consumers = {each.name: each for each in with_reactions(all_consumers())}
     weak = set()
     for job in jobs if pool != "prefork" else ():
-        if job.work is Work.CONSUMER:
+        if job.work is Work.CONSUMER and not consumers[job.name].may_run_long:
             has_hard = bool(consumers[job.name].timeout or outbox_settings().consumers.timeout)
             route = route_of(worker.app, job)
             is_ignored = route.soft_time_limit or (route.time_limit and pool in ("solo", "thread"))

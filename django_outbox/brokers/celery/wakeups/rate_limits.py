@@ -10,6 +10,7 @@ from celery import Task
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.durable.worker import WakeUpRequest
 from django_outbox.logs.safety import get_logger
 
 logger = get_logger("django_outbox.contrib.celery")
@@ -22,6 +23,7 @@ def wake_up_strategy(task: Any, app: Any, consumer: Any, **options: Any) -> Call
     so that it does not use up the worker's prefetch limit, and it replaces the one that waits there.
     """
     strategy: Any = symbol_by_name(Task.Strategy)
+    WakeUpRequest.consumer = consumer
 
     @cache
     def receiver(name: str) -> Any:

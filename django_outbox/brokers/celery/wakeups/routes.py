@@ -7,6 +7,7 @@ from functools import cache
 from typing import Any, Final, NamedTuple
 
 from celery.app.routes import Router
+from kombu import Queue
 
 from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.project import project_app
@@ -14,6 +15,7 @@ from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of, task_o
 from django_outbox.conf import outbox_settings
 from django_outbox.logs import class_name, raised_at
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages.routing import DURABLE_CONSUMER
 
 logger = get_logger("django_outbox.contrib.celery")
 
@@ -55,6 +57,8 @@ def routing_of(app: Any, job: Job) -> Routing:
 
     :raises QueueNotFound: The queue is not in ``task_queues``, and the app does not create missing ones.
     """
+    if job.name == DURABLE_CONSUMER:
+        return _routing_of_calls(app, job)
     conf, task = app.conf, task_of(job)
     options = _own_options(app, job) if task is None else _options_of(task)
     name = job.own_route if task is None else task.name
@@ -75,6 +79,16 @@ def routing_of(app: Any, job: Job) -> Routing:
         name if is_alone else "",
     )
     return Routing(route, {**options, "router": _Routed, "task_type": task, "shadow": name})
+
+
+def _routing_of_calls(app: Any, job: Job) -> Routing:
+    """Go straight to the queue that the routers have chosen for the calls of durable tasks."""
+    # A queue that is not in the settings may have any definition, so only its workers declare it.
+    queue = app.amqp.queues.get(job.queue) or Queue(job.queue, no_declare=True)
+    address = {"queue": queue, "exchange": "", "routing_key": "", "exchange_type": "direct"}
+    options = {**address, "priority": job.priority or None, "router": _Routed}
+    route = WakeUpRoute(job.queue, None, None, None, job.own_route)
+    return Routing(route, {**options, "shadow": job.own_route})
 
 
 def route_of(app: Any, job: Job) -> WakeUpRoute:

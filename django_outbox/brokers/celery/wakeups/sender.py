@@ -11,7 +11,8 @@ import os
 import threading
 from collections import defaultdict, deque
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
 from functools import partial
 from math import inf
 from time import monotonic, time
@@ -63,7 +64,9 @@ def send_wake_up(
         "add_to_parent": False,
         "retry": False,
     }
-    kwargs = WakeUp(job, time(), route, hints).kwargs
+    if job.eta > time():
+        fixed["eta"] = datetime.fromtimestamp(job.eta, UTC)
+    kwargs = WakeUp(job, max(time(), job.eta), route, hints).kwargs
     # Celery's own way to describe the arguments would take a fifth of the time of sending.
     app.send_task(WAKE_UP_TASK, kwargs=kwargs, kwargsrepr=repr(kwargs), **options | fixed)
 
@@ -160,9 +163,10 @@ class _Sender:
     def _try_to_send(self, job: Job, pending: _Pending) -> bool:
         """Send the job's wake-up unless it must wait, and return whether it was sent."""
         was_connected, began = self._connection is not None, monotonic()
+        untimed = replace(job, eta=0.0) if job.eta else job
         try:
             app = project_app()
-            routing = self._routing(app, job)
+            routing = self._routing(app, untimed)
             if self._connection is None or app is not self._app:  # A test may replace the app.
                 _close(self._connection)
                 self._app, self._connection = app, _connection_to(app)
@@ -177,11 +181,11 @@ class _Sender:
             self._connection = None
             # If an open connection fails at once, the broker has probably closed it for being idle.
             if not was_connected or monotonic() > began + _TIMEOUT / 2:
-                if job not in self._failing:
+                if untimed not in self._failing:
                     _log_failure(error)
-                self._failing.add(job)
+                self._failing.add(untimed)
             return was_connected and self._try_to_send(job, pending)
-        self._failing.discard(job)
+        self._failing.discard(untimed)
         return True
 
     def _routing(self, app: Any, job: Job) -> Routing:

@@ -1,0 +1,145 @@
+"""System checks for durable tasks, and for the projects that would gain from them.
+
+They run only if ``OUTBOX["CELERY"]["APP"]`` is set. Importing this module does not import Celery.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from importlib.util import find_spec
+from typing import Any, Final
+
+from django.core import checks
+from django.core.checks import CheckMessage
+from django.db import connections
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases import alias_for, outbox_alias
+from django_outbox.databases.features import uses_sql
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import matches
+from django_outbox.models import ProcessedMessage
+
+#: The options that an ordinary task has only if it is durable.
+_OPTIONS: Final = ("atomic", "max_concurrency", "max_rate", "outage_on")
+_BUILT_IN: Final = ("celery.", "django_outbox.")
+_SETTING: Final = "OUTBOX['CELERY']['DURABLE']"
+
+
+def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Check the database, the patterns, and the options of the ordinary tasks."""
+    patterns = outbox_settings().celery.durable
+    if patterns is not None:
+        yield from _check_database()
+    if (tasks := _ordinary_tasks()) is None:
+        return
+    from django_outbox.brokers.celery.durable.consumer import read_options
+    from django_outbox.brokers.celery.durable.matching import is_selected
+
+    for pattern in patterns or ():
+        if not any(matches(pattern, name) for name in tasks):
+            yield matches_no_task(pattern)
+    for name, task in tasks.items():
+        if is_selected(name):
+            try:
+                read_options(task)
+            except ValueError as error:
+                yield invalid_option(name, str(error))
+        elif given := [each for each in _OPTIONS if _is_option(getattr(task, each, None))]:
+            yield options_without_effect(name, given)
+
+
+def check_relay_queue(**kwargs: Any) -> Iterator[CheckMessage]:
+    """Warn if ``OutboxCelery`` makes the calls of other queues wait for the tasks of the relay's queue."""
+    if (tasks := _ordinary_tasks()) is None:
+        return
+    from django_outbox.brokers.celery.calls.bypass import is_excluded
+    from django_outbox.brokers.celery.calls.task_classes import uses_outbox
+    from django_outbox.brokers.celery.durable.matching import is_selected
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.wakeups.routes import destination_of, queue_names
+
+    if not uses_outbox(project_app()):
+        return
+    own = {name: task for name, task in tasks.items() if not name.startswith(_BUILT_IN)}
+    queues, of_relay = {name: destination_of(it, {})[0] for name, it in own.items()}, queue_names()
+    waiting = [
+        name
+        for name, queue in queues.items()
+        if queue not in of_relay and not (is_selected(name) or is_excluded(name))
+    ]
+    if waiting and not set(of_relay).isdisjoint(queues.values()):
+        yield waits_for_relay(waiting[0], queues[waiting[0]], of_relay[0])
+
+
+def _ordinary_tasks() -> dict[str, Any] | None:
+    """Return the app's tasks except for consumer tasks, or None if another check has a problem with them."""
+    if not find_spec("celery"):
+        return None
+    from django_outbox.brokers.celery.durable.matching import is_ordinary
+    from django_outbox.brokers.celery.project import project_app
+    from django_outbox.brokers.celery.wakeups.discovery import project_tasks
+
+    try:
+        if project_tasks().problems:
+            return None
+    except ImproperlyConfiguredOutbox:
+        return None
+    return {name: task for name, task in sorted(project_app().tasks.items()) if is_ordinary(task)}
+
+
+def _is_option(value: object) -> bool:
+    """Return whether an attribute looks like one of our options, and not like a method of the task."""
+    return bool(value) and (isinstance(value, type) or not callable(value))
+
+
+def _check_database() -> Iterator[CheckMessage]:
+    alias = outbox_alias()
+    if alias in connections and not uses_sql(connections[alias]):
+        yield unsuitable_database("the outbox is on MongoDB", f"Remove {_SETTING}.")
+    elif (inbox := alias_for(ProcessedMessage)) != alias:
+        yield unsuitable_database(
+            f"the outbox is in the database {alias!r}, and the inbox in {inbox!r}",
+            "Make the routers put all models of django_outbox into one database.",
+        )
+
+
+def unsuitable_database(problem: str, hint: str) -> checks.Error:
+    return checks.Error(
+        f"Tasks cannot be durable, because {problem}.", hint=hint, id="django_outbox.E305"
+    )
+
+
+def invalid_option(task: str, problem: str) -> checks.Error:
+    return checks.Error(
+        f"The durable task {task!r} is invalid: {problem}",
+        hint="Until you fix it, the task runs without its limits and without outage_on.",
+        id="django_outbox.E306",
+    )
+
+
+def options_without_effect(task: str, options: list[str]) -> checks.Warning:
+    return checks.Warning(
+        f"The Celery task {task!r} has {' and '.join(options)}, which has no effect because the task"
+        " is not durable.",
+        hint=f"Add the task to {_SETTING} and remove it from EXCLUDE, or remove the option.",
+        id="django_outbox.W307",
+    )
+
+
+def matches_no_task(pattern: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern {pattern!r} in {_SETTING} matches no ordinary task of the Celery app.",
+        hint="Use a task's full name. '*' stands for one word of a name, and '#' for any number of words.",
+        id="django_outbox.W308",
+    )
+
+
+def waits_for_relay(task: str, queue: str, of_relay: str) -> checks.Warning:
+    return checks.Warning(
+        f"The task {task!r} has the queue {queue!r}, but its calls wait while the queue {of_relay!r} is"
+        " busy, because the relay that sends them runs there.",
+        hint=f"Add the task to {_SETTING}. Or give 'django_outbox.tasks.relay' a queue and a worker of"
+        " its own in task_routes.",
+        id="django_outbox.W309",
+    )

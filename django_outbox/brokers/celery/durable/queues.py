@@ -1,0 +1,56 @@
+"""Find the queue and the priority that the broker would have given to a task message."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from typing import Any, Final
+
+from kombu import Queue
+
+from django_outbox.brokers.celery.calls.storing import Captured
+from django_outbox.deliveries.fan_out import QUEUE_LENGTH
+from django_outbox.messages.routing import matches
+
+#: With quorum queues, Celery sends a countdown to such an exchange, and adds 28 bits to the routing key.
+_DELAYING: Final = "celery_delayed_"
+_DELAY: Final = re.compile(r"^(?:[01]\.){28}")
+
+
+def queue_of_call(app: Any, call: Captured) -> str | None:
+    """Return the name of the call's queue, or None unless it is sure to reach exactly one."""
+    exchange, key = call.message["exchange"], call.message["routing_key"]
+    names = {key}
+    if exchange:
+        known = (*app.amqp.queues.values(), *call.declared)
+        queues = [each for each in known if isinstance(each, Queue)]
+        names = {each.name for each in queues if _is_bound(each, exchange, key)}
+    name = names.pop() if len(names) == 1 and call.message["is_mandatory"] else ""
+    return name if 0 < len(name) <= QUEUE_LENGTH else None
+
+
+def urgency_of(call: Captured, connection: Any) -> int:
+    """Return the call's priority on a scale where a higher one goes first, as on every broker but Redis."""
+    priority = call.message["properties"].get("priority")
+    priority = min(max(priority, 0), 100) if isinstance(priority, int) else 0
+    return -priority if connection.transport.driver_type == "redis" else priority
+
+
+def _is_bound(queue: Any, exchange: str, key: str) -> bool:
+    if is_delayed := exchange.startswith(_DELAYING):
+        key = _DELAY.sub("", key)
+    for bound, pattern in _bindings(queue):
+        if bound.type == "topic" and (is_delayed or bound.name == exchange):
+            with suppress(ValueError):  # It is a key with a wildcard inside a word.
+                if matches(pattern, key):
+                    return True
+        if bound.type == "direct" and (bound.name, pattern) == (exchange, key):
+            return True
+    return False
+
+
+def _bindings(queue: Any) -> Iterator[tuple[Any, str]]:
+    for each in (queue, *(queue.bindings or ())):
+        if each.exchange is not None:
+            yield each.exchange, each.routing_key or ""

@@ -1,0 +1,91 @@
+"""Change the outbox row of a stored call, which holds the call's latest message.
+
+A retry replaces the message instead of adding a row. So it keeps the call's place among those with the
+same order header, and the call has one story and at most one dead letter.
+"""
+
+from __future__ import annotations
+
+import base64
+from collections.abc import Callable
+from typing import Any, Final
+from uuid import UUID
+
+from kombu import serialization
+from kombu.utils import json
+
+from django_outbox.brokers.celery.calls.storing import call_text, encrypted_call
+from django_outbox.brokers.celery.durable.run import NextCall
+from django_outbox.databases import Database
+from django_outbox.encryption.jwe import is_wrapper
+from django_outbox.models import OutboxMessage
+
+#: The field of the payload which says that the call is revoked.
+REVOKED: Final = "revoked"
+#: The field of the payload with the delivery's number of attempts at the last ``self.retry()``.
+RETRIED_AT: Final = "retried_at"
+#: The field of the payload which says that ``StoredCall.returned`` is set.
+HAS_RETURNED: Final = "has_returned"
+
+
+class CallRow:
+    """The row of one call, locked until the open transaction ends. Lock it before its delivery."""
+
+    def __init__(self, database: Database, message_id: UUID) -> None:
+        self._rows = OutboxMessage.objects.using(database.alias).filter(message_id=message_id)
+        self._id = message_id
+        locked = self._rows.select_for_update().values_list("topic", "payload")
+        self._topic, self.payload = locked[0]
+
+    def revoke(self) -> None:
+        """Make the next worker that gets the call announce that it is revoked, and discard it."""
+        self._save({REVOKED: True})
+
+    def replace(self, retry: NextCall, attempts: int) -> None:
+        """Store the message of a retry, which the attempt with this number has asked for."""
+        __traceback_hide__ = True
+        text = retry.call.text
+        is_encrypted = is_wrapper(retry.new.payload["call"])
+        call = encrypted_call(text, self._topic, self._id) if is_encrypted else text
+        self._save({**retry.new.payload, "call": call, RETRIED_AT: attempts})
+
+    def reset_retries(self) -> None:
+        """Make the task see no earlier retries, because the call has been requeued."""
+        self._edit(lambda call: call["headers"].update(retries=0, eta=None), {RETRIED_AT: 0})
+
+    def keep_returned(self, value: Any, serializer: str) -> None:
+        """Store the task's return value, with which another worker can start the next steps.
+
+        :raises kombu.exceptions.EncodeError: The serializer cannot encode the value.
+        """
+        __traceback_hide__ = True
+        content_type, encoding, data = serialization.dumps(value, serializer)
+        raw = data.encode(encoding) if isinstance(data, str) else data
+        returned = [content_type, encoding, base64.b64encode(raw).decode()]
+        self._edit(lambda call: call.update(returned=returned), {HAS_RETURNED: True})
+
+    def forget_returned(self) -> bool:
+        """Delete the stored return value, and return whether there was one."""
+        if has_returned := bool(self.payload.get(HAS_RETURNED)):
+            self._edit(lambda call: call.pop("returned"), {HAS_RETURNED: False})
+        return has_returned
+
+    def _edit(self, change: Callable[[dict[str, Any]], object], fields: dict[str, Any]) -> None:
+        __traceback_hide__ = True
+        stored = self.payload["call"]
+        call = json.loads(call_text(stored, self._topic, self._id))
+        change(call)
+        text = json.dumps(call)
+        changed = encrypted_call(text, self._topic, self._id) if is_wrapper(stored) else text
+        self._save({**fields, "call": changed})
+
+    def _save(self, fields: dict[str, Any]) -> None:
+        self.payload = {**self.payload, **fields}
+        self._rows.update(payload=self.payload, size=len(json.dumps(self.payload)))
+
+
+def returned_value(returned: list[str], accepted: Any) -> Any:
+    """Decode ``StoredCall.returned``, if ``accepted`` has its content type."""
+    content_type, encoding, data = returned
+    accept = serialization.prepare_accept_content(accepted)
+    return serialization.loads(base64.b64decode(data), content_type, encoding, accept=accept)

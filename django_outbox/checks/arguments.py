@@ -1,0 +1,39 @@
+"""The deployment check for the arguments of tasks that are stored in plaintext."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Final
+
+from django.core import checks
+
+from django_outbox.conf import outbox_settings, task_backend_options, task_backends
+from django_outbox.consumers.failures import has_keyring
+from django_outbox.messages.routing import CELERY_TASKS
+
+_ADD_KEYRING: Final = (
+    "Add 'django_outbox.encryption' to INSTALLED_APPS, and a default keyring to OUTBOX_ENCRYPTION."
+)
+
+
+def check_encryption(**kwargs: Any) -> Iterator[checks.CheckMessage]:
+    """Warn about each kind of task whose arguments the outbox keeps without encrypting them."""
+    settings, first = outbox_settings(), "" if has_keyring() else f"{_ADD_KEYRING} "
+    if settings.celery.durable and not has_keyring():
+        yield plaintext_arguments("durable tasks", _ADD_KEYRING)
+    if CELERY_TASKS in settings.publishers and not settings.celery.seal:
+        hint = f"{first}Set OUTBOX['CELERY']['SEAL'] to True."
+        yield plaintext_arguments("the calls that OutboxCelery stores", hint)
+    for alias, options in task_backends().items():
+        if not task_backend_options(alias, options)[0]:
+            hint = f"{first}Set TASKS[{alias!r}]['OPTIONS']['SEAL'] to True."
+            yield plaintext_arguments(f"the tasks of the backend {alias!r}", hint)
+
+
+def plaintext_arguments(whose: str, hint: str) -> checks.Warning:
+    return checks.Warning(
+        f"The arguments of {whose} are kept in the database in plaintext, including any passwords,"
+        " tokens and personal data.",
+        hint=f"{hint} If no argument is sensitive, silence this check.",
+        id="django_outbox.W310",
+    )

@@ -1,0 +1,83 @@
+"""The system checks for durable tasks and for stored arguments."""
+
+import pytest
+from django.core.checks import run_checks
+
+from django_outbox.conf import settings_problems
+from django_outbox.contrib.celery import send_through_outbox
+from django_outbox.models import ProcessedMessage
+from tests.support.celery_apps import no_app_stays
+from tests.support.celery_shop import shop
+from tests.support.durable_shop import book, durable
+
+__all__ = ["durable", "no_app_stays", "shop"]
+
+
+def reported(code=""):
+    """Return the messages of the check with this id, or of all the package's ordinary checks."""
+    found = run_checks(tags=["django_outbox"], include_deployment_checks=bool(code))
+    return [f"{each.id} {each.msg}" for each in found if code in ("", each.id)]
+
+
+def test_a_project_that_follows_the_guide_gets_no_message(durable):
+    durable.task("shop.book", atomic=True, max_rate="5/s", outage_on=[ConnectionError])(book)
+    assert reported() == reported("django_outbox.W310") == []
+
+
+def test_the_setting_needs_the_app(settings):
+    settings.OUTBOX = {"CELERY": {"DURABLE": ["#"]}}
+    [(problem, _)] = settings_problems()
+    assert "needs OUTBOX['CELERY']['APP']" in problem
+
+
+def test_the_inbox_must_be_beside_the_outbox(durable, settings):
+    class Router:
+        def db_for_write(self, model, **hints):
+            return "sqlite" if model is ProcessedMessage else None
+
+    settings.DATABASE_ROUTERS = [Router()]
+    assert "'sqlite'" in reported("django_outbox.E305")[0]
+
+
+@pytest.mark.parametrize("option", [{"max_rate": "fast"}, {"atomic": "yes"}, {"outage_on": 5}])
+def test_an_invalid_option_is_an_error(durable, option):
+    durable.task("shop.book", **option)(book)
+    [message] = reported("django_outbox.E306")
+    assert "'shop.book'" in message
+    assert next(iter(option)) in message
+
+
+@pytest.mark.parametrize("keys", [{}, {"DURABLE": ["#"], "EXCLUDE": ["shop.*"]}])
+def test_options_of_a_task_that_is_not_durable_are_reported(durable, keys):
+    durable.configure(**keys)
+    durable.task("shop.book", atomic=True, max_concurrency=1)(book)
+    durable.shop.task("shop.consumer", max_concurrency=1)(lambda message: None)
+    [message] = reported("django_outbox.W307")
+    assert "'shop.book' has atomic and max_concurrency" in message
+
+
+def test_a_pattern_that_matches_no_task_is_reported(durable):
+    durable.configure(DURABLE=["shop.*", "shop.#"])
+    durable.task("shop.tasks.book")(book)
+    [message] = reported("django_outbox.W308")
+    assert "'shop.*'" in message
+
+
+def test_outbox_celery_is_reported_if_a_queue_waits_for_another(durable, no_app_stays):
+    durable.app.conf.task_routes = {"shop.order": {"queue": "checkout"}}
+    send_through_outbox(durable.app)
+    durable.task("reports.export")(book)
+    durable.task("shop.order")(book)
+    assert reported("django_outbox.W309") == []
+    durable.configure()
+    assert "'checkout'" in reported("django_outbox.W309")[0]
+
+
+def test_arguments_in_plaintext_are_reported(durable, settings, no_app_stays):
+    send_through_outbox(durable.app)
+    assert ["OutboxCelery" in each for each in reported("django_outbox.W310")] == [True]
+    durable.configure(DURABLE=["#"], SEAL=True)
+    assert reported("django_outbox.W310") == []
+    durable.configure(DURABLE=["#"])
+    settings.OUTBOX_ENCRYPTION = {}
+    assert "durable tasks" in reported("django_outbox.W310")[0]

@@ -1,0 +1,302 @@
+"""A stored call runs as it would in Celery."""
+
+from io import StringIO
+
+import pytest
+from celery import Task, chord, signals
+from celery.exceptions import Ignore, Reject
+from django.core.management import call_command
+from django.db import OperationalError, connection, transaction
+
+from django_outbox.models import Delivery, Outage, OutboxMessage, Quota
+from tests.support.databases import on_every_database
+from tests.support.durable_shop import book, booked, outcomes
+
+ORDER = {"headers": {"outbox-order-key": "invoice 7"}}
+
+
+def requeue():
+    call_command("outbox_dead_letters", "--requeue", "--all", stdout=StringIO())
+
+
+@pytest.fixture
+def add(durable):
+    return durable.task("shop.add")(lambda *numbers: sum(numbers))
+
+
+@pytest.fixture
+def heard():
+    """The signals that tasks of the shop have sent."""
+    names = ["received", "prerun", "success", "failure", "retry", "revoked", "postrun"]
+    found, receivers = [], {}
+    for name in names:
+
+        def receiver(sender, request=None, name=name, **kwargs):
+            if (sender or request).name.startswith("shop."):
+                found.append(name)
+
+        receivers[name] = getattr(signals, f"task_{name}").connect(receiver, weak=False)
+    yield found
+    for name, receiver in receivers.items():
+        getattr(signals, f"task_{name}").disconnect(receiver)
+
+
+@pytest.mark.parametrize("options", [{}, {"compression": "zlib"}, {"serializer": "pickle"}])
+def test_the_task_gets_its_arguments_and_its_request(durable, heard, options):
+    durable.app.conf.accept_content = ["json", "pickle"]
+
+    @durable.task("shop.describe", bind=True)
+    def describe(self, number, *, text):
+        it = self.request
+        flags = it.called_directly, it.is_eager, connection.in_atomic_block
+        return [number, text, it.id, it.retries, it.headers["shop"], *flags]
+
+    result = describe.apply_async(
+        [7], {"text": "ü"}, task_id="order-7", headers={"shop": "north"}, **options
+    )
+    durable.work()
+    assert result.get(timeout=1) == [7, "ü", "order-7", 0, "north", False, False, False]
+    assert heard == ["received", "prerun", "success", "postrun"]
+
+
+def test_celerys_first_protocol_works(durable, add):
+    durable.app.conf.task_protocol = 1
+    result = add.delay(1, 2)
+    durable.shop.take()
+    durable.app.conf.task_protocol = 2
+    del durable.app.amqp
+    durable.later()
+    assert result.get(timeout=1) == 3
+
+
+def test_a_format_that_accept_content_forbids_is_a_dead_letter(durable, add):
+    add.apply_async([1], serializer="pickle")
+    durable.work()
+    assert outcomes() == [("dead", "malformed")]
+    assert "accept_content" in Delivery.objects.get().last_error
+
+
+def test_the_tasks_own_class_may_change_the_arguments_and_forbid_queries(durable):
+    def forbid(*args):
+        raise AssertionError("The task has made a query.")
+
+    class Own(Task):
+        def __call__(self, *args, **kwargs):
+            with connection.execute_wrapper(forbid):
+                return super().__call__(*args, factor=10, **kwargs)
+
+    for atomic in (False, True):
+        scale = durable.task(f"shop.scale{atomic}", base=Own, atomic=atomic, typing=False)
+        result = scale(lambda number, factor: number * factor).delay(2)
+        durable.work()
+        assert result.get(timeout=1) == 20
+
+
+@pytest.mark.parametrize("error", [ValueError("declined"), OperationalError("deadlock detected")])
+def test_a_task_that_raises_is_one_dead_letter_and_is_not_repeated(durable, heard, error):
+    @durable.task("shop.pay", acks_late=True)
+    def pay():
+        book(1)
+        raise error
+
+    result = pay.delay()
+    durable.work(), durable.later()
+    assert (booked(), outcomes(), result.state) == ([1], [("dead", "raised")], "FAILURE")
+    assert heard.count("failure") == 1
+
+
+@on_every_database
+def test_retries_are_one_call_and_a_requeue_resets_them_and_continues_the_chain(durable):
+    seen, is_fixed = [], False
+
+    @durable.task("shop.poll", bind=True, max_retries=2)
+    def poll(self, page):
+        seen.append((self.request.id, self.request.retries, page))
+        if not is_fixed:
+            with transaction.atomic():  # Its rollback must not take the retry with it.
+                raise self.retry([page + 1], exc=ConnectionError(), countdown=60)
+        return page
+
+    (poll.s(1).set(task_id="poll") | durable.task("shop.book")(book).s()).delay()
+    durable.work()
+    assert (seen, outcomes()) == ([("poll", 0, 1)], [("pending", "raised")])
+    durable.later(), durable.later()
+    assert (outcomes(), OutboxMessage.objects.count()) == ([("dead", "raised")], 1)
+    is_fixed = True
+    requeue()
+    durable.later()
+    assert seen == [("poll", 0, 1), ("poll", 1, 2), ("poll", 2, 3), ("poll", 0, 3)]
+    assert booked() == [3]
+
+
+def test_a_retry_can_move_to_another_queue(durable):
+    apart = f"{durable.shop.queue}-apart"
+
+    @durable.task("shop.book", bind=True)
+    def moving(self):
+        if not self.request.retries:
+            raise self.retry(queue=apart)
+        book(1)
+
+    moving.delay()
+    durable.work(), durable.later()
+    assert booked() == []
+    durable.work(apart)
+    assert booked() == [1]
+
+
+def test_a_retry_that_does_not_end_the_task_is_a_new_call(durable):
+    @durable.task("shop.book", bind=True)
+    def again(self):
+        book(self.request.retries)
+        if not self.request.retries:
+            self.retry(throw=False)
+
+    again.delay()
+    durable.work(), durable.later()
+    assert booked() == [0, 1]
+
+
+@on_every_database
+def test_the_order_header_spans_tasks_and_a_retry_keeps_its_place(durable):
+    @durable.task("shop.create", autoretry_for=[ConnectionError], bind=True)
+    def create(self):
+        if not self.request.retries:
+            raise ConnectionError
+        book(1)
+
+    create.apply_async(**ORDER)
+    durable.task("shop.book")(book).apply_async([2], **ORDER)
+    durable.work()
+    assert booked() == []
+    durable.later()
+    assert booked() == [1, 2]
+
+
+def test_chains_callbacks_and_chords_go_through_the_database(durable, add):
+    link = durable.task("shop.book")(book).s()
+    chained = (add.s(1, 2) | add.s(10) | add.s(100)).apply_async(link=link)
+    joined = chord([add.s(1), add.s(2)], durable.task("shop.sum")(lambda it: sum(it)).s()).delay()
+    assert durable.work() == durable.later() == []
+    assert (chained.get(timeout=1), joined.get(timeout=1), booked()) == (113, 3, [113])
+
+
+def test_an_error_callback_is_stored(durable):
+    errback = durable.task("shop.errback")(lambda task_id: book(1))
+    durable.task("shop.fail")(lambda: 1 / 0).apply_async(link_error=errback.s())
+    assert durable.work() == []
+    assert booked() == [1]
+
+
+def test_a_next_step_that_is_too_large_goes_through_the_broker(durable, add, outbox_settings):
+    outbox_settings(MAX_MESSAGE_BYTES=10_000)
+    result = (durable.task("shop.large")(lambda: "x" * 10_000).s() | add.s()).delay()
+    assert durable.work() == ["shop.add"]
+    assert (result.parent.state, outcomes()) == ("SUCCESS", [("done", "")])
+
+
+def test_a_replacement_survives_the_tasks_own_rollback(durable, add):
+    @durable.task("shop.replaced", bind=True)
+    def replaced(self):
+        with transaction.atomic():
+            raise self.replace(add.s(1, 2))
+
+    result = replaced.delay()
+    assert durable.work() == []
+    assert result.get(timeout=1) == 3
+
+
+@pytest.mark.parametrize(
+    ("error", "outcome"),
+    [
+        (Ignore(), ("done", "")),
+        (Reject("no"), ("dead", "handler_rejected")),
+        (Reject("later", requeue=True), ("pending", "handler_postponed")),
+    ],
+)
+def test_ignore_and_reject(durable, error, outcome):
+    @durable.task("shop.choosy")
+    def choosy():
+        raise error
+
+    choosy.delay()
+    durable.work()
+    assert outcomes() == [outcome]
+
+
+def test_an_expired_call_is_revoked_and_is_no_dead_letter(durable, heard):
+    result = durable.task("shop.book")(book).apply_async([1], expires=-1)
+    durable.work()
+    assert (booked(), outcomes()) == ([], [("discarded", "expired")])
+    assert (result.state, heard) == ("REVOKED", ["revoked"])
+
+
+@on_every_database
+@pytest.mark.parametrize("stage", ["outbox", "countdown", "retry"])
+def test_revoke_reaches_a_waiting_call(durable, heard, stage):
+    @durable.task("shop.poll", bind=True)
+    def poll(self):
+        book(1)
+        raise self.retry(countdown=3600)
+
+    result = poll.apply_async(countdown=3600 if stage == "countdown" else None)
+    if stage != "outbox":
+        durable.work()
+    result.revoke()
+    durable.shop.tick()
+    assert (booked(), outcomes()) == ([1] * (stage == "retry"), [("discarded", "stopped")])
+    assert (result.state, heard[-1]) == ("REVOKED", "revoked")
+
+
+def test_a_call_that_is_revoked_while_it_runs_is_not_retried(durable):
+    @durable.task("shop.poll", bind=True)
+    def poll(self):
+        book(1)
+        self.app.control.revoke(self.request.id)
+        raise self.retry()
+
+    poll.delay()
+    durable.work(), durable.later()
+    assert (booked(), outcomes()) == ([1], [("discarded", "stopped")])
+
+
+@pytest.mark.parametrize("autoretry_for", [(), (ConnectionError,)])
+def test_an_outage_postpones_the_call_without_failing_it(durable, heard, autoretry_for):
+    retries, is_down = [], True
+
+    @durable.task("shop.send", outage_on=[ConnectionError], autoretry_for=autoretry_for, bind=True)
+    def send(self):
+        retries.append(self.request.retries)
+        if is_down:
+            raise ConnectionError
+
+    result = send.delay()
+    durable.work()
+    assert (result.state, outcomes()) == ("RETRY", [("pending", "service_down")])
+    assert Outage.objects.get().topic == "durable-task.shop.send"
+    is_down = False
+    durable.later()
+    assert (result.state, retries, "failure" in heard) == ("SUCCESS", [0, 0], False)
+
+
+@pytest.mark.parametrize("option", ["max_rate", "rate_limit"])
+def test_a_rate_holds_back_only_its_own_task(durable, option):
+    limited, free = durable.task("shop.limited", **{option: "1/h"})(book), durable.task("shop.free")
+    with transaction.atomic():
+        limited.delay(1), limited.delay(2)
+        free(book).delay(3)
+    durable.work(), durable.shop.tick()
+    assert sorted(booked()) == [1, 3]
+    assert Quota.objects.get().task == "shop.limited"
+
+
+def test_a_replay_runs_a_finished_call_again_only_with_force(durable):
+    durable.task("shop.book")(book).delay(1)
+    durable.work()
+    replay = "outbox_replay", "--id", str(OutboxMessage.objects.get().message_id)
+    call_command(*replay, "--consumer", "celery-tasks", stdout=StringIO())
+    durable.later()
+    assert booked() == [1]
+    call_command(*replay, "--consumer", "celery-tasks", "--force", stdout=StringIO())
+    durable.later()
+    assert booked() == [1, 1]

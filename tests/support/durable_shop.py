@@ -1,0 +1,81 @@
+"""A project with durable tasks, whose wake-ups the test runs itself."""
+
+from datetime import timedelta
+
+import pytest
+from celery.backends.cache import _DUMMY_CLIENT_CACHE
+from celery.worker import state
+
+from django_outbox.brokers.celery.calls import bypass
+from django_outbox.brokers.celery.durable import matching, storing
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.models import Delivery, OutboxMessage
+from tests.testapp.models import LedgerEntry
+
+
+class Crash(BaseException):
+    """Stands for the end of a process."""
+
+
+class Durable:
+    def __init__(self, shop, settings):
+        self.shop, self.app, self._settings = shop, shop.app, settings
+        self.app.conf.update(result_backend="cache+memory://")
+        self.configure(DURABLE=["#"])
+
+    def configure(self, **keys):
+        """Replace ``OUTBOX["CELERY"]``, except for its ``APP``."""
+        celery = {"APP": self._settings.OUTBOX["CELERY"]["APP"], **keys}
+        self._settings.OUTBOX = {**self._settings.OUTBOX, "CELERY": celery}
+
+    def task(self, name, base=None, **options):
+        def declare(function):
+            function.__name__ = function.__name__.strip("<>").replace("lambda", "task")
+            return self.app.task(name=name, base=base, shared=False, lazy=False, **options)(
+                function
+            )
+
+        return declare
+
+    def work(self, queue=""):
+        """Answer the wake-ups, except for those with a countdown. Return the other messages' tasks."""
+        others = []
+        while messages := self.shop.take(queue):
+            for each in messages:
+                if not each.headers["task"].startswith("django_outbox."):
+                    others.append(each.headers["task"])
+                elif not each.headers["eta"]:
+                    self.shop.answer(each)
+        return others
+
+    def later(self, queue=""):
+        """Let all countdowns, delays and leases end, and work."""
+        past = DatabaseNow() - timedelta(milliseconds=10)
+        OutboxMessage.objects.pending().update(available_at=past)
+        Delivery.objects.open().update(available_at=past)
+        Delivery.objects.exclude(lease_expires_at=None).update(lease_expires_at=past)
+        self.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
+        return self.work(queue)
+
+
+def outcomes():
+    """Return the status and the cause of each delivery."""
+    return list(Delivery.objects.order_by("id").values_list("status", "last_cause"))
+
+
+def book(amount):
+    LedgerEntry.objects.create(amount=amount)
+
+
+def booked():
+    return list(LedgerEntry.objects.order_by("pk").values_list("amount", flat=True))
+
+
+@pytest.fixture
+def durable(shop, settings, monkeypatch):
+    for module, name in [(bypass, "_logged"), (matching, "_stored")]:
+        monkeypatch.setattr(module, name, {})
+    monkeypatch.setattr(storing, "_called_late", set())
+    _DUMMY_CLIENT_CACHE.clear()
+    yield Durable(shop, settings)
+    state.revoked.clear()
