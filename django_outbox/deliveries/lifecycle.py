@@ -20,6 +20,8 @@ changes a delivery. It keeps these rules:
   skip such a row instead of waiting, so "no row was changed" never means "no row is left".
 - Of the unfinished deliveries with the same destination and *ordering key*, which is a hash of the
   message's aggregate, at most one is pending and the others are blocked.
+- A requeued delivery takes the turn of later ones that are not running. It is blocked, and keeps
+  ``may_unblock`` set, until none of them runs any more.
 
 Finishing a delivery does not update the next one, because it happens in the handler's transaction.
 It sets ``may_unblock`` on its own row instead, and the next claim calls ``unblock``. Both
@@ -45,6 +47,7 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models import (
     Case,
     CharField,
+    Exists,
     F,
     OuterRef,
     Q,
@@ -149,6 +152,20 @@ def is_discardable() -> Q:
 def is_waiting_for_retry() -> Q:
     """Return a filter for the deliveries that ``Lifecycle.retry_now()`` changes."""
     return State.RETRYING.condition | State.POSTPONED.condition
+
+
+def is_overtaken() -> Q:
+    """Return a filter for the deliveries of whose aggregate a later one has succeeded or is running.
+
+    Deliveries that have been pruned are not seen.
+    """
+    later = Delivery.objects.filter(
+        State.DONE.condition | State.STARTED.condition,
+        destination_id=OuterRef("destination_id"),
+        ordering_key=OuterRef("ordering_key"),
+        id__gt=OuterRef("id"),
+    )
+    return Q(Exists(later))
 
 
 def concerned_by(outage: Outage) -> Q:
@@ -313,11 +330,19 @@ WHERE next_id IS NOT NULL AND pending_id IS NULL AND (dead_id IS NULL OR dead_id
 """
 LOCK_DESTINATIONS: Final = "SELECT id FROM {destinations} WHERE {ids} ORDER BY id {for_update}"
 _LOCK_BLOCKED: Final = """
-SELECT id FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
+SELECT id, may_unblock FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
+"""
+_OF_KEYS: Final = """
+SELECT id, anchor.destination_id, anchor.ordering_key FROM {keys} CROSS JOIN {table} AS other {order_index}
+WHERE other.destination_id = anchor.destination_id AND other.ordering_key = anchor.ordering_key
+"""
+#: The deliveries of some aggregates that have their turn, or were claimed together with one that had.
+_IN_TURN: Final = f"""
+{_OF_KEYS} AND {{is_pending}} UNION ALL {_OF_KEYS} AND {{is_blocked}} AND lease_token IS NOT NULL
 """
 _PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
 FLAGGED: Final = f"""
-SELECT id, destination_id, ordering_key FROM {{table}} {{unblock_index}}
+SELECT id, destination_id, ordering_key, status FROM {{table}} {{unblock_index}}
 WHERE {{may_unblock}} AND {{flagged_from}}
 ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
 """
@@ -327,11 +352,10 @@ _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {o
 # The changes that applications and operators make.
 
 #: The column values that each of these changes sets.
+_UNCLAIMED: Final = {"lease_token": None, "lease_expires_at": None, "is_running": False}
 _TAKEN_AWAY: Final[dict[str, Any]] = {
+    **_UNCLAIMED,
     "may_unblock": Case(When(ordering_key=None, then=False), default=True),
-    "lease_token": None,
-    "lease_expires_at": None,
-    "is_running": False,
 }
 _ENDED: Final = {**_TAKEN_AWAY, "was_interrupted": False, "finished_at": DatabaseNow()}
 _DUE_NOW: Final = {**_TAKEN_AWAY, "available_at": DatabaseNow(), "unroutable_since": None}
@@ -412,15 +436,18 @@ class Lifecycle(DeliveryTable):
         """Return the ids that one transaction has made pending, and whether another is needed."""
         with self._transaction() as cursor:
             self._lock_destinations(cursor, first_ids)
-            flagged: list[tuple[int, int, int | None]] = []
+            flagged: list[tuple[int, int, Any, str]] = []
             for destination_id, first_id in first_ids.items():
                 cursor.execute(self._sql(FLAGGED), [destination_id, first_id])
                 flagged += cursor.fetchall()
             if not flagged:
                 return [], False
-            keys = {(destination, key) for _, destination, key in flagged if key is not None}
-            promoted, skipped = self._promote(cursor, keys)
-            if cleared := [row_id for row_id, _, key in flagged if key not in skipped]:
+            requeued = {row[0]: row[1:3] for row in flagged if row[3] == DeliveryStatus.BLOCKED}
+            waiting = self._make_way(cursor, requeued)
+            keys = {(destination, key) for _, destination, key, _ in flagged if key is not None}
+            promoted, skipped = self._promote(cursor, keys, requeued.keys() - waiting)
+            cleared = [pk for pk, _, key, _ in flagged if key not in skipped and pk not in waiting]
+            if cleared:
                 self._on(cursor, _CLEAR, cleared)
             return promoted, len(flagged) >= UNBLOCK_ROWS and bool(cleared)
 
@@ -430,15 +457,42 @@ class Lifecycle(DeliveryTable):
         for destination_id in sorted(set(flagged.values_list("destination_id", flat=True))):
             self.unblock({destination_id: 0})
 
+    def _make_way(self, cursor: CursorWrapper, requeued: Mapping[int, tuple[int, int]]) -> set[int]:
+        """Block the later deliveries of these aggregates, and take their leases away.
+
+        ``requeued`` has the destination id and ordering key of each requeued delivery, by id. Return
+        the ids of those that must wait, because a later delivery is running or locked.
+        """
+        if not requeued:
+            return set()
+        first = {key: pk for pk, key in sorted(requeued.items(), reverse=True)}
+        cursor.execute(self._sql(_IN_TURN), [json.dumps(list(first))] * 2)
+        later = {pk: (to, key) for pk, to, key in cursor.fetchall() if pk > first[to, key]}
+        # Neither a resumed pause nor the end of an outage would make a blocked delivery due.
+        due = Case(
+            When(is_parked(), then=shifted(self.database.alias, parks=False)),
+            When(last_cause=Cause.SERVICE_DOWN.value, then=DatabaseNow()),
+            default=F("available_at"),
+        )
+        for ids in chunks(sorted(later)):
+            idle = lock_matching(self._rows, ids, _NOT_RUNNING)
+            for pk in idle.values_list("id", flat=True):
+                del later[pk]
+            idle.filter(is_running=True).update(was_interrupted=True)
+            idle.update(**_UNCLAIMED, status=DeliveryStatus.BLOCKED, available_at=due)
+        last_busy = {key: pk for pk, key in sorted(later.items())}
+        return {pk for pk, key in requeued.items() if pk < last_busy.get(key, 0)}
+
     def _promote(
-        self, cursor: CursorWrapper, keys: Collection[tuple[int, int]]
+        self, cursor: CursorWrapper, keys: Collection[tuple[int, int]], ready: Collection[int] = ()
     ) -> tuple[list[int], set[int]]:
         """Make the first blocked delivery of each aggregate pending, unless an earlier one still
         blocks it.
 
         ``keys`` has (destination id, ordering key) pairs, in which the ordering key is the hash of
         an aggregate. Return the ids of the changed deliveries, and the ordering keys whose
-        delivery was skipped because another transaction has locked it.
+        delivery was skipped. A delivery is skipped if another transaction has locked it, or if it was
+        requeued and is not among the ids in ``ready``.
         """
         cursor.execute(self._sql(NEXT), [json.dumps(list(keys))])
         wanted: dict[int, int] = dict(cursor.fetchall())
@@ -446,7 +500,8 @@ class Lifecycle(DeliveryTable):
             return [], set()
         # A transaction that cancels a delivery may lock it for a whole request. Do not wait for it,
         # because the creation of new deliveries waits for this transaction.
-        locked = [row_id for (row_id,) in self._on(cursor, _LOCK_BLOCKED, wanted).fetchall()]
+        rows = self._on(cursor, _LOCK_BLOCKED, wanted).fetchall()
+        locked = [row_id for row_id, is_requeued in rows if not is_requeued or row_id in ready]
         if locked:
             self._on(cursor, _PROMOTE, locked)
         return locked, {wanted[row_id] for row_id in wanted.keys() - locked}
@@ -874,8 +929,8 @@ class Lifecycle(DeliveryTable):
     def requeue(self, deliveries: QuerySet[Delivery]) -> int:
         """Make dead and discarded deliveries due again, and reset their attempts to 0.
 
-        An ordered delivery is handled before the blocked deliveries of its aggregate, but after one
-        that is already pending.
+        An ordered delivery is handled before the later deliveries of its aggregate. If one of them is
+        running, it waits for the end of that attempt.
         """
         ended = State.DEAD.condition | State.DISCARDED.condition
         return self._update(deliveries, ended & ~is_cancelled(), _REOPENED)
@@ -986,9 +1041,20 @@ class Lifecycle(DeliveryTable):
         return self.database.retrying(delete_rows)
 
     def _update(self, deliveries: QuerySet[Delivery], applies: Q, values: dict[str, Any]) -> int:
+        def change(chunk: QuerySet[Delivery]) -> int:
+            if values is not _REOPENED:
+                return chunk.filter(applies).update(**values)
+            # In one transaction, so that no later delivery is claimed before the next ``unblock()``.
+            with self._transaction() as cursor:
+                number = chunk.filter(applies).update(**values)
+                rows = chunk.values_list("id", "destination_id", "ordering_key", "status")
+                blocked = {row[0]: row[1:3] for row in rows if row[3] == DeliveryStatus.BLOCKED}
+                self._make_way(cursor, blocked)
+                return number
+
         count = 0
         for chunk in self._chunks(deliveries.filter(applies)):
-            count += self.database.retrying(partial(chunk.filter(applies).update, **values))
+            count += self.database.retrying(partial(change, chunk))
             # In the caller's transaction this would lock the destination until the commit, so a loop does it.
             if not self.database.is_in_transaction:
                 self.unblock_after(chunk)

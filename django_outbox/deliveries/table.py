@@ -139,6 +139,7 @@ class DeliveryTable(ABC):
             "since_unroutable": f"-{self._seconds_until('anchor.unroutable_since')}",
             "was_attempted": "anchor.started_at IS NOT NULL",
             "is_blocked": self._has_status("blocked"),
+            "is_pending": self._has_status("pending"),
             "still_blocked": "status = 'blocked'",
             "flagged_from": "destination_id = %s AND id >= %s",
             "failures": "anchor.attempts",

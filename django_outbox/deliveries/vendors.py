@@ -241,11 +241,12 @@ FROM jsonb_array_elements(%s::jsonb)
 WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {destinations} WHERE id = ANY(%s::bigint[])))
 {on_conflict}
 """
-# A locked successor is not one of the new rows, so an earlier change has set ``may_unblock`` for it.
+# A locked or requeued successor is not one of the new rows, so an earlier change has set ``may_unblock`` for it.
 _PROMOTE: Final = f"""
 UPDATE {{table}} SET status = 'pending' WHERE id = ANY(ARRAY(
     SELECT id FROM {{table}}
-    WHERE id = ANY(ARRAY(SELECT next_id FROM ({NEXT}) AS next)) AND {{still_blocked}} {{skip_locked}}
+    WHERE id = ANY(ARRAY(SELECT next_id FROM ({NEXT}) AS next)) AND {{still_blocked}} AND NOT may_unblock
+    {{skip_locked}}
 ))
 """
 # Unblocking takes two statements, so that the second one's snapshot is newer than the locks on the
@@ -258,24 +259,26 @@ SELECT set_config('django_outbox.flagged', ARRAY(
 _OF_EACH_DESTINATION: Final = (
     "destination_id = ANY(ARRAY[(value->>0)::bigint]) AND id >= (value->>1)::bigint"
 )
-# A requeued delivery can be both promoted and cleared, so one UPDATE makes both changes.
+# Requeued deliveries are left to the statements of ``Lifecycle``. The last column says whether one may be waiting.
 _UNBLOCK: Final = f"""
 WITH flagged AS MATERIALIZED (
-    SELECT id, destination_id, ordering_key FROM {{table}}
+    SELECT id, destination_id, ordering_key, status FROM {{table}}
     WHERE id = ANY((SELECT current_setting('django_outbox.flagged'))::bigint[])
 ), next AS MATERIALIZED ({NEXT}), promoted AS MATERIALIZED (
     SELECT id FROM {{table}}
-    WHERE id = ANY(ARRAY(SELECT next_id FROM next)) AND {{still_blocked}} {{skip_locked}}
+    WHERE id = ANY(ARRAY(SELECT next_id FROM next)) AND {{still_blocked}} AND NOT may_unblock {{skip_locked}}
 ), cleared AS MATERIALIZED (
-    SELECT id FROM flagged WHERE ordering_key IS NULL OR ordering_key NOT IN (
+    SELECT id FROM flagged AS anchor WHERE ordering_key IS NULL OR ordering_key NOT IN (
         SELECT ordering_key FROM next WHERE next_id NOT IN (TABLE promoted)
-    )
+    ) AND CASE status WHEN 'pending' THEN ({{first_blocked}} < id) IS NOT TRUE ELSE status <> 'blocked' END
 ), changed AS (
     UPDATE {{table}} SET status = CASE WHEN id IN (TABLE promoted) THEN 'pending' ELSE status END,
-        may_unblock = may_unblock AND id NOT IN (TABLE cleared)
+        may_unblock = FALSE
     WHERE id = ANY(ARRAY(TABLE promoted UNION ALL TABLE cleared))
 )
-SELECT ARRAY(TABLE promoted), (SELECT count(*) FROM flagged) >= {UNBLOCK_ROWS} AND EXISTS (TABLE cleared)
+SELECT ARRAY(TABLE promoted), count(*) >= {UNBLOCK_ROWS} AND EXISTS (TABLE cleared),
+    count(*) > (SELECT count(*) FROM cleared)
+FROM flagged
 """
 _FLAGGED_KEYS: Final = "(SELECT DISTINCT destination_id, ordering_key FROM flagged) AS anchor"
 _CHANNEL: Final = channel_of("'{table}'::regclass::oid")
@@ -347,7 +350,10 @@ class PostgreSQLStore(DeliveryStore):
         if self.database.is_in_transaction:  # It may be a project's, so nothing is prepared.
             return super()._unblock(first_ids)
         params = [_array(first_ids), json.dumps(list(first_ids.items()))]
-        [(promoted, has_more)] = self._run(self._unblocking, params, _REPEATABLE)
+        [(promoted, has_more, has_rest)] = self._run(self._unblocking, params, _REPEATABLE)
+        if has_rest:
+            requeued, has_more = super()._unblock(dict.fromkeys(first_ids, 0))
+            promoted += requeued
         return promoted, has_more
 
     @cached_property

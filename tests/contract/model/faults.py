@@ -67,6 +67,14 @@ FAULTS = {
         "default=Value(DeliveryStatus.BLOCKED.value)",
         "default=Value(DeliveryStatus.PENDING.value)",
     ),
+    "requeued-deliveries-wait-for-later-ones": Fault(
+        "worker", "if pk > first[to, key]}", "if False}"
+    ),
+    "running-deliveries-make-way": Fault(
+        "worker",
+        "lock_matching(self._rows, ids, _NOT_RUNNING)",
+        "lock_matching(self._rows, ids, _OPEN)",
+    ),
     "ordered-deliveries-are-inserted-as-pending": Fault(
         "worker", "IS NULL THEN 'pending' ELSE 'blocked'", "IS NULL THEN 'pending' ELSE 'pending'"
     ),

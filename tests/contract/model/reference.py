@@ -102,7 +102,7 @@ class Entry:
     waits_for_service: bool = False
     has_stopped_blocking: bool = False
     lets_pass: set = field(default_factory=set)
-    """The later deliveries that already had their turn when this one was requeued."""
+    """The later deliveries that were running when this one was requeued, until their attempt ends."""
 
     def __str__(self):
         return f"{self.number} at {self.place}"
@@ -385,6 +385,8 @@ class Reference:
             entry.is_first_try &= answer == SUCCEED and not entry.was_interrupted
             entry.was_interrupted = False
         self.seen[f"{place}: {answer or 'not sent'}, then {entry.status}"] += 1
+        for each in self.at(place) if answer not in (None, OUTAGE) else ():
+            each.lets_pass.discard(entry)
 
     def time_passed(self):
         for message in self.messages.values():
@@ -413,9 +415,22 @@ class Reference:
         entry.attempts, entry.must_stop, entry.was_interrupted = 0, False, False
         entry.last_outage = 0
         if entry.place != OUTBOX:
-            others = self._aggregate_of(entry)
-            entry.lets_pass = {each for each in others if each.token or not each.is_blocked}
+            others = [each for each in self._aggregate_of(entry) if each.status == OPEN]
+            later = [each for each in others if each.position > entry.position]
+            entry.lets_pass = {each for each in later if each.is_leased and each.is_running}
             entry.is_delayed = False
+            for each in later:
+                if each in entry.lets_pass:
+                    self.seen[f"{entry.place}: requeued behind a running one"] += 1
+                elif each.token or not each.is_blocked:
+                    self._lose_turn(each)
+
+    def _lose_turn(self, entry):
+        """A later delivery that is not running makes way for a requeued one."""
+        self.seen[f"{entry.place}: made way"] += 1
+        entry.is_delayed = entry.is_delayed and not entry.waits_for_service
+        entry.take_away()
+        entry.is_blocked = True
 
     def retried(self, entry):
         """A delivery that waits for its due time is due now, and may be tried during an outage."""
@@ -514,6 +529,13 @@ class Reference:
             f"lost or unexpected: {rows.keys() ^ self.entries.keys()}"
         )
         pairs = [(self.entries[key], row) for key, row in rows.items()]
+        for entry, row in pairs:  # Once it has stopped running, the next unblocking takes its turn.
+            is_passing = any(entry in each.lets_pass for each in self.at(entry.place))
+            had_turn = entry.token or not entry.is_blocked
+            is_running = entry.is_leased and entry.is_running and entry.holder is not process
+            has_lost_it = entry.status == OPEN and row.is_blocked and not row.token
+            if is_passing and had_turn and has_lost_it and not is_running:
+                self._lose_turn(entry)
         if process is not None:
             self._learn_choices(pairs, process)
             self._learn_holds(pairs)
@@ -540,6 +562,9 @@ class Reference:
             if entry.place != OUTBOX and entry.status == OPEN and not entry.is_blocked:
                 rivals = [each for each in self._aggregate_of(entry) if each.status == OPEN]
                 assert all(each.is_blocked for each in rivals), f"{entry} shares its turn"
+            if entry.is_running and entry.is_leased:
+                beside = [it for it in self._aggregate_of(entry) if it.is_running and it.is_leased]
+                assert all(it.token == entry.token for it in beside), f"{entry} runs beside another"
             if entry.place == TASKS and entry.token:
                 holders = [each.number for each in self._aggregate_of(entry) if each.token]
                 assert not holders, f"{entry} shares its lock with {holders}"

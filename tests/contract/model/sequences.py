@@ -29,7 +29,7 @@ from tests.contract.model.reference import (
     TASKS,
 )
 
-SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "24"))
+SEQUENCES = int(os.environ.get("TEST_SEQUENCES", "27"))
 SEED = int(os.environ.get("TEST_SEED", "0"))
 STEPS = 200
 #: New messages are rare while this many are open at the place in focus.
@@ -53,6 +53,8 @@ THEMES = [
 #: Their handlers also raise ``PostponeConsumer``.
 LIMITS = [(1, None), (2, "3/h"), (None, None)]
 THEMES = THEMES * 2 + [(*THEMES[number], each) for each in LIMITS for number in (1, 4)]
+#: In the last ones, a dead delivery is often requeued while later ones of its aggregate are under way.
+THEMES += [(*THEMES[number], (), True) for number in (1, 2, 5)]
 
 
 def run_sequence(seed, number, seen):
@@ -66,12 +68,12 @@ def run_sequence(seed, number, seen):
 class Chooser:
     """Each move makes one step, or a few that belong together."""
 
-    def __init__(self, outbox, random, place, process, topics, limits=()):
+    def __init__(self, outbox, random, place, process, topics, limits=(), recovers=False):
         self.outbox, self.reference, self.do = outbox, outbox.reference, outbox.do
         self.random, self.pick = random, random.choice
         self.place, self.process, self.topics = place, process, topics
         self.is_idle = self.is_down = False
-        self.limits = limits
+        self.limits, self.recovers = limits, recovers
         if limits:
             self.do("limit", *limits)
 
@@ -106,6 +108,8 @@ class Chooser:
                 self.prune: 0.7,
                 self.single_out: self.place in EXACTLY_ONCE and not self.is_down,
             }
+            if self.recovers and waiting <= FEW:
+                moves[self.recover] = 15
         self.random.choices(list(moves), list(moves.values()))[0]()
 
     def answer(self):
@@ -230,6 +234,22 @@ class Chooser:
     def requeue(self):
         for entry in self._entry([self.place], lambda e: e.status == DEAD, lambda e: e.is_delayed):
             self.do("requeue", *entry)
+
+    def recover(self):
+        """Requeue a dead delivery when the later ones are claimed, running or retrying."""
+        which = self.process, self.pick([0, 1])
+        self.do("commit", "enqueue", self.topics[0], "a")
+        self.do("run", ("relay", 0))
+        self.do("run", which, lambda: REJECT)
+        dead = [each.number for each in self.reference.at(self.place) if each.status == DEAD]
+        for _ in range(self.pick([1, 2, 3])):
+            self.do("commit", "enqueue", self.topics[0], "a")
+        self.do("run", ("relay", 0))
+        for _ in range(self.pick([0, 1, 2, 3])):
+            self.do("step", which, self.answer)
+        for number in dead[-1:]:
+            self.do("requeue", self.place, number)
+        self.step()
 
     def discard(self):
         places = [OUTBOX if self.place == ENDPOINT else self.place]
