@@ -425,6 +425,17 @@ class CallInProgress(PostponeMessage):
         super().__init__(delay, "the call to the other system is in progress elsewhere")
 
 
+class CallOfOtherConsumer(OutboxError):
+    """``find_call()`` has found the request only under the name of another consumer."""
+
+    def __init__(self, consumer: str, others: list[str]) -> None:
+        super().__init__(
+            f"The request was not made by {consumer!r}, but by {', '.join(map(repr, others))}. If the"
+            " consumer was renamed, merge the names with manage.py outbox_consumers --merge. If these"
+            " are different requests, give each once_outside() call its own name."
+        )
+
+
 class OutcomeUnknown(RejectMessage):
     """An external request was started, but its outcome is unknown, so it was not repeated.
 

@@ -33,6 +33,7 @@ from django_outbox.databases.outboxes import listed_aliases, other_listed
 from django_outbox.encryption.scanning.locations import has_table, is_configured
 from django_outbox.exceptions import (
     CallInProgress,
+    CallOfOtherConsumer,
     CallRefused,
     InTransaction,
     MessageInProgress,
@@ -245,6 +246,7 @@ def find_call(
     :returns: ``Found(outcome)`` or ``NOT_MADE``.
     :raises ValueError: ``look_up`` is ``same_key_again``, which does not ask the other system.
     :raises UnknownConsumer: No such consumer is declared, and another one has made the request.
+    :raises CallOfOtherConsumer: Only another consumer may have made the request, for example under a former name.
     :raises CallInProgress: A worker is making the request.
     :raises OutcomeUnknown: The outcome is unknown, and no ``look_up`` was given.
     """
@@ -260,9 +262,13 @@ def find_call(
     of_message = ExternalCall.objects.using(alias).filter(message_id=message_id, name=name)
     rows = of_message.filter(consumer=consumer)
     call = rows.first()
-    if call is None and not is_registered(consumer) and of_message.exists():
-        raise UnknownConsumer(consumer, [each.name for each in all_consumers()])
     if call is None or call.state == CallState.FAILED:
+        others = dict(of_message.exclude(consumer=consumer).values_list("consumer", "state"))
+        if others and call is None and not is_registered(consumer):
+            names = ", ".join(map(repr, sorted(others)))
+            raise UnknownConsumer(consumer, [], hint=f"The request is recorded for {names}.")
+        if makers := sorted(each for each, state in others.items() if state != CallState.FAILED):
+            raise CallOfOtherConsumer(consumer, makers)
         return NOT_MADE
     if call.state == CallState.SUCCEEDED:
         return Found(outcome_in(call))

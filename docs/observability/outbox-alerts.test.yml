@@ -432,3 +432,20 @@ tests:
         eval_time: 6m
         exp_samples:
           - { labels: '{job="billing"}', value: 1 }
+
+  - name: a limit is too low if its backlog grows or is too large to count, but not if it shrinks
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="at_limit", level="warning", subject="crm"}'
+        values: 1x60
+      - series: 'django_outbox_flow_backlog{job="billing", kind="consumer", name="crm"}'
+        values: 1000+900x10 10000x49
+      - series: 'django_outbox_problems{job="shop", code="at_limit", level="warning", subject="crm"}'
+        values: 1x60
+      - series: 'django_outbox_flow_backlog{job="shop", kind="consumer", name="crm"}'
+        values: 9000-100x60
+    promql_expr_test:
+      - expr: count by (job) (ALERTS{alertname="OutboxLimitTooLow", alertstate="firing"})
+        eval_time: 35m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }

@@ -276,6 +276,23 @@ groups:
           description: >-
             Check whether a handler hangs. Otherwise, make it faster or start more consumers.
 
+      - alert: OutboxLimitTooLow
+        # A limited consumer is never reported as behind. A backlog that shrinks, such as a newsletter's, is intended.
+        expr: |
+          max by (job, subject) (django_outbox_problems{code="at_limit", level="warning"}) > 0
+            unless on (job, subject) label_replace(
+              max by (job, name) (django_outbox_flow_backlog{kind="consumer"})
+                < max by (job, name) (django_outbox_flow_backlog{kind="consumer"} offset 15m),
+              "subject", "$1", "name", "(.*)"
+            )
+        for: 30m
+        labels: { severity: ticket }
+        annotations:
+          runbook_url: https://outbox-docs.example/howto/stuck-messages.html#a-consumer-is-falling-behind
+          summary: "{{ $labels.subject }} is at its limit, and its backlog is not shrinking."
+          description: >-
+            More workers do not help. Raise its max_rate or max_concurrency, or send fewer messages.
+
       - alert: OutboxConsumerMissing
         expr: max by (job) (django_outbox_problems{code="consumer_missing"}) > 0
         for: 2m

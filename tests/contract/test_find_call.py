@@ -5,9 +5,23 @@ from contextlib import suppress
 import pytest
 from django.db import transaction
 
-from django_outbox.consumers import NOT_MADE, Found, find_call, once_outside, same_key_again
+from django_outbox.consumers import (
+    NOT_MADE,
+    Found,
+    consumer,
+    find_call,
+    once_outside,
+    same_key_again,
+)
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.context import context
-from django_outbox.exceptions import CallInProgress, CallRefused, OutcomeUnknown, UnknownConsumer
+from django_outbox.exceptions import (
+    CallInProgress,
+    CallOfOtherConsumer,
+    CallRefused,
+    OutcomeUnknown,
+    UnknownConsumer,
+)
 from django_outbox.models import ExternalCall
 from tests.support.databases import on_every_database
 from tests.support.publishing import make_message
@@ -26,8 +40,27 @@ def test_a_known_outcome_needs_no_look_up_and_asking_records_nothing():
     assert not ExternalCall.objects.exists()
     pay(lambda key: 7)
     assert find_call(str(MESSAGE.id), consumer="pay") == Found(7)
-    with pytest.raises(UnknownConsumer):
+    with pytest.raises(UnknownConsumer, match="'pay'"):
         find_call(MESSAGE, consumer="misspelt")
+
+
+@pytest.fixture
+def renamed():
+    with isolated_registry():
+        yield consumer("order.placed", name="renamed")(lambda message: None)
+
+
+@pytest.mark.parametrize("state", ["succeeded", "unknown", "reserved"])
+def test_a_request_under_another_name_is_not_reported_as_not_made(renamed, state):
+    rows = ExternalCall.objects
+    rows.create(consumer="pay", message_id=MESSAGE.id, state="failed")
+    assert find_call(MESSAGE, consumer="renamed") is NOT_MADE
+    rows.update(state=state)
+    assert find_call(MESSAGE, consumer="renamed", name="shipping") is NOT_MADE
+    for _ in ("without a record of its own", "after its own request was refused"):
+        with pytest.raises(CallOfOtherConsumer, match="'pay'"):
+            find_call(MESSAGE, consumer="renamed")
+        rows.get_or_create(consumer="renamed", message_id=MESSAGE.id, state="failed")
 
 
 @on_every_database

@@ -10,6 +10,7 @@ from django.core.management import call_command
 from django.db import transaction
 
 from django_outbox.consumers import consumer
+from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
@@ -18,14 +19,21 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.pauses import pause, resume
 from tests.support.databases import on_every_database
-from tests.support.deliveries import book, booked, consume, make_due, send, states
+from tests.support.deliveries import SETTINGS, book, booked, consume, make_due, send, states
 
 pytestmark = on_every_database
 HOUR = timedelta(hours=1)
 
 
+@pytest.fixture(autouse=True)
+def transport(database, outbox_settings):
+    outbox_settings(**SETTINGS)
+    with isolated_registry():
+        yield
+
+
 @pytest.fixture
-def dead(transport):
+def dead():
     """The first of three deliveries of an aggregate. The second one has its turn."""
     consumer("order.#", name="ledger")(book)
     store_consumers()

@@ -43,6 +43,15 @@ def describe(rename: Rename) -> Diagnosis:
         advice += " " + _(
             "If they are different consumers, run manage.py outbox_consumers --remove %(old)s instead."
         )
+    if rename.others:
+        names["all"] = ", ".join(f"'{each}'" for each in sorted([rename.new, *rename.others]))
+        summary = _("'%(old)s' was probably renamed or split, and %(all)s get its events too.")
+        split = _(
+            "If it was split, do not keep or merge its name: the other parts would miss its waiting"
+            " events and repeat its effects. Put '%(old)s' back, and follow 'Split a consumer' in the"
+            " manual. If it was only renamed to '%(new)s':"
+        )
+        advice = f"{split} {advice}"
     level = Level.ERROR if rename.has_started else Level.WARNING
     return Diagnosis(
         "consumer_renamed", level, kept, summary % names, advice % names, consumer=kept

@@ -7,7 +7,7 @@ certainty from a consumer that has replaced another, so nothing is changed autom
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import timedelta
 from difflib import SequenceMatcher
 from itertools import product
@@ -39,6 +39,8 @@ class Rename:
     """Whether the code declares the old name, for example after a rollback."""
     has_started: bool
     """Whether the new name may have handled events."""
+    others: tuple[str, ...] = ()
+    """Further new consumers of the old one's topics, into which it may have been split."""
 
 
 def likely_renames(alias: str, names: Sequence[str]) -> tuple[Rename, ...]:
@@ -65,7 +67,22 @@ def likely_renames(alias: str, names: Sequence[str]) -> tuple[Rename, ...]:
         option = "consumer_name" if consumer.is_celery_task else "name"
         has_started = _has_started(new, inbox_alias(consumer), processes)
         found.append(Rename(old.name, new.name, option, new is undeclared, has_started))
-    return tuple(found)
+    added = [each for each in recent if each.name not in paired and is_registered(each.name)]
+    return tuple(_with_others(each, stored[each.old], added, processes) for each in found)
+
+
+def _with_others(
+    rename: Rename,
+    old: Destination,
+    added: Sequence[Destination],
+    processes: Sequence[ConsumerSeen],
+) -> Rename:
+    """Add those of the recently added consumers that may have taken over a part of the old one's work."""
+    if rename.is_undone:
+        return rename
+    later = [each for each in added if each.created_at > old.created_at]
+    others = sorted(each.name for each in later if not _are_distinct(old, each, processes))
+    return replace(rename, others=tuple(others))
 
 
 def _is_namesake(undeclared: Destination, consumer: Consumer) -> bool:

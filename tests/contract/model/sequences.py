@@ -108,8 +108,9 @@ class Chooser:
                 self.prune: 0.7,
                 self.single_out: self.place in EXACTLY_ONCE and not self.is_down,
             }
-            if self.recovers and waiting <= FEW:
-                moves[self.recover] = 15
+            if self.recovers:
+                moves[self.recover] = 30
+                del moves[self.change_weather]
         self.random.choices(list(moves), list(moves.values()))[0]()
 
     def answer(self):
@@ -238,12 +239,16 @@ class Chooser:
     def recover(self):
         """Requeue a dead delivery when the later ones are claimed, running or retrying."""
         which = self.process, self.pick([0, 1])
-        self.do("commit", "enqueue", self.topics[0], "a")
+        for each in self.outbox.pauses():
+            self.do("resume", *each)
+        self.do("pass_time")
+        self.do("run", which)
+        self.do("commit", "enqueue", self.topics[0], "c")
         self.do("run", ("relay", 0))
         self.do("run", which, lambda: REJECT)
         dead = [each.number for each in self.reference.at(self.place) if each.status == DEAD]
         for _ in range(self.pick([1, 2, 3])):
-            self.do("commit", "enqueue", self.topics[0], "a")
+            self.do("commit", "enqueue", self.topics[0], "c")
         self.do("run", ("relay", 0))
         for _ in range(self.pick([0, 1, 2, 3])):
             self.do("step", which, self.answer)

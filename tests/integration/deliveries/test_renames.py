@@ -1,13 +1,16 @@
 """A consumer gets another name: what is reported, and how the two names are merged."""
 
+import re
 from contextlib import contextmanager
 from datetime import timedelta
+from functools import partial
 from io import StringIO
 
 import pytest
 from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
 from django.db.models import F
+from django.utils import timezone
 
 from django_outbox.consumers import consumer, once_outside, process_once
 from django_outbox.consumers.registry import isolated_registry
@@ -20,10 +23,12 @@ from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.testing import make_message
 from tests.support.databases import on_every_database
 from tests.support.deliveries import book, booked, consume, make_due, send, states
+from tests.support.pages import section
 from tests.support.status import ago, process, running
 from tests.support.tenants import tenant
 
 pytestmark = pytest.mark.usefixtures("transport")
+PAGE = "howto/rename-a-consumer.md"
 OLD, NEW = "shop.tasks.points", "loyalty.points"
 
 
@@ -73,6 +78,57 @@ def test_each_task_of_a_moved_module_is_paired_with_itself():
     deploy("a.book", "a.mail", "a.stays")
     found = deploy("b.mail", "b.bookings", "a.stays")
     assert sorted(found) == [("a.book", "b.bookings"), ("a.mail", "b.mail")]
+
+
+def test_every_successor_of_a_split_consumer_is_named():
+    deploy("shop.stays")
+    deploy("shop.fulfil", "shop.stays")
+    with release("shop.stock", "shop.receipt", "shop.points", "shop.stays"):
+        [problem] = [it for it in diagnose(collect_status()) if it.code == "consumer_renamed"]
+        emit_post_migrate_signal(0, False, "default", stdout=(output := StringIO()))
+    for text in (problem.summary, output.getvalue()):
+        assert all(f"'shop.{each}'" in text for each in ("fulfil", "stock", "receipt", "points"))
+        assert "stays" not in text
+
+
+def test_the_recipe_for_a_split_has_each_effect_once():
+    [recipe] = re.findall(r"```python\n(.+?)```", section(PAGE, "Split a consumer"), re.S)
+    parts = {
+        "reserve": partial(book, account="stock"),
+        "send_receipt": partial(book, account="mail"),
+    }
+
+    def old_code(message):
+        if message.payload["n"] == 2:
+            raise RejectMessage("a bug")
+        for part in parts.values():
+            part(message)
+
+    @contextmanager
+    def new_code():
+        with isolated_registry():
+            exec(recipe, names := {"consumer": consumer, "__name__": "shop.consumers", **parts})
+            names["SPLIT_AT"] = timezone.now() + timedelta(hours=1)
+            store_consumers()
+            yield names
+
+    with release("fulfil-order", handler=old_code):
+        send(1, 2, topic="order.paid")
+        consume()
+        send(3, topic="order.paid")
+        run("outbox_relay", "--once")
+        with new_code():  # migrate has run, but the old workers are still there.
+            send(4, topic="order.paid")
+        consume()
+    with new_code() as names:
+        assert not collect_status().renames
+        send(5, topic="order.paid")
+        names["SPLIT_AT"] = send(6, topic="order.paid")[0].created_at
+        run("outbox_dead_letters", "--requeue", "--all")
+        consume()
+        run("outbox_replay", "--all")
+        consume()
+    assert sorted(booked("stock")) == sorted(booked("mail")) == [1, 2, 3, 4, 5, 6]
 
 
 def test_added_and_removed_consumers_are_no_rename():
