@@ -529,13 +529,7 @@ class Reference:
             f"lost or unexpected: {rows.keys() ^ self.entries.keys()}"
         )
         pairs = [(self.entries[key], row) for key, row in rows.items()]
-        for entry, row in pairs:  # Once it has stopped running, the next unblocking takes its turn.
-            is_passing = any(entry in each.lets_pass for each in self.at(entry.place))
-            had_turn = entry.token or not entry.is_blocked
-            is_running = entry.is_leased and entry.is_running and entry.holder is not process
-            has_lost_it = entry.status == OPEN and row.is_blocked and not row.token
-            if is_passing and had_turn and has_lost_it and not is_running:
-                self._lose_turn(entry)
+        self._learn_lost_turns(pairs, process)
         if process is not None:
             self._learn_choices(pairs, process)
             self._learn_holds(pairs)
@@ -570,6 +564,22 @@ class Reference:
                 assert not holders, f"{entry} shares its lock with {holders}"
         assert effects == self.effects, f"the effects are {effects}, and not {self.effects}"
         assert sorted(inbox) == sorted(effects), f"the inbox has {inbox} for the effects {effects}"
+
+    def _learn_lost_turns(self, pairs, process):
+        """Any process may unblock, which takes the turn of a delivery that has no right to it any more."""
+        for entry, row in pairs:
+            is_running = entry.is_leased and entry.is_running
+            if entry.place == OUTBOX or entry.status != OPEN or is_running or not row.is_blocked:
+                continue
+            earlier = self.earlier_than(entry)
+            was_passing = any(entry in each.lets_pass for each in earlier)
+            if entry.token:
+                has_failed = any(each.is_blocked and not each.token for each in earlier)
+                may_lose = was_passing or (has_failed and entry.holder is not process)
+                if may_lose and row.token != entry.token:
+                    self._lose_turn(entry)
+            elif was_passing and not entry.is_blocked:
+                self._lose_turn(entry)
 
     def _learn_holds(self, pairs):
         """While a service is down, the workers choose which due deliveries to hold back, and until when."""
