@@ -89,7 +89,7 @@ OPTIONAL = ours(
 SHARED_WITH_ENCRYPTION = {"django_outbox.encryption"} | ours(
     "encryption.exceptions encryption.normalisers encryption.scanning encryption.scanning.locations"
     " encryption.schema_errors encryption.subjects encryption.tenancy encryption.wrapper"
-    " encryption.databases encryption.transactions encryption.query_caches"
+    " encryption.databases encryption.inserting encryption.transactions encryption.query_caches"
 )
 #: What only a page of the admin needs.
 PAGES = ours(

@@ -23,7 +23,7 @@ from django.db.models import Case, Field, Model, Q, UniqueConstraint, Value, Whe
 from django.db.models.constants import LOOKUP_SEP
 from django.db.models.lookups import Exact
 from django.db.models.options import Options
-from django.db.models.sql import InsertQuery, Query
+from django.db.models.sql import Query
 from django.utils.functional import cached_property
 
 from django_outbox.libraries.guards import needs, patching, skip
@@ -39,17 +39,6 @@ def check_private_names(**kwargs: Any) -> list[CheckMessage]:
     from django_outbox.libraries.missing import check_features
 
     return check_features(ENCRYPTION)
-
-
-def insert_statement(
-    rows: Sequence[Model], fields: Sequence[Field[Any, Any]], using: str
-) -> tuple[str, Sequence[Any]]:
-    """Return the SQL and the parameters with which ``bulk_create()`` would insert these rows."""
-    query = InsertQuery(type(rows[0]))
-    query.insert_values(fields, list(rows))
-    statements: Any = query.get_compiler(using).as_sql()
-    [(sql, params)] = statements
-    return sql, params
 
 
 # Extending methods of other libraries.

@@ -1,1 +1,1 @@
-"""What happens when a new version of another library lacks a private name that this package uses."""
+"""Private names of other libraries, and what happens when a new version lacks one that this package uses."""

@@ -14,7 +14,6 @@ from datetime import datetime
 from functools import cache, partial
 from uuid import UUID
 
-from django_outbox.brokers.celery.events.format import task_for
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.inbox import remembered
@@ -146,8 +145,10 @@ def _celery_tasks_of(topic: str) -> Iterator[Consumer]:
     for alias in route.publishers if route else ():
         options = settings.publishers[alias].options if alias in settings.publishers else {}
         tasks = options.get("TASKS")
-        if isinstance(tasks, Mapping) and (name := task_for(tasks, topic)):
+        if isinstance(tasks, Mapping):
+            from django_outbox.brokers.celery.events.format import task_for
             from django_outbox.brokers.celery.task import consumer_task_named
 
-            if task := consumer_task_named(name, options.get("APP", "")):
+            name = task_for(tasks, topic)
+            if name and (task := consumer_task_named(name, options.get("APP", ""))):
                 yield task.outbox_consumer

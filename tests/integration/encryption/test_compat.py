@@ -27,6 +27,7 @@ from django.utils.module_loading import import_string
 from django_outbox.encryption import autocomplete, compat
 from django_outbox.encryption.autodetector import Autodetector
 from django_outbox.encryption.models import KeyMove
+from django_outbox.libraries.compat import insert_statement
 from tests.encryptionapp.models import Customer, Order
 
 AUTOCOMPLETE_VIEW = "django.contrib.admin.views.autocomplete.AutocompleteJsonView"
@@ -215,7 +216,7 @@ def test_reversion_tells_which_fields_it_stores():
 
 def test_an_insert_of_several_rows_is_one_statement(database):
     rows = [KeyMove(str(number), "old", "new", "label") for number in range(2)]
-    sql, params = compat.insert_statement(rows, KeyMove._meta.concrete_fields, "default")
+    sql, params = insert_statement(rows, KeyMove._meta.concrete_fields, "default")
     with connection.cursor() as cursor:
         cursor.execute(sql, params)
     assert KeyMove.objects.count() == 2
