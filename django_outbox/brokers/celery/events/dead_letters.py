@@ -15,7 +15,7 @@ from django_outbox.brokers.celery.events.redis_dead_letters import (
 
 #: Imported by name, because it belongs to a higher layer of this package.
 _MOVING: Final = "django_outbox.operations.dead_letters.mover.moving_in_background"
-_STOP: Final = "django_outbox.runtime.stop.Stop"
+_STOP: Final = "django_outbox.runtime.stop.StopFlag"
 
 
 class MovesDeadLetters(bootsteps.StartStopStep):
