@@ -445,7 +445,7 @@ class DatabaseSource(Source):
         """Make the delivery due again after ``delay``. Later deliveries of its aggregate stay blocked.
 
         ``failures`` is the total number of failed attempts to store. If it has not increased, the
-        delivery is only postponed, and ``Claimer.postponement()`` may lengthen the delay.
+        delivery is only postponed, and ``PollingClaimer.postponement()`` may lengthen the delay.
         """
         delivery = item.handle.delivery
         if failures == delivery.failures:

@@ -20,7 +20,7 @@ from django.db.backends.utils import CursorWrapper
 from django.db.models import Q
 
 from django_outbox.databases.claims import Lease, claimed_rows
-from django_outbox.databases.clock import as_microseconds
+from django_outbox.databases.clock import as_microseconds, as_moment
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages.batches import first_within
@@ -207,7 +207,14 @@ class DeliveryStore(Lifecycle):
         rows = Delivery.objects.using(self.database.alias).filter(id__in=ids)
         columns = ("destination_id", "queue", "niceness", "available_at")
         return [
-            Lane(pk, names[pk], queue, niceness, 0.0, as_microseconds(due_at))
+            Lane(
+                pk,
+                names[pk],
+                queue,
+                niceness,
+                0.0,
+                as_microseconds(as_moment(due_at, self.database.connection)),
+            )
             for pk, queue, niceness, due_at in rows.values_list(*columns)
         ]
 

@@ -10,5 +10,6 @@ A *job* is one kind of work on one outbox, such as the relay or a consumer. A *w
 message that names a job, and a *route* is its queue, priority and time limits. The worker answers with a
 *pass*, which ends when nothing is due or its *slice* of time is over, usually after half a second.
 
-Everything that must not be lost stays in the database.
+A wake-up carries *hints* about where its work is, and a process remembers where it has left off. So only
+the tick searches. Everything that must not be lost stays in the database.
 """

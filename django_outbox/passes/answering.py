@@ -69,7 +69,8 @@ class Passes:
         if wake_up.hints.since is not None:
             self._relays_on.add(wake_up.route)
         created = self._publish(self._relay, wake_up, budget.seconds / 2)
-        share = self._share_out(wake_up, created, is_late=monotonic() > budget.ends)
+        is_late = bool(created) and monotonic() > budget.ends  # A handler would lack that time.
+        share = self._share_out(wake_up, created, is_late=is_late)
         self.waker.wake_if_due(share.for_others)
         if share.own or share.skipped or share.searches:
             with self._borrowed_worker(wake_up, share.consumers) as worker:
@@ -115,16 +116,18 @@ class Passes:
             if is_superseded:
                 published = publishing.publish_committed(relays)
             else:
-                # While commits keep coming, the relay would use up the time of handlers that are behind.
-                once = bool(wake_up.hints.lanes) or (
-                    self._has_continued(work) and not publishing.is_behind
-                )
+                once = self._are_handlers_behind(wake_up, work)
                 published = publishing.publish_due(relays, seconds, once=once)
         if publishing.is_behind and not is_superseded:
             self._continue(job, Hints(publishing.position), [work])
         if published.totals.published and job.work is Work.RELAY:
             self.waker.wake_runners()
         return published.lanes
+
+    def _are_handlers_behind(self, wake_up: WakeUp, work: tuple[Job, Sequence[Any]]) -> bool:
+        """Return whether the relay must be brief. While commits keep coming, it would never run dry."""
+        is_own_backlog = self._publishing[work[0]].is_behind
+        return bool(wake_up.hints.lanes) or (self._has_continued(work) and not is_own_backlog)
 
     def _share_out(self, wake_up: WakeUp, created: list[Lane], *, is_late: bool) -> Share:
         """Decide who reads the lanes that the wake-up has named, and those that the relay has ``created``."""
@@ -136,9 +139,7 @@ class Passes:
                 self.waker.wake_consumers(but=share.consumers)
         serves = lanes_served(share.consumers, [job.queue] if job.queue else [])
         for lane in (*named, *created):
-            if not serves(lane) or (
-                is_late and created
-            ):  # A handler would lack the time that was used.
+            if is_late or not serves(lane):
                 share.for_others.append(lane)
             elif not self._is_superseded(wake_up, lane.key):
                 share.own.append(lane)

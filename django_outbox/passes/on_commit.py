@@ -6,11 +6,13 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Any
 
+from django.db import connections
+
 from django_outbox.brokers.celery.durable.waking import wake_for_call
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import MOST_IDS, Hints, Job, Work
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
-from django_outbox.databases.clock import as_microseconds, as_utc
+from django_outbox.databases.clock import as_microseconds, as_moment
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
@@ -33,11 +35,11 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         # A large batch is itself a backlog, so none of it goes first. MongoDB's ids are no numbers.
         goes_first = len(messages) <= MOST_IDS and isinstance(first.pk, int)
         ids = [each.pk for each in messages] if goes_first else []
-        hints = Hints(as_microseconds(first.created_at), ids)
+        hints = Hints(as_microseconds(as_moment(first.created_at, connections[alias])), ids)
         send = partial(wake_for_commit, job, hints)
         if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
-            due_at = as_utc(first.available_at)
-            is_later = due_at > as_utc(first.created_at)
+            due_at = as_moment(first.available_at, connections[alias])
+            is_later = first.available_at > first.created_at
             send = partial(wake_for_call, job, first.payload, hints, due_at if is_later else None)
         on_commit(partial(_wake, job, (first.pk, messages[-1].pk), send), using=alias)
 

@@ -14,15 +14,18 @@ from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers import consumer
 from django_outbox.databases import database_for, mysql
+from django_outbox.databases.clock import as_aware, read_clock
 from django_outbox.deliveries import lanes
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import EVERY_TOPIC
 from django_outbox.models import Delivery, Destination, OutboxMessage, Quota
 from django_outbox.passes import answering, consuming, finding, publishing, running
+from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay, limits_of
 from django_outbox.relay.overtaking import overtaking
 from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
 from tests.support.deliveries import book, booked, send
+from tests.support.threads import PATIENCE, elsewhere
 
 pytestmark = pytest.mark.usefixtures("no_hurry")
 
@@ -149,6 +152,15 @@ def test_a_commit_names_a_message_that_was_inserted_long_before(shop, no_margin)
 
 
 @on_every_database
+@pytest.mark.parametrize("zone", ["America/Chicago", "Asia/Tokyo"])
+def test_a_commit_names_the_right_time_without_time_zone_support(shop, settings, zone):
+    settings.USE_TZ, settings.TIME_ZONE = False, zone
+    send(1)
+    since = as_aware(shop.take()[0].decode()[1]["since"])
+    assert timedelta(0) <= read_clock("default") - since < HOUR
+
+
+@on_every_database
 def test_the_tick_finds_what_is_due_before_the_positions(shop):
     shop.task()(book)
     send(1)
@@ -231,6 +243,22 @@ def test_in_a_rush_the_wake_ups_of_commits_make_no_query_and_lose_no_event(shop,
     shop.answer(last)
     shop.work()
     assert booked() == list(range(13))  # New events have not overtaken the backlog.
+
+
+def test_a_pass_whose_handlers_are_behind_relays_one_batch_although_commits_keep_coming(
+    shop, backlog, monkeypatch
+):
+    def publish_beside_a_commit(self, messages):
+        if (number := messages[-1].payload["n"]) < 20:
+            elsewhere(lambda: send(number + 1)).result(PATIENCE)
+        return publish(self, messages)
+
+    shop.answer(shop.take()[0])
+    [continuation], publish = shop.take(), DatabasePublisher.publish
+    monkeypatch.setattr(DatabasePublisher, "publish", publish_beside_a_commit)
+    send(9)
+    shop.answer(continuation)
+    assert (booked(), Delivery.objects.count()) == ([0, 1], 10)
 
 
 def test_a_backlog_does_not_supersede_the_wake_up_of_another_consumer(shop, backlog):
