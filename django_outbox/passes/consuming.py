@@ -13,7 +13,7 @@ from django.db import Error as DatabaseError
 from django.db import connections
 
 from django_outbox.brokers.celery.state import is_from_pool
-from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, task_of
+from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, has_rate_limit
 from django_outbox.brokers.celery.wakeups.presence import report_attempts, report_running
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.consumers.registry import Consumer
@@ -112,7 +112,7 @@ class RouteWorker(ClaimObserver):
         self._databases = {each.database for each in consumers.values() if each.database}
         self._reported = {each.consumer: each for each in self._worker.activity.reports()}
         # Celery's rate limit counts wake-ups, so each may then handle only one message.
-        self._max_messages = 1 if getattr(task_of(job), "rate_limit", None) else None
+        self._max_messages = 1 if has_rate_limit(job.name) else None
         self._slice = _Slice(self._worker, 0.0)
 
     def handle(self, share: Share, wake_up: WakeUp, budget: Budget) -> list[Lane]:

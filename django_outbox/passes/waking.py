@@ -12,7 +12,7 @@ from django.db import connections
 
 from django_outbox.brokers.celery.durable import consumer as durable
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, task_of
+from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, has_rate_limit
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
@@ -130,7 +130,7 @@ class Waker:
 
     def set_timer(self, job: Job, seconds: float, hints: Hints) -> None:
         """Wake the job later. Several processes may do so, which must not use up Celery's rate limit."""
-        if not getattr(task_of(job), "rate_limit", None):
+        if not has_rate_limit(job.name):
             wake_in_background(job, seconds, hints)
 
     def soon_due(self, lanes: Iterable[Lane]) -> list[Lane]:

@@ -14,6 +14,7 @@ from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, Report
 from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.logs.times import in_words
+from django_outbox.operations.monitoring.flow import FlowRow
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK
 from django_outbox.startup.lazy import on_use
@@ -22,6 +23,9 @@ from django_outbox.startup.lazy import on_use
 _FIRST_TICK: Final = timedelta(minutes=1)
 #: Workers that have been busy for fewer seconds than this do not explain why ticks are missing.
 _BRIEFLY: Final = 1.0
+#: An overloaded consumer has finished a message within this time, and has work for this many minutes.
+_STUCK: Final = timedelta(seconds=30)
+_BACKLOG_MINUTES: Final = 0.1
 
 
 def wakes_workers() -> bool:
@@ -137,6 +141,28 @@ def advice_if_ticks_are_rare(limit: timedelta) -> str:
         " OUTBOX['CELERY']['TICK'], or raise ALERT_LAG and ALERT_AGE."
     )
     return advice % in_words(tick)
+
+
+def overload(stats: Stats, row: FlowRow) -> tuple[str, str] | None:
+    """Return a sentence and advice if a consumer's workers are handling its backlog, but too slowly.
+
+    Whether all their processes are busy is only a sample, and is often false between two passes.
+    """
+    readers, rate = _readers(stats, row.name), row.handled_per_minute or 0.0
+    is_stuck = (row.without_progress or timedelta(0)) > _STUCK
+    is_working = rate > (row.failed_per_minute or 0) and not is_stuck
+    if not (
+        readers and is_working and row.backlog and row.backlog.number > rate * _BACKLOG_MINUTES
+    ):
+        return None
+    if on_use("brokers.celery.wakeups.jobs.has_rate_limit")(row.name):
+        return None
+    cause = _("Its Celery workers are overloaded, and handle %s of them a minute.")
+    advice = _(
+        "Add worker processes for the queue '%s', make the handler faster, or route other work to a"
+        " queue of its own. More processes do not help if most messages belong to one aggregate."
+    )
+    return cause % f"{max(round(rate), 1):,}", advice % readers[0].celery_queue
 
 
 def advice_if_behind(stats: Stats, consumer: str) -> str:

@@ -353,8 +353,11 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         button = _processes()
         if row.kind == CONSUMER:
-            advice = celery.advice_if_behind(stats, row.name) or advice
-            summary = f"{summary} {celery.cause_if_busy(stats, row.name)}".rstrip()
+            cause, advice = celery.overload(stats, row) or (
+                celery.cause_if_busy(stats, row.name),
+                celery.advice_if_behind(stats, row.name) or advice,
+            )
+            summary = f"{summary} {cause}".rstrip()
         if row.name == TASK_CONSUMER:
             advice += " " + _("Also check that every task queue has a worker.")
         if row.kind == PUBLISHER:

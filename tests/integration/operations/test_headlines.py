@@ -70,6 +70,27 @@ def test_the_consumer_that_occupies_the_workers_is_named(has_relay):
     assert "'ledger' has been running" in sentence()
 
 
+@pytest.mark.parametrize(
+    ("report", "options", "is_overloaded"),
+    [
+        ({}, {}, True),
+        ({"busy_for": 3}, {}, True),
+        ({}, {"rate_limit": 1}, False),
+        ({"recently_handled": 0}, {}, False),
+        ({"recently_failed": 90}, {}, False),
+    ],
+)
+def test_workers_that_handle_a_backlog_too_slowly_are_overloaded_and_beat_is_not_suspected(
+    shop, report, options, is_overloaded
+):
+    shop.task(**options)(lambda message: None)
+    RelayProcess.objects.create(name=BEAT_RELAY, features="deliveries")
+    worker(**{"handled": 60, "recently_handled": 60, "last_result_ago": 0.1, **report})
+    deliver(number=20, available_at=ago(2))
+    [found] = [each for each in diagnose(collect_status()) if each.code == "consumer_behind"]
+    assert ("overloaded" in found.summary, "beat" not in found.advice) == (is_overloaded,) * 2
+
+
 def test_a_long_tick_is_not_taken_for_a_stopped_beat(outbox_settings):
     outbox_settings(CELERY={"APP": "tests.support.celery_shop:app", "TICK": 600})
     worker()

@@ -199,3 +199,8 @@ def task_of(job: Job) -> Any:
     from django_outbox.brokers.celery.wakeups.discovery import project_tasks
 
     return project_tasks().by_consumer.get(job.name)
+
+
+def has_rate_limit(consumer: str) -> bool:
+    """Return whether the consumer is a task with Celery's ``rate_limit``, which counts its wake-ups."""
+    return bool(getattr(task_of(Job(Work.CONSUMER, name=consumer)), "rate_limit", None))
