@@ -332,13 +332,13 @@ LOCK_DESTINATIONS: Final = "SELECT id FROM {destinations} WHERE {ids} ORDER BY i
 _LOCK_BLOCKED: Final = """
 SELECT id, may_unblock FROM {table} {primary} WHERE {ids} AND {still_blocked} {skip_locked}
 """
-_OF_KEYS: Final = """
-SELECT id, anchor.destination_id, anchor.ordering_key FROM {keys} CROSS JOIN {table} AS other {order_index}
-WHERE other.destination_id = anchor.destination_id AND other.ordering_key = anchor.ordering_key
+#: For each given ordering key, the delivery that has its turn, and one that was claimed as a successor.
+_IN_TURN: Final = """
+SELECT anchor.destination_id, anchor.ordering_key, {first_pending}, {first_leased} FROM {keys}
 """
-#: The deliveries of some aggregates that have their turn, or were claimed together with one that had.
-_IN_TURN: Final = f"""
-{_OF_KEYS} AND {{is_pending}} UNION ALL {_OF_KEYS} AND {{is_blocked}} AND lease_token IS NOT NULL
+_LEASED_SUCCESSORS: Final = """
+SELECT id FROM {table} {order_index}
+WHERE destination_id = %s AND ordering_key = %s AND {is_blocked} AND lease_token IS NOT NULL ORDER BY {first_by}
 """
 _PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
 FLAGGED: Final = f"""
@@ -466,8 +466,14 @@ class Lifecycle(DeliveryTable):
         if not requeued:
             return set()
         first = {key: pk for pk, key in sorted(requeued.items(), reverse=True)}
-        cursor.execute(self._sql(_IN_TURN), [json.dumps(list(first))] * 2)
-        later = {pk: (to, key) for pk, to, key in cursor.fetchall() if pk > first[to, key]}
+        later: dict[int, tuple[int, int]] = {}
+        cursor.execute(self._sql(_IN_TURN), [json.dumps(list(first))])
+        for to, key, pending, leased in cursor.fetchall():
+            in_turn = [pending] if pending else []
+            if leased:
+                cursor.execute(self._sql(_LEASED_SUCCESSORS), [to, key])
+                in_turn += [pk for (pk,) in cursor.fetchall()]
+            later |= {pk: (to, key) for pk in in_turn if pk > first[to, key]}
         # Neither a resumed pause nor the end of an outage would make a blocked delivery due.
         due = Case(
             When(is_parked(), then=shifted(self.database.alias, parks=False)),
@@ -1047,7 +1053,7 @@ class Lifecycle(DeliveryTable):
             # In one transaction, so that no later delivery is claimed before the next ``unblock()``.
             with self._transaction() as cursor:
                 number = chunk.filter(applies).update(**values)
-                rows = chunk.values_list("id", "destination_id", "ordering_key", "status")
+                rows: Any = chunk.values_list("id", "destination_id", "ordering_key", "status")
                 blocked = {row[0]: row[1:3] for row in rows if row[3] == DeliveryStatus.BLOCKED}
                 self._make_way(cursor, blocked)
                 return number

@@ -139,7 +139,6 @@ class DeliveryTable(ABC):
             "since_unroutable": f"-{self._seconds_until('anchor.unroutable_since')}",
             "was_attempted": "anchor.started_at IS NOT NULL",
             "is_blocked": self._has_status("blocked"),
-            "is_pending": self._has_status("pending"),
             "still_blocked": "status = 'blocked'",
             "flagged_from": "destination_id = %s AND id >= %s",
             "failures": "anchor.attempts",
@@ -154,7 +153,8 @@ class DeliveryTable(ABC):
         for status, more in (("blocked", ""), ("pending", ""), ("dead", " AND blocks_when_dead")):
             condition = self._has_status(status) + more
             words[f"first_{status}"] = _FIRST.format(condition=condition, **words)
-        return words
+        is_leased = f"{words['is_blocked']} AND lease_token IS NOT NULL"
+        return words | {"first_leased": _FIRST.format(condition=is_leased, **words)}
 
     def _has_status(self, status: str) -> str:
         return f"status = '{status}'"

@@ -6,8 +6,7 @@ its table, for example after a move to another server, it silently drops rows wh
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from collections.abc import Sequence
 from typing import Any, Final
 
 from django.db import IntegrityError, connections
@@ -66,14 +65,17 @@ def insert_missing(rows: Sequence[Model], using: str) -> None:
             cursor.execute(f"{sql} {clause}", params)
 
 
-@contextmanager
-def unless_stored(rows: QuerySet[Any]) -> Iterator[None]:
-    """Suppress an ``IntegrityError`` of the block, but only if one of ``rows`` then exists.
+class unless_stored:  # noqa: N801 - it is used like contextlib.suppress
+    """A block that suppresses an ``IntegrityError``, but only if one of ``rows`` then exists.
 
-    The block must have its own transaction or savepoint.
+    The insert inside it must have its own transaction or savepoint.
     """
-    try:
-        yield
-    except IntegrityError:
-        if not rows.exists():
-            raise
+
+    def __init__(self, rows: QuerySet[Any]) -> None:
+        self._rows = rows
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> bool:
+        return isinstance(error, IntegrityError) and self._rows.exists()

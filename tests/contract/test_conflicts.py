@@ -28,21 +28,13 @@ from django_outbox.models import (
 )
 from tests.support import deliveries
 from tests.support.databases import on_every_database, on_postgresql
+from tests.support.rows import rewind
 
 
 @pytest.fixture(autouse=True)
 def own_consumers():
     with isolated_registry():
         yield
-
-
-def rewind(model, rows=1):
-    """Make the table's sequence repeat its latest ids."""
-    with connection.cursor() as cursor:
-        cursor.execute(
-            "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s, FALSE)",
-            [model._meta.db_table, model.objects.latest("id").id - rows + 1],
-        )
 
 
 @contextmanager

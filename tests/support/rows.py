@@ -75,3 +75,12 @@ def enqueue_numbered(database: Database, count: int, start: int = 0, **options: 
     with database.atomic():
         for number in range(start, start + count):
             enqueue(topic, {"n": number}, **options)
+
+
+def rewind(model, rows=1):
+    """Make a PostgreSQL table's sequence repeat its latest ids."""
+    with connections["default"].cursor() as cursor:
+        cursor.execute(
+            "SELECT setval(pg_get_serial_sequence(%s, 'id'), %s, FALSE)",
+            [model._meta.db_table, model.objects.latest("id").id - rows + 1],
+        )

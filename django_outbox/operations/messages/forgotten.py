@@ -108,14 +108,14 @@ class _History:
         return list(found.values())
 
     def may_have_handled(
-        self, stored: Destination | None, message_id: UUID, published_at: datetime
+        self, stored: Destination | None, message_id: UUID, published_at: datetime | None
     ) -> bool:
         """Return False if the consumer has not finished the message, or was added after it."""
         if stored is None:
             return True
         if delivery := self._deliveries.get((stored.pk, message_id)):
             return delivery.status == DeliveryStatus.DONE
-        return stored.created_at <= published_at
+        return published_at is None or stored.created_at <= published_at
 
     def is_owed(self, stored: Destination, message: Message) -> bool:
         """Return whether a replay to all consumers would run this one, which has not handled the message."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 import shlex
 import uuid
+from datetime import timedelta
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from django.db import connection, connections
 from django.utils import timezone
 
 from django_outbox.admin.actions import ACTIONS, Chosen, preview
+from django_outbox.consumers.registry import consumer, isolated_registry
 from django_outbox.messages.routing import Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.operations.messages.changes import Action, Changed
@@ -85,6 +87,17 @@ def test_published_messages_are_replayed_under_the_same_message_id(browse):
     confirm(client, "replay", ask(client, "replay", published, dead))
     assert statuses(published, dead) == [Status.PENDING, Status.DEAD]
     assert published.message_id == message_id
+
+
+def test_a_replay_says_how_many_messages_an_inbox_may_have_forgotten(browse):
+    old, recent = make(Status.PUBLISHED), make(Status.PUBLISHED)
+    OutboxMessage.objects.filter(pk=old.pk).update(created_at=timezone.now() - timedelta(days=8))
+    client = browse("view", "replay")
+    with isolated_registry():
+        consumer(old.topic, name="ledger")(lambda message: None)
+        page = confirm(client, "replay", ask(client, "replay", old, recent))
+    assert "1 message replayed. 1 is so old" in page.text
+    assert statuses(old, recent) == [Status.PUBLISHED, Status.PENDING]
 
 
 def test_replaying_everything_runs_no_celery_task_again_unless_it_is_named(browse):

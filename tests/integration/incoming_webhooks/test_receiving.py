@@ -32,6 +32,7 @@ from django_outbox.webhooks.models import ReceivedWebhook
 from tests.integration.incoming_webhooks.conftest import SENDERS
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.ports import free_port
+from tests.support.rows import rewind
 from tests.support.tenants import HOOK, active, tenant
 from tests.support.threads import Worker
 
@@ -65,6 +66,14 @@ def test_each_senders_event_is_handled_once(client, handled, caplog):
     assert "cookie" not in handled[-1].request_headers
     assert "ovelace" not in f"{list(rows.values())} {caplog.text} {handled}"
     assert locmem.outbox == []
+
+
+def test_a_webhook_whose_row_id_is_taken_is_no_duplicate(client):
+    post_webhook(client, "/stripe/", "a", event_id="1")
+    rewind(ReceivedWebhook)
+    client.raise_request_exception = False
+    assert post_webhook(client, "/stripe/", "a", event_id="2").status_code >= 500
+    assert post_webhook(client, "/stripe/", "a", event_id="2").content == b"stored"
 
 
 @on_every_database
