@@ -77,14 +77,26 @@ def test_rabbitmq_and_celery_keep_their_guarantees(tmp_path, server):
     assert result["effects"] > 0
 
 
-def test_celerys_workers_keep_the_guarantees_of_the_database_transport(tmp_path):
-    result = run(
-        tmp_path, "postgresql", "--seed=3 --seconds=8", **EVERYTHING, broker=True, woken=True
-    )
+@pytest.mark.parametrize("broker", ["rabbitmq", pytest.param("redis", marks=pytest.mark.deep)])
+def test_celerys_workers_keep_the_guarantees_of_events_and_durable_tasks(tmp_path, broker):
+    options = {"woken": True, "broker": broker == "rabbitmq", "redis": broker == "redis"}
+
+    result = run(tmp_path, "postgresql", "--seed=3 --seconds=8", **EVERYTHING, **options)
 
     assert result["violations"] == {}
     assert result["effects"] > 0
     assert result["webhooks"] > 0
+    assert result["durable_calls"] > 0
+
+
+@pytest.mark.deep
+def test_the_oracle_notices_deliberate_bugs_in_durable_tasks(tmp_path):
+    mutations = ["repeat_every_call", "no_transaction", "no_next_steps", "no_order"]
+    options = {"woken": True, "broker": False, "redis": True, "mutations": mutations}
+
+    result = run(tmp_path, "postgresql", "--seconds=30 --most=0", **options)
+
+    assert {"call_lost", "call_not_exactly_once"} <= result["violations"].keys()
 
 
 def test_the_oracle_notices_deliberate_bugs(tmp_path):

@@ -20,9 +20,9 @@ from tests.support.threads import wait_until
 class RedisServer:
     """A running server. What ``refuse`` asks for lasts until ``accept``."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, port: int | None = None) -> None:
         folder.mkdir(exist_ok=True)
-        self.port = free_port()
+        self.port = port or free_port()
         arguments = ["--bind", "127.0.0.1", "--save", "", "--dir", str(folder)]
         self._process = subprocess.Popen(
             ["redis-server", "--port", str(self.port), *arguments], stdout=subprocess.DEVNULL

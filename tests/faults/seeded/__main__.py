@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from dataclasses import asdict, replace
 from pathlib import Path
 
+from tests.faults.seeded.brokers import RabbitMQ, Redis
 from tests.faults.seeded.deployment import Deployment
 from tests.faults.seeded.endpoints import Endpoints
 from tests.faults.seeded.faults import Injector, plan
@@ -18,7 +19,6 @@ from tests.faults.seeded.options import choose
 from tests.faults.seeded.oracle import Oracle
 from tests.faults.seeded.queues import Queues
 from tests.support.database_servers import MariaDBServer, PostgreSQLServer
-from tests.support.rabbitmq import Node
 
 _SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
 
@@ -47,7 +47,7 @@ def run_schedule(options, arguments, folder, database, node):
         : arguments.most
     ]
     faults = [replace(each, lasts=arguments.lasts or each.lasts) for each in faults]
-    queues, began = node and Queues(node.broker), time.monotonic()
+    queues, began = Queues(node.broker) if options.broker else None, time.monotonic()
     with closing(Endpoints()) as endpoints:
         deployment = Deployment(options, folder, database, node, endpoints)
         oracle = Oracle(deployment, queues)
@@ -63,7 +63,7 @@ def run_schedule(options, arguments, folder, database, node):
             faults_ended = time.monotonic()
             oracle.wait(arguments.patience)
             catching_up = time.monotonic() - faults_ended
-    oracle.check(len(faults))
+    oracle.check(faults)
     if deployment.violations:
         (folder / "database.sql").write_bytes(database.dump())
     return {
@@ -89,15 +89,15 @@ def main():
     with ExitStack() as cleanup:
         base = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="outbox_faults_")))
         database = cleanup.enter_context(_SERVERS[arguments.database]())
-        if any(options.broker for options in schedules):
-            node = Node(base)
+        if any(options.broker or options.redis for options in schedules):
+            node = Redis(base) if schedules[0].redis else RabbitMQ(base)
             cleanup.callback(node.kill)
             node.start()
         for options in schedules:
             folder = (arguments.keep or base) / f"seed-{options.seed}"
             shutil.rmtree(folder, ignore_errors=True)
             folder.mkdir(parents=True)
-            used_node = node if options.broker else None
+            used_node = node if options.broker or options.redis else None
             result = run_schedule(options, arguments, folder.resolve(), database, used_node)
             print(json.dumps(result), flush=True)
             has_failed |= bool(result["violations"])

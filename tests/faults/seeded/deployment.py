@@ -21,7 +21,7 @@ _KEYRING = f"a:primary:{base64.b64encode(os.urandom(32)).decode()}"
 
 
 class Deployment:
-    """Starts and stops the shop. ``node`` is the RabbitMQ node, or None if the options need none."""
+    """Starts and stops the shop. ``node`` is the broker, or None if the options need none."""
 
     def __init__(self, options, folder, database, node, endpoints):
         self.options, self.folder = options, folder
@@ -133,7 +133,7 @@ class Deployment:
         return {"database": self.database.port} | ({"broker": self.node.port} if self.node else {})
 
     def _environment(self, ports):
-        broker = f"amqp://guest:guest@127.0.0.1:{ports['broker']}/%2F" if self.node else ""
+        broker = self.node.url(ports["broker"]) if self.node else ""
         return {
             "DJANGO_SETTINGS_MODULE": f"{_SHOP}.settings",
             "C_FORCE_ROOT": "1",

@@ -7,11 +7,6 @@ from collections import defaultdict
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 
-import kombu
-
-from tests.support.ports import listens
-from tests.support.threads import wait_until
-
 #: How each fault of a connection begins and ends, given its ``TcpProxy``.
 _NETWORK = {
     "cut": (lambda proxy: proxy.cut(), lambda proxy: None),
@@ -102,7 +97,8 @@ def _fits(kind, options):
         "consumer": not options.woken,
         "sender": options.webhooks and not options.woken,
         "receiver": options.webhooks,
-        "broker": options.broker,
+        "broker": options.broker or options.redis,
+        "alarm": options.broker,
         "dead_letters": options.on_database,
     }
     if kind.startswith("consumer.broker") and options.on_database:
@@ -186,16 +182,9 @@ class Injector:
                         outage.callback(service.proxies["broker"].reject, False)
                     time.sleep(fault.lasts)
             case "crash":
-                node.kill()
-                # Otherwise start() takes the ports of the dying process for those of the new one.
-                wait_until(lambda: not listens(node.port), "the node has ended")
-                node.start()
+                node.crash()
             case "purge":
-                with kombu.Connection(f"amqp://127.0.0.1:{node.port}") as connection:
-                    connection.default_channel.queue_declare(
-                        "celery", durable=True, auto_delete=False
-                    )
-                    connection.default_channel.queue_purge("celery")
+                node.purge()
             case "restart":
                 node.restart()
             case "alarm":

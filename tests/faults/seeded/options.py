@@ -7,6 +7,8 @@ import django
 
 #: The attempts after which relays and consumers mark a message as dead.
 MAX_ATTEMPTS = 6
+#: How often a durable task may call ``self.retry()``.
+RETRIES = 2
 #: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
 MARKER = "Marker-402719553861"
 
@@ -42,14 +44,16 @@ class Options:
     """Whether some handlers hang, log, start programs, fork or close their connection. Handlers then have a time limit."""
     processes: int | None
     woken: bool = False
-    """Whether Celery's workers run the relay, the consumers and the webhook sender. No seed chooses this."""
+    """Whether Celery's workers run the relay, the consumers and the webhook sender, and also durable tasks. No seed chooses this."""
+    redis: bool = False
+    """Whether these workers use Redis. The schedule then has no RabbitMQ."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
     @property
     def lease(self):
         """Return the seconds for which work is leased. A broker's timeouts must fit into half of that."""
-        return 8 if self.broker else 4
+        return 8 if self.broker or self.redis else 4
 
     @property
     def on_database(self):
@@ -82,5 +86,6 @@ def choose(seed, transport, overrides):
         processes=dice.choice([None, None, 1, 2]),
     )
     if overrides.get("woken"):  # Celery's prefork processes may not start processes of their own.
-        chosen = replace(chosen, broker=True, unruly=False, processes=None, combined=False)
+        broker = not overrides.get("redis")
+        chosen = replace(chosen, broker=broker, unruly=False, processes=None, combined=False)
     return replace(chosen, **overrides)

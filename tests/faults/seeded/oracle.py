@@ -9,6 +9,7 @@ from itertools import pairwise
 from typing import NamedTuple
 from uuid import UUID
 
+from tests.faults.seeded.call_oracle import CallOracle
 from tests.faults.seeded.endpoints import SUBSCRIPTIONS
 from tests.faults.seeded.options import MARKER, MAX_ATTEMPTS
 
@@ -46,7 +47,7 @@ class Oracle:
                 return
             time.sleep(0.3)
 
-    def check(self, fault_count):
+    def check(self, faults):
         """Report every violation. All processes must have stopped."""
         self._read()
         self._check_effects()
@@ -56,9 +57,10 @@ class Oracle:
         self._check_outbox()
         self._check_deliveries()
         self._check_task_results()
-        self._check_attempts(fault_count)
+        self._check_attempts(len(faults))
         self._check_plaintext()
         self._check_supervised()
+        CallOracle(self._deployment).check(faults)
         if self._queues:
             self._check_broker()
         if self._options.webhooks:
@@ -81,6 +83,7 @@ class Oracle:
             "published": len(set(published)),
             "repeated_publications": len(published) - len(set(published)),
             "longest_gap": round(max((b - a for a, b in pairwise(times)), default=0), 1),
+            **CallOracle(self._deployment).statistics(),
         }
 
     def _has_work(self):
@@ -163,7 +166,7 @@ class Oracle:
         rows = self._query(
             "SELECT name, message_id FROM django_outbox_delivery AS delivery"
             " JOIN django_outbox_destination AS destination ON destination.id = destination_id"
-            " WHERE delivery.status = 'dead'"
+            " WHERE delivery.status = 'dead' AND name <> 'celery-tasks'"
         )
         found = {(name, _text(key)) for name, key in rows}
         for letter in self._queues.dead if self._queues else ():

@@ -6,7 +6,7 @@ class ShopConfig(AppConfig):
     name = "tests.faults.seeded.shop"
 
     def ready(self):
-        from tests.faults.seeded.shop import mutations
-
         for name in settings.SHOP.mutations:
+            from tests.faults.seeded.shop import mutations
+
             getattr(mutations, name)()

@@ -14,6 +14,8 @@ from tests.faults.seeded.shop.handling import handle  # noqa: E402 - it needs Dj
 app = Celery("shop", broker=settings.BROKER)
 if settings.SHOP.woken:
     add_periodic_tasks(app)
+    app.conf.task_queues = [Queue(name, Exchange(name), name) for name in ("celery", "mail")]
+    app.conf.imports = ["tests.faults.seeded.shop.durable_tasks"]
 else:
     quorum = {"x-queue-type": "quorum"}
     app.conf.task_default_queue = "work"

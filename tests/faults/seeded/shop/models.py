@@ -29,6 +29,24 @@ class Effect(models.Model):
     at = models.FloatField(default=time.time)
 
 
+class Call(models.Model):
+    """The call of a durable task. The later steps of a chain commit with its first one."""
+
+    task_id = models.CharField(max_length=36)
+    task = models.TextField()
+    fate = models.TextField()
+    follows = models.CharField(max_length=36, null=True)
+    aggregate = models.IntegerField(null=True)
+    """The order that the call's order header names."""
+
+
+class Booking(models.Model):
+    """The work of a task with ``atomic=True``."""
+
+    task_id = models.CharField(max_length=36)
+    retries = models.IntegerField()
+
+
 class Latest(models.Model):
     """The state of an order, as the consumer with ``drop_stale`` knows it."""
 

@@ -5,6 +5,8 @@ Each function patches the package in every process of a schedule that names it i
 
 import itertools
 
+from django_outbox.brokers.celery.durable import endings
+from django_outbox.brokers.celery.durable.attempt import DurableAttempt
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
@@ -34,6 +36,21 @@ def no_order():
     """Give each delivery its own ordering key, so that later events overtake one that is retried."""
     keys = itertools.count()
     fan_out.ordering_key = lambda *aggregate: next(keys)
+
+
+def repeat_every_call():
+    """Run an interrupted durable task again, although it has not allowed that."""
+    endings.may_repeat = lambda task, after_time_limit: True
+
+
+def no_transaction():
+    """Run a durable task in autocommit although it has ``atomic=True``."""
+    DurableAttempt._atomically = lambda self, message, function: function()
+
+
+def no_next_steps():
+    """Settle a durable call without storing the next step of its chain."""
+    DurableAttempt._write = lambda self, calls: None
 
 
 def wrong_owner():

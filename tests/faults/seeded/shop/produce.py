@@ -90,6 +90,15 @@ def enqueue_task(dice):
     Change.objects.create(message_id=task.enqueue(fate, MARKER).id, topic="task", fate=fate)
 
 
+def call_durable_tasks(order, dice):
+    from tests.faults.seeded.shop.durable_tasks import call_tasks
+
+    with suppress(Rollback), transaction.atomic():
+        call_tasks(order, dice)
+        if dice.random() < 0.1:
+            raise Rollback
+
+
 def transact(dice):
     count = 20 if dice.random() < 0.04 else dice.choice([1, 1, 1, 2, 3, 6])
     with suppress(Rollback), transaction.atomic():
@@ -106,6 +115,8 @@ def transact(dice):
             change(orders[:1], dice)
         for _ in range(dice.choice([0, 1, 3]) * SHOP.tasks):
             enqueue_task(dice)
+        for _ in range(dice.choice([1, 2, 3]) if SHOP.woken else 0):
+            call_durable_tasks(orders[0], dice)
         if dice.random() < 0.1:
             raise Rollback
 

@@ -70,7 +70,7 @@ OUTBOX = {
     "RETENTION": {"published": SHOP.retention},
 }
 if SHOP.woken:
-    OUTBOX["CELERY"] = {"APP": "tests.faults.seeded.shop.celery:app"}
+    OUTBOX["CELERY"] = {"APP": "tests.faults.seeded.shop.celery:app", "DURABLE": ["#"]}
 if SHOP.unruly:
     OUTBOX["CONSUMERS"]["TIMEOUT"] = 4
 if not SHOP.on_database:
