@@ -1,0 +1,94 @@
+"""The steps of "Turn it on and off under traffic" in docs/howto/durable-tasks.md, with real workers."""
+
+import signal
+from itertools import count
+
+import pytest
+from django.db import transaction
+
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.models import Delivery, OutboxMessage
+from tests.support.databases import on_postgresql
+from tests.support.threads import wait_until
+from tests.support.woken import project_of
+from tests.support.workers import workers
+from tests.testapp.models import LedgerEntry
+from tests.transports import durable_app
+
+__all__ = ["workers"]
+
+
+@pytest.fixture
+def project(request, database, workers, outbox_settings, monkeypatch):
+    yield from project_of(durable_app, request, workers, outbox_settings, monkeypatch)
+
+
+class Rollout:
+    """Replaces the worker while calls keep coming. Workers call tasks too, as the next steps of chains."""
+
+    def __init__(self, project, settings):
+        self._project, self._settings = project, settings
+        self._worker, self.called = project.worker(), []
+
+    def call_until(self, condition, what):
+        def call():
+            plain, late = self._project.app.tasks["plain"], self._project.app.tasks["late"]
+            names = [str(len(self.called) + each) for each in range(4)]
+            with transaction.atomic():
+                (plain.si(names[0]) | late.si(names[1]) | plain.si(names[2])).delay()
+                late.apply_async([names[3]], countdown=0.5)
+            self.called += names
+            self._project.tick()
+            return condition()
+
+        wait_until(call, what, every=0.4)
+
+    def call(self, times):
+        rounds = count(1)
+        self.call_until(lambda: next(rounds) == times, "the calls are made")
+
+    def deploy(self, patterns):
+        """Let an old and a new worker serve first an old caller and then a new one, and stop the old worker."""
+        project, old = self._project, self._worker
+        project.outbox["CELERY"] = {**project.outbox["CELERY"], "DURABLE": patterns}
+        self._worker = project.worker(ready="")
+        self.call_until(lambda: " ready." in self._worker.text, "the new worker is ready")
+        self.call(2)
+        self._settings.OUTBOX = {**self._settings.OUTBOX, "CELERY": project.outbox["CELERY"]}
+        self.call(2)
+        old.signal(signal.SIGTERM)
+        self.call_until(lambda: not old.is_alive, "the old worker has stopped")
+
+
+def stored_tasks():
+    return {
+        each.partition(".")[2] for each in OutboxMessage.objects.values_list("topic", flat=True)
+    }
+
+
+@on_postgresql
+@pytest.mark.parametrize("project", ["rabbitmq"], indirect=True)
+def test_no_call_is_lost_or_repeated_from_off_to_one_task_to_all_and_off_again(project, settings):
+    rollout, plain = Rollout(project, settings), project.app.tasks["plain"]
+    rollout.call(2)
+    assert stored_tasks() == set()
+    rollout.deploy(["plain"])
+    assert stored_tasks() == {"plain"}
+    rollout.deploy(["#"])
+    assert stored_tasks() == {"plain", "late"}
+    left_over = plain.apply_async(["left over"], countdown=3600)
+    rollout.deploy([])
+    stored = OutboxMessage.objects.count()
+    rollout.call(2)
+    assert OutboxMessage.objects.filter(correlation_id=left_over.id).update(
+        available_at=DatabaseNow()
+    )
+    expected = sorted([*rollout.called, "left over"])
+
+    def has_ended():
+        project.tick()
+        return LedgerEntry.objects.count() >= len(expected) and not Delivery.objects.open().exists()
+
+    wait_until(has_ended, "all calls have run", every=0.5)
+    assert sorted(LedgerEntry.objects.values_list("account", flat=True)) == expected
+    assert OutboxMessage.objects.count() == Delivery.objects.done().count() == stored
