@@ -1,10 +1,11 @@
 """Events in Celery's workers, compared with ``transaction.on_commit(task.delay)``.
 
-    uv run python -m tests.benchmarks.bench_celery [--rounds 5] [--reconnect]
+    uv run python -m tests.benchmarks.bench_celery [--rounds 5] [--reconnect] [--durable]
 
 One prefork process runs both a consumer task and a plain task with ``acks_late``, and each inserts a row.
 They take turns. The benchmark measures the rate at which a backlog is handled, including the relay, and
-for single events the duration of the producer's transaction and the delay until the effect.
+for single events the duration of the producer's transaction and the delay until the effect. With
+``--durable``, a durable task takes the place of the consumer task.
 
 Celery closes Django's connections after each task. That is turned off unless you pass ``--reconnect``.
 """
@@ -115,6 +116,7 @@ def main():
     parser.add_argument("--broker", choices=["redis", "rabbitmq"], default="redis")
     parser.add_argument("--rounds", type=int, default=5)
     parser.add_argument("--reconnect", action="store_true", help="keep Celery's default")
+    parser.add_argument("--durable", action="store_true", help="measure a durable task")
     options = parser.parse_args()
     url = urlsplit(POSTGRESQL_URL)._replace(path=f"/{NAME}").geturl()
     with ExitStack() as stack:
@@ -131,6 +133,7 @@ def main():
             "BENCH_BROKER": broker,
             "BENCH_QUEUE": NAME,
             "BENCH_REUSE": "" if options.reconnect else "1",
+            "BENCH_DURABLE": "1" if options.durable else "",
             "C_FORCE_ROOT": "1",
         }
         server = stack.enter_context(psycopg.connect(POSTGRESQL_URL, autocommit=True))

@@ -1,14 +1,16 @@
 """Steady traffic in Celery's workers, compared with ``transaction.on_commit(task.delay)``.
 
-    uv run python -m tests.benchmarks.bench_traffic [LOAD …] [--rounds 3] [--reuse] [--database mariadb]
+    uv run python -m tests.benchmarks.bench_traffic [LOAD …] [--rounds 3] [--reuse] [--durable] [--database mariadb]
 
 Events about 500 aggregates are committed one by one, at random intervals. A prefork worker with four
 processes, on Redis, gives each event to several tasks, which each insert a row. Django and Celery have
-their default settings, unless ``--reuse`` keeps the connections of both ways open.
+their default settings, unless ``--reuse`` keeps the connections of both ways open. With ``--durable``,
+the producer calls durable tasks in its transaction instead of enqueuing an event.
 
 The figures are the delay until an effect, the cost of one effect (including the producer and the
 handler), and the median delay of another task in the same queue. Each is the median of the rounds. The
 processor time is that of the whole machine, so run this on a Linux machine that does nothing else.
+With ``--own-server``, it is that of the benchmark's processes, including a database server without fsync.
 """
 
 import argparse
@@ -26,11 +28,13 @@ from urllib.parse import unquote, urlsplit
 import psycopg
 import pymysql
 
+from tests.support.database_servers import MariaDBServer, PostgreSQLServer
 from tests.support.redis_server import RedisServer
 from tests.support.services import MYSQL_URL, POSTGRESQL_URL
 
 NAME = f"bench_traffic_{os.getpid()}"
 WAYS = ("outbox", "plain")
+SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
 
 
 @dataclass(frozen=True)
@@ -46,6 +50,7 @@ class Load:
 LOADS = {
     "quiet": Load(rate=2),
     "steady": Load(),
+    "single": Load(consumers=1),
     "busy": Load(rate=40),
     "wide": Load(rate=3, consumers=12),
     "slow": Load(rate=5, handler_seconds=0.1),
@@ -82,9 +87,11 @@ def run(way, load, options):
         redis = RedisServer(Path(folder))
         stack.callback(redis.stop)
         given = {"way": way, "folder": folder, "broker": redis.url, **asdict(load), **vars(options)}
+        server = SERVERS[options.database]() if options.own_server else None
+        database = stack.enter_context(server or empty_database(options.database))
         environment = os.environ | {
             "DJANGO_SETTINGS_MODULE": "tests.benchmarks.traffic_settings",
-            "DATABASE_URL": stack.enter_context(empty_database(options.database)),
+            "DATABASE_URL": server.url() if server else database,
             "BENCH_RUN": json.dumps(given),
             "C_FORCE_ROOT": "1",
         }
@@ -108,11 +115,13 @@ def report(rounds):
 def main():
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
     parser.add_argument("loads", nargs="*", metavar="LOAD", help=", ".join(LOADS))
-    parser.add_argument("--database", choices=["postgresql", "mariadb"], default="postgresql")
+    parser.add_argument("--database", choices=SERVERS, default="postgresql")
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--seconds", type=int, default=12, help="how long one run measures")
     parser.add_argument("--seed", type=int, default=7, help="chooses the moments of the events")
     parser.add_argument("--reuse", action="store_true", help="set CELERY_DB_REUSE_MAX")
+    parser.add_argument("--durable", action="store_true", help="measure durable tasks")
+    parser.add_argument("--own-server", action="store_true", help="for a machine that is in use")
     options = parser.parse_args()
     if set(options.loads) - LOADS.keys():
         parser.error(f"the loads are {', '.join(LOADS)}")

@@ -28,6 +28,11 @@ def consumer(message):
     insert("outbox", message.payload)
 
 
+@app.task(name="durable", acks_late=True)
+def durable(payload):
+    insert("outbox", payload)
+
+
 @app.task(acks_late=True)
 def plain(payload):
     insert("plain", payload)
@@ -47,3 +52,5 @@ WAYS = {
     "outbox": lambda: django_outbox.enqueue("invoice.issued", payload()),
     "plain": lambda: transaction.on_commit(partial(plain.delay, payload())),
 }
+if os.environ["BENCH_DURABLE"]:
+    WAYS["outbox"] = lambda: durable.delay(payload())

@@ -11,6 +11,7 @@ from django.db import connection, transaction
 from django.db.backends.signals import connection_created
 
 RUN = SimpleNamespace(**json.loads(os.environ["BENCH_RUN"]))
+HAS_EVENTS = RUN.way == "outbox" and not getattr(RUN, "durable", False)
 #: All processes append "q" to this file for each query, and "c" for each connection.
 TALLY = f"{RUN.folder}/tally"
 _tally = os.open(TALLY, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
@@ -47,7 +48,7 @@ def other(number, sent_at):
 
 
 def consume(task, event):
-    payload = event.payload if RUN.way == "outbox" else event
+    payload = event.payload if HAS_EVENTS else event
     if payload["fails_once"] and task.request.retries == 0:
         raise task.retry(countdown=1)
     time.sleep(RUN.handler_seconds)
@@ -61,6 +62,7 @@ if RUN.way == "outbox":  # The plain project must not even import the package.
     from django_outbox.contrib.celery import add_periodic_tasks
 
     add_periodic_tasks(app)
+if HAS_EVENTS:
     options = {"base": ConsumerTask, "topics": ["order.*"]}
 CONSUMERS = [app.task(consume, name=f"task{n}", bind=True, **options) for n in range(RUN.consumers)]
 
@@ -74,8 +76,11 @@ def commit_event(number, order, fails_once):
     }
     with transaction.atomic(), connection.cursor() as cursor:
         cursor.execute("INSERT INTO invoice VALUES (%s)", [number])
-        if RUN.way == "outbox":
+        if HAS_EVENTS:
             django_outbox.enqueue("order.changed", payload, aggregate=("order", order))
+        elif RUN.way == "outbox":
+            for each in CONSUMERS:
+                each.delay(payload)
         else:
             for each in CONSUMERS:
                 transaction.on_commit(partial(each.delay, payload))

@@ -1,7 +1,6 @@
 """One run of bench_traffic.py: start a worker and beat, commit events, and print the figures as JSON."""
 
 import json
-import os
 import random
 import subprocess
 import sys
@@ -15,6 +14,7 @@ from django.core.management import call_command
 from django.db import connection
 
 from tests.benchmarks import traffic_project as project
+from tests.benchmarks.processor import machine_ms, processor_ms
 from tests.benchmarks.traffic_project import RUN
 
 AGGREGATES = 500
@@ -30,10 +30,9 @@ def uncounted(sql):
 
 
 def costs_so_far():
-    ticks = sum(map(int, Path("/proc/stat").read_text().split()[1:4]))  # user, nice and system
     tally = Path(project.TALLY).read_bytes()
     return {
-        "cpu ms": 1000 * ticks / os.sysconf("SC_CLK_TCK"),
+        "cpu ms": processor_ms() if RUN.own_server else machine_ms(),
         "connections": tally.count(b"c"),
         "queries": tally.count(b"q"),
     }

@@ -13,3 +13,5 @@ INSTALLED_APPS = ["django.contrib.auth", "django.contrib.contenttypes"]
 if env.json("BENCH_RUN")["way"] == "outbox":
     INSTALLED_APPS += ["django_outbox"]
     OUTBOX = {"CELERY": {"APP": "tests.benchmarks.traffic_project:app"}}
+    if env.json("BENCH_RUN").get("durable"):
+        OUTBOX["CELERY"]["DURABLE"] = ["#"]
