@@ -5,9 +5,8 @@ import os
 import subprocess
 import sys
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 from itertools import count
-from pathlib import Path
 from statistics import median
 from urllib.parse import urlsplit
 
@@ -18,6 +17,7 @@ from django.db import connection, transaction
 import django_outbox
 from tests.benchmarks import pressure_project as project
 from tests.benchmarks.pressure_project import RUN
+from tests.benchmarks.processor import processor_ms
 from tests.support.proxy import TcpProxy
 
 numbers = count()
@@ -67,19 +67,6 @@ def handle(commits, events=1):
         time.sleep(0.5)
     assert found == 2 * commits * events, "an effect was repeated"
     return [delay for (delay,) in query("SELECT delay FROM effect")]
-
-
-def processor_ms():
-    """Return the processor time of all the benchmark's processes, including the servers."""
-    stats = {}
-    for path in Path("/proc").glob("[0-9]*/stat"):
-        with suppress(OSError):
-            stats[int(path.parent.name)] = path.read_text().rpartition(")")[2].split()
-    own = [os.getppid()]
-    for pid in own:
-        own += [child for child, fields in stats.items() if int(fields[1]) == pid]
-    ticks = sum(int(each) for pid in own for each in stats[pid][11:15])
-    return 1000 * ticks / os.sysconf("SC_CLK_TCK")
 
 
 def pages():

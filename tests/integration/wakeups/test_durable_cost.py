@@ -33,7 +33,7 @@ def queries_of(durable, send):
 
 @on_every_database
 @pytest.mark.parametrize("options", [{}, {"acks_late": True}, {"atomic": True}], ids=str)
-@pytest.mark.parametrize("count", [2, 200])
+@pytest.mark.parametrize("count", [2, pytest.param(200, marks=pytest.mark.slow)])
 def test_a_call_takes_at_most_two_queries_more_than_an_event(durable, count, options):
     durable.shop.task("ledger")(lambda message: None)
     tasks = [durable.task(f"shop.task{n}", **options)(lambda: None) for n in range(count)]
