@@ -49,7 +49,7 @@ from django_outbox.operations.messages.changes import (
 )
 from django_outbox.operations.messages.search import Match
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.states import MessageState
+from django_outbox.operations.messages.states import MessageState, count_overtaken
 
 #: The most messages that a confirmation page counts without being asked to count all of them.
 MOST = 100_000
@@ -349,12 +349,22 @@ def confirmation_page(
         "counts_all": seen.has_rest or "count_all" in request.POST,
         "named": among.filter(pk__in=chosen.ids).order_by("id")[:NAMED] if chosen.ids else [],
         "at_consumers": _at_consumers(among, chosen) if action.action is not REPLAY else [],
+        "overtaken": _overtaken(among, chosen)
+        if action.action is REQUEUE and not seen.has_rest
+        else 0,
         "form": form or ReasonForm(),
         "back": _back(admin, request, chosen),
         "from_page": request.POST.get("from_page", ""),
         "list_query": _list_query(request, chosen),
     }
     return admin.respond(request, "confirm.html", context)
+
+
+def _overtaken(among: OutboxMessageQuerySet, chosen: Chosen) -> int:
+    if chosen.selection is None:
+        return count_overtaken(among.filter(pk__in=chosen.ids))
+    ids = (chosen.selection.after + 1, chosen.last_id(among))
+    return count_overtaken(chosen.selection.messages(among).filter(id__range=ids))
 
 
 def _at_consumers(among: OutboxMessageQuerySet, chosen: Chosen) -> list[OutboxMessage]:

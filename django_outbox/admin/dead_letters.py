@@ -116,8 +116,8 @@ def _in_queues(filters: Selection, context: dict[str, Any]) -> Iterator[FaultGro
             fault = Fault(_("The errors are on the broker. Open the queue to read them."))
             yield FaultGroup(QUEUE, queue, fault, number)
         elif stores.table:
-            for reason, count, *times in stores.table.reasons(queue, filters):
-                yield FaultGroup(QUEUE, queue, Fault(reason), count, *times)
+            for reason, count, since, latest in stores.table.reasons(queue, filters):
+                yield FaultGroup(QUEUE, queue, Fault(reason), count, since, latest)
 
 
 def _row(admin: MessagesAdmin, links: Links, group: FaultGroup, filters: Selection) -> Row:

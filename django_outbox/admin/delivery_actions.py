@@ -42,6 +42,7 @@ from django_outbox.admin.steps import KINDS
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, as_utc, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
+from django_outbox.deliveries.lifecycle import is_overtaken
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
@@ -278,7 +279,7 @@ def action_page(admin: MessagesAdmin, request: HttpRequest, name: str) -> HttpRe
         context |= {"key": uuid4(), "origin": origin.items()}
         return admin.respond(request, "confirm_deliveries.html", context)
     reason = form.cleaned_data["reason"]
-    plan = chosen.plan(reason) | {"from_table": bool(origin["from_table"])}
+    plan: dict[str, Any] = chosen.plan(reason) | {"from_table": bool(origin["from_table"])}
     # The previous release may continue this action, and fails on keys that it does not know. It must
     # fail if there are filters, which it would ignore.
     plan["chosen"] = {
@@ -324,5 +325,6 @@ def _preview(
         "state_label": STATE_LABELS[chosen.state],
         "parts": [] if chosen.ids else list(chosen.filters.parts()),
         "fault": fault,
+        "overtaken": 0 if action.is_dangerous else rows.filter(is_overtaken()).count(),
         "named": [(it, links.message(it.message_id), events.get(it.message_id)) for it in named],
     }

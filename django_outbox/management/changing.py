@@ -12,6 +12,7 @@ from django.db.models import Count
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
+from django_outbox.deliveries.lifecycle import is_overtaken
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ActionCommand,
@@ -20,9 +21,11 @@ from django_outbox.management.arguments import (
     largest_groups,
     not_empty,
 )
+from django_outbox.management.dead_deliveries import order_warning
 from django_outbox.models import Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.deliveries import DeadDeliveries
+from django_outbox.operations.messages.changes import REQUEUE
 from django_outbox.operations.messages.deliveries import (
     SelectedDeliveries,
     consumer_named,
@@ -30,6 +33,7 @@ from django_outbox.operations.messages.deliveries import (
     option_value,
 )
 from django_outbox.operations.messages.selection import Selection
+from django_outbox.operations.messages.states import count_overtaken
 
 #: The most consumers that a hint names.
 _NAMED = 10
@@ -52,12 +56,18 @@ class ChangingCommand(ActionCommand):
     def run(self, selection: Selection, progress: ProgressLine, options: dict[str, Any]) -> None:
         if options["consumer"] is None:
             self._mention_deliveries(selection)
+            if self.action is REQUEUE and (overtaken := count_overtaken(selection.messages())):
+                self.stdout.write(order_warning(overtaken))
             super().run(selection, progress, options)
             return
         consumer = consumer_named(options["consumer"].strip())
         selected = SelectedDeliveries(self.action, selection, [consumer])
         name = option_value(consumer.kind, consumer.name)
         which = f"of {name} ({selection.describe()})"
+        if self.action is REQUEUE and (
+            overtaken := selected.changeable().filter(is_overtaken()).count()
+        ):
+            self.stdout.write(order_warning(overtaken))
         if options["dry_run"]:
             self._preview_deliveries(selected, which)
             return

@@ -35,3 +35,11 @@ def history(message_id: UUID) -> Iterator[str]:
         place = f" for {change.place}" if change.place else ""
         reason = f": {entry.reason}" if entry.reason else ""
         yield f"  {change.change:<9} {shown(change.changed_at)}, by {entry.actor}{place}{reason}"
+
+
+def order_warning(overtaken: int) -> str:
+    """Return the warning about a requeue of so many messages that later events have passed."""
+    return (
+        f"Later events of the same aggregate have already passed {message_count_text(overtaken)}."
+        " A requeued message is then handled out of order."
+    )

@@ -16,6 +16,7 @@ from uuid import UUID
 from django.core.management.base import CommandError
 
 from django_outbox.databases import is_secondary, outbox_alias
+from django_outbox.deliveries.lifecycle import is_overtaken
 from django_outbox.exceptions import DeadLettersUnavailable
 from django_outbox.logs import message_count_text
 from django_outbox.logs.times import in_words, shown
@@ -176,6 +177,10 @@ class Command(OutboxCommand):
         decision, which = options["decision"], f"{', '.join(queues)}: {described(selection)}"
         self._requeued = defaultdict[str, set[UUID]](set)
         visit = partial(self._visit, stores, selection, options)
+        if decision is Decision.REQUEUE and of_deliveries:
+            rows = stores.deliveries.everywhere(selection, of_deliveries)
+            if overtaken := rows.filter(is_overtaken()).count():
+                self._write(dead_deliveries.order_warning(overtaken))
         is_listing = decision is None and not selection.message_ids
         summed_up = self._table(stores, of_deliveries, selection, options) if is_listing else ()
         _in_each(
@@ -198,10 +203,7 @@ class Command(OutboxCommand):
         """Write one table of the dead deliveries in these queues. Return those that need no list."""
         if not queues:
             return ()
-        ids = [stores.deliveries.destinations[each] for each in queues]
-        groups = fault_groups(
-            stores.deliveries.everywhere(selection).filter(destination_id__in=ids)
-        )
+        groups = fault_groups(stores.deliveries.everywhere(selection, queues))
         is_detailed = options["verbosity"] > 1 or bool(options["queue"] or selection.aggregate_id)
         if groups:
             self._write(lines(dead_deliveries.table(groups, is_complete=is_detailed)))

@@ -121,15 +121,15 @@ class DeadDeliveries:
         log_change(queue, visit, reason)
         return visit
 
-    def everywhere(self, selection: Selection) -> QuerySet[Delivery]:
-        """Return the dead deliveries in all queues that match the selection's filters."""
+    def everywhere(self, selection: Selection, queues: Sequence[str] = ()) -> QuerySet[Delivery]:
+        """Return the matching dead deliveries in these queues, or by default in all."""
+        ids = [self.destinations[each] for each in queues or self.destinations]
         dead = Delivery.objects.using(self.alias).dead()
-        return filtered(dead.filter(destination_id__in=self.destinations.values()), selection)
+        return filtered(dead.filter(destination_id__in=ids), selection)
 
     def matching(self, queue: str, selection: Selection) -> QuerySet[Delivery]:
         """Return the dead deliveries in this queue that match the selection's filters."""
-        dead = Delivery.objects.using(self.alias).dead()
-        return filtered(dead.filter(destination_id=self.destinations[queue]), selection)
+        return self.everywhere(selection, [queue])
 
 
 def queue_of(destination: Destination) -> str:

@@ -7,12 +7,14 @@ from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator
+from contextlib import suppress
 from typing import NamedTuple
 from uuid import UUID
 
+from django.db import Error as DatabaseError
 from django.db.models import Q
 
-from django_outbox.consumers.inbox import inbox_alias
+from django_outbox.consumers.inbox import InboxCache, inbox_alias, inbox_for
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases import alias_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries
@@ -44,7 +46,10 @@ def failures_among(messages: Iterable[OutboxMessage]) -> dict[UUID, list[Failure
     """Return the failures of each published message that has any, with the dead ones first."""
     ids = {each.message_id for each in messages if each.status == Status.PUBLISHED}
     found = defaultdict[UUID, list[Failure]](list)
-    for message_id, failure in (*_of_deliveries(ids), *_on_brokers(ids)) if ids else ():
+    failures = list(_of_deliveries(ids))
+    with suppress(DatabaseError):  # The list must work while an inbox's own database is down.
+        failures += _on_brokers(ids) if ids else ()
+    for message_id, failure in failures:
         found[message_id].append(failure)
     return {message_id: sorted(own) for message_id, own in found.items()}
 
@@ -82,9 +87,18 @@ def _on_brokers(ids: Collection[UUID]) -> Iterator[tuple[UUID, Failure]]:
     failed = stored.filter(outcome__in=(FailureOutcome.DEAD, FailureOutcome.RETRYING))
     rows = {(each.message_id, each.consumer): each for each in failed.defer("traceback")}
     pairs = rows.keys() - {each[:2] for each in _deliveries({key[0] for key in rows})}
+    pairs = {pair for pair in pairs if not _has_inbox_in_cache(pair[1])}
     for pair in pairs - _handled(pairs):
         row = rows[pair]
         yield row.message_id, Failure(Progress(row.outcome), row.consumer, row.reason)
+
+
+def _has_inbox_in_cache(name: str) -> bool:
+    """Return whether no table says if the consumer has succeeded since its failure."""
+    if not is_registered(name):
+        return False
+    consumer = consumer_named(name)
+    return isinstance(inbox_for(inbox_alias(consumer), consumer.mode), InboxCache)
 
 
 def _handled(pairs: Collection[tuple[UUID, str]]) -> set[tuple[UUID, str]]:

@@ -101,7 +101,7 @@ def with_fault(rows: QuerySet[Delivery]) -> QuerySet[Any]:
 
 def _before(text: Any, separator: str) -> Left:
     end = StrIndex(Concat(text, Value(separator), output_field=TextField()), Value(separator))
-    return Left(text, end - 1, output_field=TextField())
+    return Left(text, end - 1, output_field=TextField())  # type: ignore[arg-type]  # Any text will do.
 
 
 def having_fault(rows: QuerySet[Delivery], key: str) -> QuerySet[Delivery]:
@@ -122,11 +122,11 @@ def fault_groups(rows: QuerySet[Delivery], *, by_task: bool = True) -> list[Faul
     figures = (Count("id"), Min("finished_at"), Max("finished_at"))
     counted = with_fault(rows.order_by()).values_list(*columns).annotate(*figures)
     parts = defaultdict[object, list[FaultGroup]](list)
-    for kind, name, topic, text, cause, number, *times in counted:
-        task = by_task and kind == DestinationKind.CONSUMER and task_of(topic)
-        who = (TASK, task) if task else (kind, name)
+    for own_kind, own_name, topic, text, cause, number, *times in counted:
+        task = by_task and own_kind == DestinationKind.CONSUMER and task_of(topic)
+        kind, name = (TASK, task) if task else (own_kind, own_name)
         fault, (since, latest) = Fault.parse(text, cause), (it and as_utc(it) for it in times)
-        parts[who, fault].append(FaultGroup(*who, fault, number, since, latest))
+        parts[kind, name, fault].append(FaultGroup(kind, name, fault, number, since, latest))
     return largest_first(map(_merged, parts.values()))
 
 

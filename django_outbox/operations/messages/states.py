@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from typing import cast
 
-from django.db.models import BooleanField, Case, Count, Q, TextChoices, When
+from django.db import connections
+from django.db.models import BooleanField, Case, Count, Exists, OuterRef, Q, TextChoices, When
 from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 from django.utils.translation import pgettext_lazy
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.features import uses_sql
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.models import IsBlocked, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.monitoring import figures
@@ -169,6 +171,20 @@ def blocked_by(message: OutboxMessage, messages: OutboxMessageQuerySet) -> Outbo
         else:
             tried = tried.filter(of_aggregate if message.unroutable_since is None else of_topic)
     return tried.first() or dead
+
+
+def count_overtaken(messages: OutboxMessageQuerySet) -> int:
+    """Count the dead ``messages`` of whose aggregate a later one has been published.
+
+    On MongoDB the result is 0, because each message would need a query of its own.
+    """
+    if not uses_sql(connections[messages.db]):
+        return 0
+    same = {name: OuterRef(name) for name in ("aggregate_type", "aggregate_id")}
+    # Excluding empty ids is the condition of the partial index.
+    later = OutboxMessage.objects.published().filter(**same, id__gt=OuterRef("id"))
+    dead = messages.dead().exclude(aggregate_id="")
+    return dead.filter(Exists(later.exclude(aggregate_id=""))).count()
 
 
 def blocking_the_oldest(messages: OutboxMessageQuerySet) -> OutboxMessage | None:

@@ -108,6 +108,33 @@ def test_one_cause_is_requeued_and_another_discarded_with_exact_counts(browse, o
     assert all(each in told[1] for each in ("Requeue (mail): fixed", "by grace, as one of 3"))
 
 
+@pytest.mark.slow
+@on_every_database
+def test_a_requeue_says_if_later_events_have_passed(browse, orders):
+    client, warning = browse(*OPERATOR), "have already passed 1 "
+    requeue = rows(client)[0].actions[0][1]
+    commands = (["outbox_dead_letters", "--requeue"], ["outbox_requeue", "--consumer", "mail"])
+
+    def told():
+        return [client.get(requeue).text, *(run(*it, "--all", "--dry-run") for it in commands)]
+
+    assert not any("already passed" in each for each in told())
+    publish(0, topic="order.cancelled", aggregate=("order", "4711"))
+    consume()
+    assert all(warning in each for each in told())
+    assert warning in run(*commands[0], "--all")
+
+
+@on_every_database
+def test_a_requeue_in_the_outbox_says_if_later_events_have_passed(browse):
+    dead = [make(aggregate_type="order", aggregate_id=each) for each in ("1", "2", "")]
+    for each in ("1", ""):
+        make("published", aggregate_type="order", aggregate_id=each)
+    for form in ({"filters": "?state=dead"}, {"_selected_action": [each.pk for each in dead]}):
+        assert "already passed 1 " in browse(*OPERATOR).post(f"{LIST}act/requeue/", form).text
+    assert "already passed 1 " in run("outbox_requeue", "--all", "--dry-run")
+
+
 def test_a_link_changes_nothing_and_needs_the_permission(browse, orders):
     client = browse(*OPERATOR)
     address = rows(client)[0].actions[1][1] + "&confirmed=1&reason=x"
