@@ -224,6 +224,18 @@ def test_ignore_and_reject(durable, error, outcome):
     assert outcomes() == [outcome]
 
 
+def test_a_call_that_was_rejected_with_requeue_is_redelivered(durable):
+    @durable.task("shop.choosy", bind=True, acks_late=True)
+    def choosy(self):
+        if not self.request.delivery_info["redelivered"]:
+            raise Reject(requeue=True)
+        book(1)
+
+    choosy.delay()
+    durable.work(), durable.later()
+    assert booked() == [1]
+
+
 def test_an_expired_call_is_revoked_and_is_no_dead_letter(durable, heard):
     result = durable.task("shop.book")(book).apply_async([1], expires=-1)
     durable.work()

@@ -14,7 +14,7 @@ from functools import cached_property, partial
 from time import monotonic, sleep
 from typing import Any
 
-from celery.exceptions import Ignore, Retry
+from celery.exceptions import Ignore, Reject, Retry
 from django.db import Error as DatabaseError
 from kombu.exceptions import EncodeError, SerializationError, SerializerNotInstalled
 from kombu.utils import json
@@ -263,11 +263,7 @@ class DurableAttempt(Attempt):
         failed = Failed(Failure.RAISED, "the task asked for a retry")
         if isinstance(cause, BaseException):
             failed = endings.failure_in_task(cause, self._database.alias)
-        delay, reason = due_at - datetime.now(UTC), failed.reason
-        again: Disposition = RetryLater(delay, reason, failed.cause.value, failed.details)
-        if self.number >= MAX_ATTEMPTS:  # The column of attempts is full.
-            again = Postpone(delay, reason, cause=failed.cause.value)
-        self._ending = failed, again
+        self._ending = failed, endings.as_asked(failed, due_at - datetime.now(UTC), self.number)
 
     def _persist(self, store: Callable[[], object]) -> None:
         """Call ``store`` in a transaction, and again on a new connection until the database is back."""
@@ -336,7 +332,7 @@ class DurableAttempt(Attempt):
     def _reason_to_wait(self, error: Exception) -> tuple[Failed, Disposition] | None:
         """Return why the call runs again although its task has raised this, if there is a reason."""
         cause: Any = getattr(error, "exc", None) if isinstance(error, Retry) else error
-        if not isinstance(cause, Exception) or isinstance(cause, Ignore):
+        if not isinstance(cause, Exception) or isinstance(cause, Ignore | Reject):
             return None
         options = self.consumer.options_for(self.message)
         # The task cannot know whether such a transaction was rolled back or committed. The inbox does.
@@ -362,8 +358,8 @@ class DurableAttempt(Attempt):
             return self._cut_short(failed)
         if isinstance(error, HandlerStopped):
             self._request.report_terminated()
-        if failed.failure is Failure.POSTPONED:
-            return failed, super().decide(failed)
+        if failed.failure is Failure.POSTPONED:  # It counts, so that the next run is "redelivered".
+            return failed, endings.as_asked(failed, failed.delay or timedelta(0), self.number)
         return failed, GiveUp(failed.reason, failed.cause.value, failed.details)
 
     def _after_crash(self, *, is_timeout: bool) -> Result:

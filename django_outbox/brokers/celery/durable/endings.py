@@ -13,7 +13,8 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import report_of
 from django_outbox.consumers.inbox import failure_of
-from django_outbox.consumers.policy import Failed, Failure, GiveUp, RetryLater
+from django_outbox.consumers.options import MAX_ATTEMPTS
+from django_outbox.consumers.policy import Failed, Failure, GiveUp, Postpone, RetryLater
 from django_outbox.exceptions import PostponeMessage, RejectMessage
 from django_outbox.logs import class_name
 from django_outbox.logs.error_details import error_message
@@ -47,6 +48,13 @@ def failure_in_task(error: BaseException, alias: str) -> Failed:
     details, report = error_message(error), report_of(error)
     own = Failed(Failure.RAISED, class_name(error), None, details, report=report)
     return replace(own, exception=type(error))
+
+
+def as_asked(failed: Failed, delay: timedelta, attempt: int) -> RetryLater | Postpone:
+    """Return the disposition of a call whose task has asked to run again, which has no limit."""
+    if attempt >= MAX_ATTEMPTS:  # The column of attempts is full.
+        return Postpone(delay, failed.reason, cause=failed.cause.value)
+    return RetryLater(delay, failed.reason, failed.cause.value, failed.details)
 
 
 def may_repeat(task: Any, *, after_time_limit: bool) -> bool:
