@@ -260,7 +260,7 @@ class DurableAttempt(Attempt):
         if self._worker.hostname:
             wake_for_retry(self._database.alias, self.lease.delivery.destination_id, lane, due_at)
         cause = error.exc
-        failed = Failed(Failure.RAISED, "the task asked for a retry")
+        failed = endings.POLLS
         if isinstance(cause, BaseException):
             failed = endings.failure_in_task(cause, self._database.alias)
         self._ending = failed, endings.as_asked(failed, due_at - datetime.now(UTC), self.number)

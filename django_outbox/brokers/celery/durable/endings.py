@@ -28,6 +28,10 @@ INTERRUPTED: Final = Failed(
 TIMED_OUT: Final = Failed(
     Failure.RAISED, "the task ignored its time limit", specific_cause=Cause.TIMED_OUT
 )
+#: A retry without an exception is no failure, although it counts as an attempt.
+POLLS: Final = Failed(
+    Failure.RAISED, "the task asked for a retry", specific_cause=Cause.HANDLER_POSTPONED
+)
 #: How long a call waits after ``Reject(requeue=True)``.
 _REQUEUE_DELAY: Final = timedelta(seconds=1)
 
