@@ -341,10 +341,10 @@ SELECT id FROM {table} {order_index}
 WHERE destination_id = %s AND ordering_key = %s AND {is_blocked} AND lease_token IS NOT NULL ORDER BY {first_by}
 """
 _PROMOTE: Final = "UPDATE {table} {primary} SET status = 'pending' WHERE {ids}"
-FLAGGED: Final = f"""
-SELECT id, destination_id, ordering_key, status FROM {{table}} {{unblock_index}}
-WHERE {{may_unblock}} AND {{flagged_from}}
-ORDER BY {{flagged_order}} LIMIT {UNBLOCK_ROWS} {{skip_locked}}
+FLAGGED: Final = """
+SELECT id, destination_id, ordering_key, status FROM {table} {unblock_index}
+WHERE {may_unblock} AND {flagged_from}
+ORDER BY {flagged_order} LIMIT {rows} {skip_locked}
 """
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
 _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
@@ -438,8 +438,9 @@ class Lifecycle(DeliveryTable):
             self._lock_destinations(cursor, first_ids)
             flagged: list[tuple[int, int, Any, str]] = []
             for destination_id, first_id in first_ids.items():
-                cursor.execute(self._sql(FLAGGED), [destination_id, first_id])
-                flagged += cursor.fetchall()
+                flagged += self._lock_from(
+                    cursor, FLAGGED, UNBLOCK_ROWS, [destination_id], first_id
+                )
             if not flagged:
                 return [], False
             requeued = {row[0]: row[1:3] for row in flagged if row[3] == DeliveryStatus.BLOCKED}

@@ -281,8 +281,8 @@ class DeliveryStore(Lifecycle):
     def _lease_due(
         self, cursor: CursorWrapper, lane: Lane, rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
-        cursor.execute(self._sql(DUE, rows=rows), [*lane.key, lane.due_since])
-        return self._lease(cursor, first_within(cursor.fetchall(), size), lease)
+        due = self._lock_from(cursor, DUE, rows, lane.key, lane.due_since)
+        return self._lease(cursor, first_within(due, size), lease)
 
     def claim_batch(self, lane: Lane, rows: int, size: int, lease: Lease) -> list[ClaimedDelivery]:
         """Claim deliveries like ``claim()``, for a handler that will receive them all at once.

@@ -111,6 +111,16 @@ class DeliveryTable(ABC):
         cursor.execute(self._sql(sql, ids=listed), [*params, *after])
         return cursor
 
+    def _lock_from(
+        self, cursor: CursorWrapper, sql: str, rows: int, key: Sequence[Any], start: int
+    ) -> list[Any]:
+        """Run a template that locks up to ``rows`` rows in a range of an index, and return them.
+
+        ``key`` has the parameters that select the range, and ``start`` is where to begin in it, or 0.
+        """
+        cursor.execute(self._sql(sql, rows=rows), [*key, start])
+        return list(cursor.fetchall())
+
     @contextmanager
     def _transaction(self) -> Iterator[CursorWrapper]:
         with self.database.transaction() as cursor:

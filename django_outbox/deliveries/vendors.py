@@ -134,6 +134,16 @@ class MySQLStore(DeliveryStore):
             "unblock_index": "FORCE INDEX (django_outbox_delivery_unblock)",
         }
 
+    def _lock_from(
+        self, cursor: CursorWrapper, sql: str, rows: int, key: Sequence[Any], start: int
+    ) -> list[Any]:
+        # A locking read notices the end of its range only at the next live row. Beside an old snapshot,
+        # it would read the next consumer's whole history, so it is told how many rows it can find.
+        if start:
+            cursor.execute(self._sql(sql, rows=rows, skip_locked=""), [*key, start])
+            rows = len(cursor.fetchall())
+        return super()._lock_from(cursor, sql, rows, key, start) if rows else []
+
     def _seconds_until(self, column: str) -> str:
         return f"(TIMESTAMPDIFF(MICROSECOND, {mysql.NOW}, {column}) / 1e6)"
 
@@ -360,7 +370,7 @@ class PostgreSQLStore(DeliveryStore):
     def _unblocking(self) -> list[str]:
         return [
             self._sql(LOCK_DESTINATIONS),
-            self._sql(_LOCK_FLAGGED, flagged_from=_OF_EACH_DESTINATION),
+            self._sql(_LOCK_FLAGGED, flagged_from=_OF_EACH_DESTINATION, rows=UNBLOCK_ROWS),
             self._sql(_UNBLOCK, keys=_FLAGGED_KEYS),
         ]
 

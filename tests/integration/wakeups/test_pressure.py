@@ -1,6 +1,7 @@
 """The cost of an event does not depend on the history, the other consumers or the other wake-ups."""
 
 import cProfile
+import re
 from contextlib import contextmanager
 from datetime import timedelta
 from itertools import count
@@ -23,7 +24,12 @@ from django_outbox.passes import answering, consuming, finding, publishing, runn
 from django_outbox.publishers.database import DatabasePublisher
 from django_outbox.relay.loop import Relay, limits_of
 from django_outbox.relay.overtaking import overtaking
-from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
+from tests.support.databases import (
+    on_every_database,
+    on_mysql,
+    on_postgresql,
+    on_postgresql_and_mysql,
+)
 from tests.support.deliveries import book, booked, send
 from tests.support.threads import PATIENCE, elsewhere
 
@@ -90,6 +96,18 @@ def test_an_event_reads_few_pages_beside_an_old_snapshot(shop, no_margin, is_rou
         assert pages_read(lambda: overtaking(database_for("default"), limits, [row.pk])) < 30
     connections["postgresql"].close()
     assert Delivery.objects.done().count() == 1002
+
+
+@on_mysql
+def test_no_locking_read_of_a_pass_goes_past_its_own_rows(shop):
+    for name in ("ledger", "sync"):
+        shop.task(name)(lambda message: None)
+    for _ in range(2):
+        send(1, aggregate=7)
+        with queries() as made:
+            shop.work()
+    limits = [re.findall(r"LIMIT (\d+) FOR UPDATE", each) for each in made]
+    assert [each for each in limits if each] == [["1"]] * 4
 
 
 @on_postgresql_and_mysql
