@@ -14,6 +14,7 @@ from time import monotonic
 
 from django_outbox.databases import Database, lifecycle
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.lanes import SurveySpacing
 from django_outbox.logs import message_count_text
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import Claimed, Published, Retry, Settlement
@@ -21,7 +22,7 @@ from django_outbox.models import OutboxMessage, OutboxMessageQuerySet
 
 logger = get_logger(__name__)
 
-#: Seconds between two searches for unroutable messages that other relays have tried.
+#: The least seconds between two searches for unroutable messages that other relays have tried.
 _SEARCH_INTERVAL = 10.0
 #: Seconds between two calls of ``make_due`` that do any work, and the maximum seconds that one call
 #: spends on one topic.
@@ -39,6 +40,7 @@ class UnroutableMessages:
     def __init__(self, database: Database, longest_backoff: timedelta) -> None:
         self._database = database
         self._longest_backoff = longest_backoff.total_seconds()
+        self._spacing = SurveySpacing()
         self._routable_again: set[str] = set()
         self._expected_until = self._search_at = self._make_due_at = 0.0
 
@@ -65,13 +67,16 @@ class UnroutableMessages:
     def search(self) -> bool:
         """Query the outbox for pending unroutable messages, and return whether there are any.
 
-        If the last query was less than ten seconds ago, return False without a query. The query is
+        If the last query was recent, return False without a query. The query is
         needed because this relay does not see the results for other relays' topics.
         """
         if monotonic() < self._search_at:
             return False
-        self._search_at = monotonic() + _SEARCH_INTERVAL
-        if not self._database.has_any(self._rows.pending().filter(attempts__gt=0)):
+        began = monotonic()
+        has_any = self._database.has_any(self._rows.pending().filter(attempts__gt=0))
+        self._spacing.record(monotonic() - began)
+        self._search_at = began + max(_SEARCH_INTERVAL, self._spacing.interval(is_urgent=False))
+        if not has_any:
             return False
         self._expected_until = monotonic() + self._longest_backoff
         return True

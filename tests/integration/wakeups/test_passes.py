@@ -193,14 +193,15 @@ def test_a_slow_handler_does_not_hold_up_the_successor_of_another_consumers_even
         elsewhere(shop.work).result(PATIENCE)
         return elsewhere(lambda: booked("audit")).result(PATIENCE) == [1, 2]
 
+    def add_successor():
+        send(2, topic="stock.counted", aggregate=7)
+        Relay().drain()
+        shop.take()  # Its delivery is blocked, so its own pass would find nothing.
+
     @shop.task("audit", topics=["#"])
     def quick(message):
-        if (
-            message.payload["n"] == 1
-        ):  # Its successor is blocked, and so its own pass finds nothing.
-            elsewhere(lambda: (send(2, topic="stock.counted", aggregate=7), shop.work())).result(
-                PATIENCE
-            )
+        if message.payload["n"] == 1:
+            elsewhere(add_successor).result(PATIENCE)
         book(message, "audit")
 
     @shop.task()
