@@ -23,6 +23,11 @@ def has_jsonb(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "postgresql"
 
 
+def repeats_subqueries(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether the database runs an EXISTS again for each row, even if it has no index for it."""
+    return connection.vendor == "sqlite"
+
+
 def is_in_this_process(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the database exists only in this process's memory."""
     return connection.vendor == "sqlite" and compat.is_in_memory(connection)

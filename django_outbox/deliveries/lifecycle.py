@@ -43,12 +43,14 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from django.db import Error as DatabaseError
+from django.db import connections
 from django.db.backends.utils import CursorWrapper
 from django.db.models import (
     Case,
     CharField,
     Exists,
     F,
+    Max,
     OuterRef,
     Q,
     QuerySet,
@@ -56,14 +58,17 @@ from django.db.models import (
     TextField,
     Value,
     When,
+    Window,
 )
 from django.db.models.functions import Concat
 from django.db.models.lookups import IsNull
 
 from django_outbox.causes import Cause
+from django_outbox.databases import outbox_alias
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.features import repeats_subqueries
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
 from django_outbox.encryption.transactions import on_commit
@@ -159,8 +164,14 @@ def is_overtaken() -> Q:
 
     Deliveries that have been pruned are not seen.
     """
+    has_passed = State.DONE.condition | State.STARTED.condition
+    if repeats_subqueries(connections[outbox_alias()]):
+        # No index has the finished deliveries of an aggregate, and SQLite would read the table for each row.
+        last = Window(Max(Case(When(has_passed, then="id"))), ["destination_id", "ordering_key"])
+        ordered = Delivery.objects.filter(ordering_key__isnull=False).alias(last=last)
+        return Q(pk__in=ordered.filter(id__lt=F("last")).values("pk"))
     later = Delivery.objects.filter(
-        State.DONE.condition | State.STARTED.condition,
+        has_passed,
         destination_id=OuterRef("destination_id"),
         ordering_key=OuterRef("ordering_key"),
         id__gt=OuterRef("id"),
