@@ -90,6 +90,12 @@ class OutboxSettings:
     begin_anew_topic: str = ""
 
     @property
+    def relayed_kinds(self) -> tuple[str, ...]:
+        """The kinds of rows that get published. Celery's workers take durable calls without ``DURABLE``."""
+        kinds = self.routes.kinds
+        return tuple(sorted({*kinds, Kind.DURABLE_TASK.value})) if self.celery.app else kinds
+
+    @property
     def outage(self) -> RetryPolicy:
         """The policy for the delays between a worker's tries while the broker or the database is down."""
         return RetryPolicy(base=timedelta(seconds=1), cap=self.breaker_cap)
@@ -477,6 +483,13 @@ def _kept_for_or_not_at_all(value: Any) -> timedelta | None:
     return _kept_for(value)
 
 
+def _periods_by_task(value: Any) -> dict[str, timedelta]:
+    hint = 'For example {"reports.tasks.*": timedelta(days=1)}.'
+    if not isinstance(value, Mapping):
+        raise WrongValue("must be a dict with a duration for each pattern of task names.", hint)
+    return {topic_pattern(pattern, hint): _duration(each) for pattern, each in value.items()}
+
+
 def _interval(value: Any) -> tuple[timedelta, timedelta]:
     if not isinstance(value, Sequence) or isinstance(value, str) or len(value) != 2:
         raise WrongValue(
@@ -669,7 +682,7 @@ def _retry(reader: SettingsReader, default: RetryPolicy) -> RetryPolicy:
 
 def _retention(reader: SettingsReader) -> Retention:
     others = dict.fromkeys(("discarded", "dead", "processed", "audit", "failures"), _kept_for)
-    given = reader.given(published=_kept_for_or_not_at_all, **others)
+    given = reader.given(published=_kept_for_or_not_at_all, dead_tasks=_periods_by_task, **others)
     reader.find_unknown()
     return Retention(**given)
 

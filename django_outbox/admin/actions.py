@@ -154,7 +154,8 @@ ACTIONS = {
                 " message ids. A consumer skips a message that it has already handled."
                 " Deliveries that have failed run again, even if they were then discarded."
                 " A replayed Celery task runs again, so a filter includes Celery tasks only if"
-                " it selects them by message id, correlation id or topic."
+                " it selects them by message id, correlation id or topic. The calls of durable tasks"
+                " are skipped."
             ),
             ngettext_lazy("%d message replayed.", "%d messages replayed."),
             frozenset({MessageState.PUBLISHED}),

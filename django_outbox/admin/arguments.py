@@ -18,7 +18,7 @@ from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.encryption.jwe import WRAPPER, is_wrapper, open_member
 from django_outbox.logs import class_name
 from django_outbox.messages import Message, read_json
-from django_outbox.messages.routing import CELERY_TASKS, DJANGO_TASKS
+from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS
 
 #: The details of an audit log entry for a reveal that shows arguments.
 WITH_ARGUMENTS: Final = "Including the arguments, if the message calls a task."
@@ -26,7 +26,7 @@ WITH_ARGUMENTS: Final = "Including the arguments, if the message calls a task."
 
 def has_arguments(topic: str) -> bool:
     """Return whether the messages of this topic are calls of a task."""
-    return topic.startswith((f"{DJANGO_TASKS}.", f"{CELERY_TASKS}."))
+    return topic.startswith((f"{DJANGO_TASKS}.", *CALL_PREFIXES))
 
 
 def may_reveal_arguments(admin: MessagesAdmin, request: HttpRequest) -> bool:
@@ -51,7 +51,7 @@ def arguments_html(message: Message) -> SafeString:
 
 def _arguments(message: Message) -> Any:
     __traceback_hide__ = True
-    if message.topic.startswith(f"{CELERY_TASKS}."):
+    if message.topic.startswith(CALL_PREFIXES):
         from django_outbox.brokers.celery.calls.storing import stored_call
 
         return stored_call(message).arguments()

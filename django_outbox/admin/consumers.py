@@ -31,16 +31,19 @@ from django_outbox.admin.steps import (
 )
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import alias_for
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.scanning.locations import has_table
 from django_outbox.encryption.tenancy import confined_tenant
-from django_outbox.messages.routing import overlap
+from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import ProcessedMessage, StoredFailure
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.messages.delivery_lists import GROUPED
 from django_outbox.operations.messages.faults import Fault
 from django_outbox.operations.messages.selection import Selection
-from django_outbox.operations.messages.task_names import patterns_of_task, task_of
+from django_outbox.operations.messages.task_names import (
+    declared_durable_tasks,
+    patterns_of_task,
+    task_of,
+)
 from django_outbox.operations.monitoring.figures import COUNTED, Count
 from django_outbox.operations.monitoring.flow import CONSUMER, QUEUE
 from django_outbox.operations.monitoring.stats import Stats
@@ -59,7 +62,7 @@ def list_page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     links, stats = Links(admin.admin_site, request), visible_status()
     state, text = request.GET.get("state", ""), request.GET.get("q", "").strip()
     tasks = map(task_of, recent_topics(admin.get_queryset(request)))
-    steps = steps_of(stats, diagnose(stats), links, tasks)
+    steps = steps_of(stats, diagnose(stats), links, {*tasks, *declared_durable_tasks()})
     if state in STATES:
         steps = sorted((it for it in steps if it.number(state)), key=lambda it: -it.number(state))
     elif state == "problems":
@@ -95,7 +98,7 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
         text = _("There is no such consumer, task or queue. It may have been removed.")
         return admin.redirect_with_message(request, text, links.page("consumers"))
     step = same[0]
-    reader = (CONSUMER, TASK_CONSUMER) if kind == TASK else (kind, name)
+    reader = (CONSUMER, step.run_by) if kind == TASK else (kind, name)
     declared = next((it for it in all_consumers() if (CONSUMER, it.name) == (kind, name)), None)
     patterns = declared.patterns if declared else ()
     own = list(pauses_of(step, stats))
@@ -124,10 +127,11 @@ def page(admin: MessagesAdmin, request: HttpRequest, kind: str) -> HttpResponse:
             if each.is_alive
             and any(reader in ((CONSUMER, it.consumer), (QUEUE, it.queue)) for it in each.reports)
         ][:_PROCESSES],
-        "outbox_url": kind == TASK and links.page("changelist", topic=patterns_of_task(name)[0]),
     }
     if kind == TASK:
-        context["in_outbox"] = _in_outbox(admin, links, stats, name)
+        topics = patterns_of_task(name, step.run_by)
+        context["outbox_url"] = links.page("changelist", topic=topics[0])
+        context["in_outbox"] = _in_outbox(admin, links, stats, topics)
     if kind in (TASK, CONSUMER):
         context["times"] = times_of(kind, name)
     if step.has_deliveries:
@@ -147,19 +151,19 @@ def _may_be_task(admin: MessagesAdmin, request: HttpRequest, stats: Stats, name:
     declared = getattr(sys.modules.get(module), "__dict__", {}).get(attribute)
     if (TASK, name) in stats.tallies or hasattr(type(declared), "module_path"):
         return True
-    if times_of(TASK, name):
+    if name in declared_durable_tasks() or times_of(TASK, name):
         return True
-    found = Selection(topics=tuple(patterns_of_task(name))).find(
+    found = Selection(topics=tuple(patterns_of_task(name, *TASK_CONSUMERS))).find(
         among=admin.get_queryset(request), newest_first=True, most=1, seconds=SECONDS
     )
     return bool(found.matches) or found.looked_to is not None
 
 
-def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, task: str) -> list[Figure]:
+def _in_outbox(admin: MessagesAdmin, links: Links, stats: Stats, topics: list[str]) -> list[Figure]:
     """Count a task's calls that have not left the outbox, such as scheduled and paused ones."""
     found, among = [], admin.get_queryset(links.request)
     for state, own in IN_OUTBOX.items():
-        for pattern in patterns_of_task(task) if stats.counts[own].number else ():
+        for pattern in topics if stats.counts[own].number else ():
             selection = Selection(state=own, topics=(pattern,))
             if number := selection.messages(among).order_by()[: COUNTED + 1].count():
                 url = links.page("changelist") + query_string(selection)
@@ -173,8 +177,8 @@ def _related(steps: list[Step], step: Step, reader: tuple[str, str]) -> list[Ste
         return [each for each in steps if each.flow and each.flow.queue == step.name]
     queues = {each.flow.queue for each in steps if each.flow and (each.kind, each.name) == reader}
     found = [each for each in steps if each.kind == QUEUE and each.name in queues]
-    if (step.kind, step.name) == (CONSUMER, TASK_CONSUMER):
-        found += sorted((each for each in steps if each.kind == TASK), key=Step.urgency)
+    if step.kind == CONSUMER:
+        found += sorted((each for each in steps if each.run_by == step.name), key=Step.urgency)
     return found
 
 
@@ -185,7 +189,7 @@ def _stored_failures(
     alias = alias_for(ProcessedMessage)
     if confined_tenant(StoredFailure) is not None or not has_table(StoredFailure, alias):
         return []
-    names = [TASK_CONSUMER] if step.kind == TASK else consumers
+    names = [step.run_by] if step.kind == TASK else consumers
     stored = StoredFailure.objects.using(alias).filter(consumer__in=names).defer("traceback")
     rows = list(stored.order_by("-failed_at")[:GROUPED])
     ours = admin.get_queryset(request).filter(message_id__in=[each.message_id for each in rows])

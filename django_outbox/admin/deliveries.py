@@ -235,6 +235,7 @@ def _groups(
                 id__in=list(rows.values_list("id", flat=True)[: delivery_lists.GROUPED])
             )
         for each in fault_groups(rows, by_task=False):
+            advice = advice_for(each.fault.cause, each.name)
             if each.fault.error or state != "due":
                 yield _Group(
                     state,
@@ -243,7 +244,7 @@ def _groups(
                     Count(each.number, is_sample),
                     links.consumer(step.kind, step.name, state, **query, fault=each.fault.key),
                     # The advice for an ordinary exception only says where to find its traceback.
-                    "" if each.fault.cause == Cause.RAISED else str(advice_for(each.fault.cause)),
+                    "" if each.fault.cause == Cause.RAISED else advice,
                     actions_on(admin, links.request, state),
                 )
 

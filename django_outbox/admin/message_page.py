@@ -29,12 +29,12 @@ from django_outbox.admin.lists import query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.admin.story import name_of, story_context
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.causes import Cause
 from django_outbox.encryption.masking import MASK
 from django_outbox.event_types.sealing import hide_arguments
 from django_outbox.logs.times import in_words
 from django_outbox.messages import Message
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import CALL_KINDS, DURABLE_CONSUMER, TASK_CONSUMERS, Kind
 from django_outbox.models import DeadLetterStatus, OutboxMessage, OutboxMessageQuerySet, Status
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.audit import Actor, audited
@@ -205,6 +205,10 @@ _OF_A_TASK = {
     Progress.BLOCKED: gettext_lazy("The task waits for another task with the same lock."),
     Progress.DISCARDED: gettext_lazy("The task will not run again."),
 }
+_OF_A_DURABLE_TASK = {
+    Progress.RETRYING: gettext_lazy("The task waits for a retry."),
+    Progress.BLOCKED: gettext_lazy("The task waits for an earlier call with its order header."),
+}
 
 
 def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMessage | None:
@@ -221,7 +225,7 @@ def _read_message(messages: OutboxMessageQuerySet, object_id: str) -> OutboxMess
 
 def _without_arguments(message: OutboxMessage) -> Any:
     """Return the message's payload, without the arguments if the message calls a task."""
-    if message.kind == Kind.CELERY_TASK:
+    if message.kind in CALL_KINDS:
         return {**message.payload, "call": MASK}
     payload = copy(message.payload)
     hide_arguments(message.topic, payload)
@@ -242,8 +246,8 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
         return badge(message), _POSTPONED if is_postponed(message) else state.meaning
     if task_of(message.topic):
         for each in story.receivers:
-            if each.name == TASK_CONSUMER and each.progress in _OF_A_TASK:
-                return badge_of(each.progress), _OF_A_TASK[each.progress]
+            if each.name in TASK_CONSUMERS and each.progress in _OF_A_TASK:
+                return badge_of(each.progress), _outcome_of_task(message, each)
     reached = {each.progress for each in story.receivers}
     if any(row.status == DeadLetterStatus.DEAD for _queue, row in story.dead_letters):
         reached.add(Progress.DEAD)
@@ -251,6 +255,17 @@ def _headline(message: OutboxMessage, story: Story) -> tuple[SafeString, StrOrPr
         if progress in reached:
             return badge_of(progress), _("The message has left the outbox, but is not finished.")
     return badge(message), state.meaning
+
+
+def _outcome_of_task(message: OutboxMessage, runner: Receiver) -> StrOrPromise:
+    """Return the sentence that says how far a task has got."""
+    if runner.name != DURABLE_CONSUMER:
+        return _OF_A_TASK[runner.progress]
+    if runner.progress == Progress.STOPPED and message.payload.get("revoked"):
+        return _("The call was revoked, and will not run again.")
+    if (runner.progress, runner.cause) == (Progress.DEAD, Cause.CRASHED):
+        return _("The call was interrupted, and may have had its effect.")
+    return {**_OF_A_TASK, **_OF_A_DURABLE_TASK}[runner.progress]
 
 
 def _message_page(

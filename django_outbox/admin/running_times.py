@@ -10,10 +10,10 @@ from django.utils.translation import gettext_lazy
 
 from django_outbox.admin.base import MessagesAdmin
 from django_outbox.admin.links import Links
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.history.figures import Series
 from django_outbox.history.running_times import RunningTimes
 from django_outbox.history.table import DAY, HOUR
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.monitoring.running_times import running_times
 
 _PERIODS: Final = {HOUR: gettext_lazy("Last hour"), DAY: gettext_lazy("Last 24 hours")}
@@ -26,7 +26,8 @@ def page(admin: MessagesAdmin, request: HttpRequest) -> HttpResponse:
     links = Links(admin.admin_site, request)
     period = HOUR if request.GET.get("period") == HOUR.name else DAY
     found = running_times(period)
-    found.pop(Series("consumer", TASK_CONSUMER), None)  # It adds up all tasks.
+    for name in TASK_CONSUMERS:  # They add up their tasks.
+        found.pop(Series("consumer", name), None)
     slowest = sorted(found.items(), key=lambda each: (-each[1].longest, each[0]))[:_SHOWN]
     context = {
         "title": _("Running times"),

@@ -17,15 +17,18 @@ from django_outbox.admin.links import Links
 from django_outbox.admin.lists import query_string
 from django_outbox.conf import celery_app_path
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.tenancy import confined_tenant
-from django_outbox.messages.routing import overlap
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, overlap
 from django_outbox.models import PauseKind
 from django_outbox.operations.dead_letters.queues import IN_TABLE
 from django_outbox.operations.diagnoses import Diagnosis, Level
 from django_outbox.operations.messages.selection import Selection
 from django_outbox.operations.messages.states import MessageState
-from django_outbox.operations.messages.task_names import patterns_of_task, task_of
+from django_outbox.operations.messages.task_names import (
+    declared_durable_tasks,
+    patterns_of_task,
+    task_of,
+)
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER, PUBLISHER, QUEUE, FlowRow
 from django_outbox.operations.monitoring.stats import PauseSeen, Stats
@@ -93,12 +96,21 @@ class Step:
     is_paused: bool = False
     processes_url: str = ""
     failures_url: str = ""
+    run_by: str = ""
+    """The consumer that runs a task."""
+
+    @property
+    def consumer(self) -> str:
+        """The name of the consumer that runs this task, or else the step's own name."""
+        return self.run_by or self.name
 
     @property
     def label(self) -> str:
         """Return the name of the step's kind in the current language."""
         if (self.kind, self.name) == (CONSUMER, TASK_CONSUMER):
             return str(_("All tasks"))
+        if (self.kind, self.name) == (CONSUMER, DURABLE_CONSUMER):
+            return str(_("All durable tasks"))
         return str({**KINDS, **_OTHER_KINDS}.get(self.kind, self.kind.capitalize()))
 
     @property
@@ -151,11 +163,11 @@ def steps_of(
     names = {name for kind, name in stats.tallies if kind == TASK}
     names |= {*tasks, *(task_of(each.name) for each in stats.pauses)}
     steps = [_outbox(stats, links)]
+    by_runner = _by_runner(names - {""}, stats, known | {each.name for each in others})
     for step in (*(_of_flow(row, stats, links) for row in rows), *others):
         steps.append(step)
-        if (step.kind, step.name) == (CONSUMER, TASK_CONSUMER):
-            steps += [_of_task(name, step, stats, links) for name in sorted(names - {""})]
-            names = set()
+        if step.kind == CONSUMER:
+            steps += [_of_task(name, step, stats, links) for name in by_runner.pop(step.name, ())]
     steps += _unclaimed_letters(stats, links)
     about = _by_step(diagnoses)
     for step in steps:
@@ -168,6 +180,17 @@ def steps_of(
         step.is_paused = bool(step.flow and step.flow.paused) or any(pauses_of(step, stats))
         step.problems = _problems_of(step, about)
     return steps
+
+
+def _by_runner(tasks: set[str], stats: Stats, consumers: set[str]) -> dict[str, list[str]]:
+    """Return the sorted names of the tasks by the one of ``consumers`` that runs them."""
+    found, durable = defaultdict(list), declared_durable_tasks()
+    for name in sorted(tasks):
+        is_durable = name in durable or TASK_CONSUMER not in consumers
+        counted = stats.tallies.get((TASK, name))
+        guess = DURABLE_CONSUMER if is_durable else TASK_CONSUMER
+        found[counted.consumer if counted else guess].append(name)
+    return found
 
 
 def problems_first(steps: Sequence[Step]) -> list[Step]:
@@ -192,9 +215,9 @@ def pauses_of(step: Step, stats: Stats) -> Iterator[PauseSeen]:
     """Yield the pauses that stop all or some of a task's messages, or a whole consumer or queue."""
     for each in stats.pauses:
         if step.kind == TASK:
-            patterns = patterns_of_task(step.name)
+            patterns = patterns_of_task(step.name, step.run_by)
             is_held = any(overlap(held, own) for held in each.topics for own in patterns)
-            if is_held or (each.kind, each.name) == (PauseKind.CONSUMER, TASK_CONSUMER):
+            if is_held or (each.kind, each.name) == (PauseKind.CONSUMER, step.run_by):
                 yield each
         elif (each.kind, each.name) in ((step.kind, step.name), (QUEUE, _queue_of(step))) or (
             step.kind == QUEUE and step.name in each.queues
@@ -245,7 +268,9 @@ def _of_flow(row: FlowRow, stats: Stats, links: Links) -> Step:
 
 
 def _of_task(name: str, runner: Step, stats: Stats, links: Links) -> Step:
-    step = Step(TASK, name, "", is_part=True, has_deliveries=runner.has_deliveries)
+    step = Step(
+        TASK, name, "", is_part=True, has_deliveries=runner.has_deliveries, run_by=runner.name
+    )
     if runner.has_deliveries:
         step.figures = _of_tallies(stats.tallies.get((TASK, name), Tallies(TASK, name)), links)
     return step

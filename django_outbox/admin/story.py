@@ -21,9 +21,9 @@ from django_outbox.admin.steps import KINDS
 from django_outbox.causes import Cause
 from django_outbox.consumers.failures import failures_of, traceback_in
 from django_outbox.consumers.registry import all_consumers
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.encryption.exceptions import EncryptionError
 from django_outbox.exceptions import MalformedMessage
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import DeadLetterStatus, OutboxMessage, StoredFailure
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.dead_letters.actions import read
@@ -170,7 +170,7 @@ def _shown(
         receiver.failure,
         receiver.delivery,
     )
-    if (kind, name) == ("consumer", TASK_CONSUMER) and task_of(message.topic):
+    if kind == "consumer" and name in TASK_CONSUMERS and task_of(message.topic):
         kind, name = TASK, task_of(message.topic)
     url, state = "", ""
     if kind == "webhook":
@@ -194,7 +194,7 @@ def _shown(
         name,
         url,
         "" if repeats or receiver.is_done else receiver.reason,
-        str(advice_for(receiver.cause)) if is_failing and not is_plain else "",
+        str(advice_for(receiver.cause, receiver.name)) if is_failing and not is_plain else "",
         failure,
         blocking.get(delivery.pk) if delivery else None,
         state,

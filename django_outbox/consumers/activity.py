@@ -120,6 +120,8 @@ class Report:
     """The seconds that recent messages waited before their first attempt, or None if unknown."""
     celery_queue: str = ""
     """The queue from which a Celery worker gets the wake-ups. It is busy if all its processes are."""
+    celery_queues: Sequence[str] = ()
+    """All queues that a Celery worker reads, which are those whose durable calls it runs."""
     running: int = 0
     """The number of messages in the current call of the handler."""
     running_message: Attempted | None = None

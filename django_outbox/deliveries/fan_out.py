@@ -13,6 +13,7 @@ from hashlib import blake2b
 from typing import Final, NamedTuple
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.context import fitted
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.limits import offset_for, task_name
@@ -22,6 +23,7 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages import Message
 from django_outbox.messages.routing import (
     DJANGO_TASKS,
+    DURABLE_CONSUMER,
     DURABLE_TASKS,
     TASK_CONSUMERS,
     OnDead,
@@ -88,13 +90,14 @@ def fan_out(
     routes = outbox_settings().routes
     alias = using or fan_out_alias()
     offsets: dict[tuple[int, str], int] = {}
+    has_limits: dict[str, bool] = {}
     rows: list[NewDelivery] = []
     for message, destination_ids in pairs:
         # The aggregate of a task is its lock or its order header, to which the route's options do not apply.
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
         key = ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None
-        queue, niceness, limited = _lane_of(message)
+        queue, niceness, limited = _lane_of(message, has_limits)
         columns = (
             message.id,
             message.topic,
@@ -139,10 +142,10 @@ def _offset_at(alias: str, destination_id: int, task: str) -> int:
     return offset_for(store_for(alias), destination_id, task) if runner.exists() else 0
 
 
-def _lane_of(message: Message) -> tuple[str, int, str]:
+def _lane_of(message: Message, has_limits: dict[str, bool]) -> tuple[str, int, str]:
     """Return the queue and the negated priority of a task, and its name if it has a limit.
 
-    For any other message, return empty strings and 0.
+    For any other message, return empty strings and 0. ``has_limits`` is a cache, by topic.
     """
     if not message.topic.startswith(_TASKS):
         return "", 0, ""
@@ -151,4 +154,9 @@ def _lane_of(message: Message) -> tuple[str, int, str]:
     if not isinstance(queue, str):
         return "", niceness_of(call), ""
     is_limited = "max_rate" in call or "max_concurrency" in call
+    if message.topic.startswith(f"{DURABLE_TASKS}."):  # Only the deployed code has its limits.
+        if message.topic not in has_limits:
+            runner = consumer_named(DURABLE_CONSUMER) if is_registered(DURABLE_CONSUMER) else None
+            has_limits[message.topic] = bool(runner and runner.options_for(message).limits)
+        is_limited = has_limits[message.topic]
     return stored_queue(queue), niceness_of(call), task_name(call) if is_limited else ""

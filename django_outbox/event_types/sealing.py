@@ -50,7 +50,7 @@ from django_outbox.event_types.schemas import escape_step, member_at
 from django_outbox.event_types.sealed_member import SealedMember
 from django_outbox.event_types.sensitive_fields import Mark, Member
 from django_outbox.exceptions import InvalidPayload
-from django_outbox.messages.routing import DJANGO_TASKS, DOCUMENT_PREFIXES
+from django_outbox.messages.routing import CALL_PREFIXES, DJANGO_TASKS, DOCUMENT_PREFIXES
 
 #: The name of the payload field that holds the content of an e-mail or an incoming webhook.
 CONTENT = "content"
@@ -334,12 +334,14 @@ def masked_payload(topic: str, payload: Any) -> Any:
 
 
 def hide_arguments(topic: str, payload: Any) -> None:
-    """Remove the arguments from a Django task's payload in place, so that they are not displayed.
+    """Remove the arguments from a task's payload in place, so that they are not displayed.
 
     The payload of any other topic is left unchanged.
     """
     if topic.startswith(f"{DJANGO_TASKS}.") and isinstance(payload, dict):
         payload.pop("arguments", None)
+    elif topic.startswith(CALL_PREFIXES) and isinstance(payload, dict):
+        payload["call"] = MASK
 
 
 def find_personal_fields(topic: str, holder: list[Any]) -> list[Member]:

@@ -33,7 +33,7 @@ from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.logs.text import printable
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DJANGO_TASKS
+from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS
 from django_outbox.runtime.ticker import Ticker
 from django_outbox.tenants import claiming, current_tenant
 
@@ -50,6 +50,7 @@ _LAST_WRITE_TIMEOUT: Final = 2.0
 _CLOCK_INTERVAL: Final = 900.0
 _T = TypeVar("_T")
 _TASK_PREFIX: Final = f"{DJANGO_TASKS}."
+_DURABLE_PREFIX: Final = f"{DURABLE_TASKS}."
 
 #: The names of the Django tasks, by topic.
 _tasks: dict[str, str] = {}
@@ -278,7 +279,9 @@ def count_running_time(consumer: str, message: Message, seconds: float) -> None:
 
 
 def task_in(message: Message) -> str:
-    """Return the name of the Django task that the message calls, or an empty string."""
+    """Return the name of the Django task or durable task that the message calls, or an empty string."""
+    if message.topic.startswith(_DURABLE_PREFIX):
+        return message.topic.removeprefix(_DURABLE_PREFIX)
     if not message.topic.startswith(_TASK_PREFIX):
         return ""
     # The topic does not show where the queue's name ends, so read the payload once for each topic.

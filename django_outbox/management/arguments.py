@@ -25,12 +25,13 @@ from django_outbox.logs import message_count_text
 from django_outbox.logs.times import moment_or_age
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
-from django_outbox.messages.routing import pattern_regex
+from django_outbox.messages.routing import TASK_CONSUMERS, fitting_topic, pattern_regex
 from django_outbox.models import AuditEntry, Status
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.messages.changes import Action, Changed, Progress
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import YEARS, Selection
+from django_outbox.operations.messages.task_names import patterns_of_task
 
 
 @contextmanager
@@ -91,7 +92,16 @@ def add_database_argument(parser: ArgumentParser) -> None:
 
 # The options that select messages.
 
-_FILTERS = ("topic", "aggregate", "error", "since", "until", "message_ids", "correlation_id")
+_FILTERS = (
+    "topic",
+    "task",
+    "aggregate",
+    "error",
+    "since",
+    "until",
+    "message_ids",
+    "correlation_id",
+)
 
 
 def add_filters(parser: ArgumentParser, statuses: Sequence[Status]) -> None:
@@ -146,6 +156,13 @@ def add_shared_filters(group: ArgumentParser | _ArgumentGroup, *, error: str, mo
         " words, as in 'invoice.*'.",
     )
     group.add_argument(
+        "--task",
+        action="append",
+        type=task_name,
+        metavar="NAME",
+        help="Select the calls of this Django task or durable Celery task, as a further --topic.",
+    )
+    group.add_argument(
         "--error",
         type=not_empty,
         metavar="TEXT",
@@ -177,6 +194,13 @@ def add_message_ids(group: ArgumentParser | _ArgumentGroup, text: str) -> None:
         dest="message_ids",
         help=text,
     )
+
+
+def task_name(text: str) -> str:
+    """Return the name of a task as its topics have it, or raise ``ArgumentTypeError``."""
+    if not (name := fitting_topic(text)) or "*" in text or "#" in text:
+        raise ArgumentTypeError("must be the full name of one task. For a pattern, use --topic.")
+    return name
 
 
 def not_empty(text: str) -> str:
@@ -249,8 +273,11 @@ def shared_selection(options: Mapping[str, Any], now: Callable[[], datetime]) ->
     An age such as ``2h`` is subtracted from ``now()``.
     """
     since, until = (_moment(name, options[name], now) for name in ("since", "until"))
+    of_tasks = [
+        it for name in options["task"] or () for it in patterns_of_task(name, *TASK_CONSUMERS)
+    ]
     return Selection(
-        topics=tuple(options["topic"] or ()),
+        topics=(*(options["topic"] or ()), *of_tasks),
         error=options["error"] or "",
         since=since,
         until=until,

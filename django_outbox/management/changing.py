@@ -49,7 +49,8 @@ class ChangingCommand(ActionCommand):
             type=not_empty,
             metavar="NAME",
             help="Change this consumer's deliveries on the database transport, instead of outbox"
-            " messages. For Django tasks, the name is django-tasks. For a publisher of a route with"
+            " messages. For Django tasks, the name is django-tasks, and for durable tasks celery-tasks."
+            " For a publisher of a route with"
             " several, it is publisher:ALIAS.",
         )
 

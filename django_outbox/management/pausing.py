@@ -14,12 +14,14 @@ from django_outbox.management.arguments import (
     database_errors_in_words,
     not_empty,
     outbox_errors_in_words,
+    task_name,
     topic_pattern,
 )
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand
 from django_outbox.models import PauseKind
 from django_outbox.operations.audit import Actor
+from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.pauses import active_pauses
 from django_outbox.operations.pauses.status import other_pauses
 
@@ -46,6 +48,12 @@ class PauseCommand(OutboxCommand, ABC):
             metavar="NAME",
             help=f"{self.verb} this RabbitMQ or Kafka queue, with all of its consumers.",
         )
+        what.add_argument(
+            "--task",
+            type=task_name,
+            metavar="NAME",
+            help=f"{self.verb} this Django task or durable Celery task.",
+        )
         parser.add_argument(
             "--reason", type=not_empty, help="Why you are doing this. Do not include personal data."
         )
@@ -63,7 +71,14 @@ class PauseCommand(OutboxCommand, ABC):
         target = {kind: options[kind] for kind in PauseKind.values if options[kind] is not None}
         with outbox_errors_in_words():
             actor = Actor.of_command()
-            self.run(target, replace(actor, name=options["by"] or actor.name), options)
+            topics = patterns_of_task(options["task"]) if options["task"] else []
+            for each in [{"topic": topic} for topic in topics] or [target]:
+                self.run(each, replace(actor, name=options["by"] or actor.name), options)
+            self.finish()
+
+    def finish(self) -> None:
+        """Write what follows the results of ``run()``."""
+        return
 
     @abstractmethod
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:

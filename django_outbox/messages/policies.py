@@ -56,6 +56,8 @@ class Retention:
     processed: timedelta | None = timedelta(days=7)
     audit: timedelta | None = timedelta(days=365)
     failures: timedelta | None = timedelta(days=30)
+    dead_tasks: Mapping[str, timedelta] = field(default_factory=dict, hash=False)
+    """How long the dead letters of some tasks are kept at most, by a pattern for the tasks' names."""
 
 
 @dataclass(frozen=True, slots=True)

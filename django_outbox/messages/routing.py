@@ -38,6 +38,8 @@ INCOMING_WEBHOOKS = "incoming-webhook"
 #: The topic prefixes of e-mail and incoming webhooks. Any part of their payload may be personal
 #: data.
 DOCUMENT_PREFIXES = (f"{MAIL}.", f"{INCOMING_WEBHOOKS}.")
+#: The topic prefixes of the calls of Celery tasks. The field ``call`` of their payload has the arguments.
+CALL_PREFIXES = (f"{CELERY_TASKS}.", f"{DURABLE_TASKS}.")
 #: The prefixes of the topics that only a pattern with the same first word subscribes to.
 _NOT_FOR_WILDCARDS = (*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")
 #: The header of a stored e-mail that holds the blind index tags of several recipients.

@@ -67,11 +67,11 @@ class OutboxMessageQuerySet(models.QuerySet["OutboxMessage"]):
 
     def relayed(self) -> OutboxMessageQuerySet:
         """Return the messages whose ``kind`` this project's relays publish."""
-        return self.filter(kind__in=outbox_settings().routes.kinds)
+        return self.filter(kind__in=outbox_settings().relayed_kinds)
 
     def other_kind(self) -> OutboxMessageQuerySet:
         """Return the pending, unleased messages whose ``kind`` this project's relays ignore."""
-        return self.pending().not_leased().exclude(kind__in=outbox_settings().routes.kinds)
+        return self.pending().not_leased().exclude(kind__in=outbox_settings().relayed_kinds)
 
     def due(self) -> OutboxMessageQuerySet:
         """Return the pending messages that are due, have no active lease, and are published by relays."""

@@ -6,6 +6,7 @@ from django.utils.functional import Promise
 from django.utils.translation import gettext_lazy as _
 
 from django_outbox.causes import Cause
+from django_outbox.messages.routing import DURABLE_CONSUMER
 
 _ADVICE: dict[str, Promise] = {
     Cause.NO_ROUTE: _(
@@ -129,11 +130,28 @@ _ADVICE: dict[str, Promise] = {
         " original is not affected. Discard this copy."
     ),
 }
+#: The advice that differs for a durable task, which has no inbox that would make a repetition harmless.
+_FOR_DURABLE_TASKS: dict[str, Promise] = {
+    Cause.RAISED: _(
+        "The task raised an exception, and the traceback is in the worker's log. Fix the cause, then"
+        " requeue any dead letters. A requeue runs the whole task again."
+    ),
+    Cause.CRASHED: _(
+        "The call was interrupted, because its process ended. Unless the task has atomic=True, it may"
+        " have had some or all of its effects, and a requeue would repeat them. Check that first, and"
+        " look for crashes and out-of-memory kills in the worker's log."
+    ),
+    Cause.TIMED_OUT: _(
+        "The task exceeded its time limit. Unless it has atomic=True, it may have had some of its"
+        " effects, and a requeue would repeat them. Make it faster or raise its time_limit."
+    ),
+}
 
 
-def advice_for(cause: str) -> str:
+def advice_for(cause: str, consumer: str = "") -> str:
     """Return an explanation and a suggested fix for a stored cause, or "" if the cause is unknown.
 
     Failures that older versions recorded have no cause.
     """
-    return str(_ADVICE.get(cause, ""))
+    own = _FOR_DURABLE_TASKS if consumer == DURABLE_CONSUMER else {}
+    return str(own.get(cause) or _ADVICE.get(cause) or "")

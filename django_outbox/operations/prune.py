@@ -41,6 +41,7 @@ from django_outbox.encryption.scanning.locations import (
 from django_outbox.encryption.tenancy import UnknownTenant, configured
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.batches import first_within
+from django_outbox.messages.routing import TASK_CONSUMERS, pattern_regex
 from django_outbox.models import (
     CallState,
     ConsumerProcess,
@@ -59,6 +60,7 @@ from django_outbox.models import (
 from django_outbox.operations import prunable
 from django_outbox.operations.archive import ArchiveInUse, configured_archive
 from django_outbox.operations.inbox_retention import outboxes_of_inbox, still_stored
+from django_outbox.operations.messages.task_names import patterns_of_task
 from django_outbox.operations.walking import Walk, read_in_order
 from django_outbox.signals import send_messages_pruned
 from django_outbox.startup.lazy import on_use
@@ -370,11 +372,16 @@ def _due_deliveries(alias: str) -> Iterator[_DueRows]:
 
 
 def _expired_deliveries() -> Iterator[tuple[str, Q]]:
-    """Yield each status of deliveries that can expire, with a condition for those that have."""
+    """Yield a name for each group of deliveries that can expire, with a condition for those that have."""
     for name, status in _DELIVERY_STATUSES.items():
         age: timedelta | None = getattr(outbox_settings().retention, name)
         if age is not None:
             yield status, Q(status=status, finished_at__lt=DatabaseNow() - age)
+    for tasks, period in outbox_settings().retention.dead_tasks.items():
+        regexes = map(pattern_regex, patterns_of_task(tasks, *TASK_CONSUMERS))
+        topics = Q(*(("topic__regex", each) for each in regexes), _connector=Q.OR)
+        expired = Q(topics, status=DeliveryStatus.DEAD, finished_at__lt=DatabaseNow() - period)
+        yield f"dead {tasks}", expired
 
 
 def _not_needed(messages: _DueRows, dry_run: bool) -> _DueRows:

@@ -6,7 +6,9 @@ only it knows that the handler will not commit. See docs/decisions/leases.md.
 
 from __future__ import annotations
 
+import json
 from contextlib import suppress
+from dataclasses import replace
 from enum import StrEnum, auto
 from time import monotonic, sleep
 from typing import Final
@@ -23,13 +25,14 @@ from django_outbox.consumers.registry import Mode, consumer_named
 from django_outbox.databases import outbox_alias
 from django_outbox.databases.errors import is_locked_file
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.exceptions import OutboxError, StopRefused
-from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, Kind
+from django_outbox.models import Delivery, DeliveryStatus, DestinationKind, OutboxMessage, Status
 from django_outbox.operations.audit import Actor, audited
 from django_outbox.operations.messages.story import as_received
+from django_outbox.startup.lazy import on_use
 from django_outbox.tenants import TENANT_HEADER, in_tenant_of, sharing_tenant, unscoped
 
 __all__ = ["StopOutcome", "stop"]
@@ -140,7 +143,12 @@ def _delivery(message_id: UUID | str, consumer: str | None) -> Delivery:
     except ValueError:
         raise StopRefused("The message id is not a UUID.") from None
     alias, tenant = outbox_alias(), sharing_tenant(OutboxMessage)
-    headers = OutboxMessage.objects.using(alias).filter(message_id=wanted).values_list("headers")
+    messages = OutboxMessage.objects.using(alias)
+    if not messages.filter(message_id=wanted).exists():  # Celery has its own id for a durable call.
+        calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id=str(wanted))
+        latest = calls.filter(status=Status.PUBLISHED).order_by("-id").only("message_id").first()
+        wanted = latest.message_id if latest else wanted
+    headers = messages.filter(message_id=wanted).values_list("headers")
     if not any(tenant is None or each.get(TENANT_HEADER) == tenant for (each,) in headers):
         raise StopRefused(f"The outbox has no message {wanted}.")
     rows = Delivery.objects.using(alias).select_related("destination")
@@ -192,4 +200,9 @@ def _outcome_of_handler(delivery: Delivery) -> StopOutcome:
         from django_outbox.django_tasks.running import is_atomic
 
         is_rolled_back = is_atomic(row)
+    elif declared.name == DURABLE_CONSUMER:
+        task = on_use("brokers.celery.durable.consumer.task_named_in")(
+            replace(message, body=json.dumps(row.payload))
+        )
+        is_rolled_back = getattr(task, "atomic", None) is True
     return StopOutcome.ROLLED_BACK if is_rolled_back else StopOutcome.PARTLY_DONE

@@ -48,7 +48,9 @@ class Command(PauseCommand):
         until = options["until"] if options["for"] is None else options["for"]
         if not target:
             if options["reason"] or until is not None:
-                raise CommandError("Say what to pause, with --topic, --consumer or --queue.")
+                raise CommandError(
+                    "Say what to pause, with --topic, --consumer, --queue or --task."
+                )
             for line in list(self.listing()) or ["Nothing is paused."]:
                 self.stdout.write(line)
             return

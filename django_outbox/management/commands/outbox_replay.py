@@ -9,8 +9,11 @@ from typing import Any
 from django.core.management.base import CommandError
 from django.db.models import Q
 
+from django_outbox.conf import has_durable_setting
 from django_outbox.databases.base import chunks
 from django_outbox.management.arguments import ActionCommand, MessageGroup, outbox_errors_in_words
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.models import Status
 from django_outbox.operations.messages.changes import REPLAY, Changed, Progress
 from django_outbox.operations.messages.forgotten import forgotten_among
 from django_outbox.operations.messages.replay_to_consumer import (
@@ -23,6 +26,11 @@ from django_outbox.operations.messages.replay_to_consumer import (
 from django_outbox.operations.messages.search import Search
 from django_outbox.operations.messages.selection import Selection, every_message
 
+_DURABLE = (
+    f"The calls of durable tasks are replayed only with --consumer {DURABLE_CONSUMER} --force, which"
+    " repeats their effects. To run a failed call again, use outbox_dead_letters --requeue."
+)
+
 
 class Command(ActionCommand):
     """Makes published messages pending again, or sends them directly to a single consumer."""
@@ -34,6 +42,7 @@ class Command(ActionCommand):
         " Celery tasks run again, so task messages are included only if you select them with"
         " --id, --correlation-id or --topic 'celery-task.…'. The same applies to incoming webhooks."
         " E-mail is sent again only if you select it with --id or --topic 'django-mail.…'."
+        " Durable tasks run again only with --consumer celery-tasks --force."
     )
     action, done = REPLAY, "Replayed"
 
@@ -66,6 +75,8 @@ class Command(ActionCommand):
             raise CommandError("--queue can only be used with --new-consumer NAME.")
         if options["force"] and not options["new_consumer"]:
             raise CommandError("--force can only be used with --consumer NAME.")
+        if options["new_consumer"] == DURABLE_CONSUMER and not options["force"]:
+            raise CommandError(_DURABLE)
         if options["force"]:
             forced_consumer(options["new_consumer"], options["queue"])
         super().handle(*args, **options)
@@ -78,9 +89,13 @@ class Command(ActionCommand):
 
     def takes(self, selection: Selection, options: dict[str, Any]) -> Q:
         takes = super().takes(selection, options)
+        if options["new_consumer"] == DURABLE_CONSUMER:
+            takes = Q(status=Status.PUBLISHED)
         # Task messages are never sent to a consumer, even if a filter selects them.
         name = options["new_consumer"]
-        return takes & Q(kind__in=kinds_for(name, options["queue"])) if name else takes
+        if not name:
+            return takes
+        return takes & Q(kind__in=kinds_for(name, options["queue"], force=options["force"]))
 
     def apply(self, search: Search, progress: Progress, options: dict[str, Any]) -> Changed:
         name, queue = options["new_consumer"], options["queue"]
@@ -112,6 +127,11 @@ class Command(ActionCommand):
             )
         self._say_not_taken(found.total() - taken.total(), name)
         return taken
+
+    def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
+        super()._say_nothing_matches(selection, options)
+        if has_durable_setting() and not options["new_consumer"]:
+            self.stdout.write(_DURABLE)
 
     def _say_not_taken(self, number: int, name: str) -> None:
         if number:

@@ -20,16 +20,16 @@ class Command(PauseCommand):
     verb = "Resume"
 
     def run(self, target: dict[str, str], by: Actor, options: dict[str, Any]) -> None:
-        """Resume the topic, consumer or queue, and list the remaining pauses.
-
-        They are listed because they may still block the same messages.
-        """
+        """Resume the topic, consumer or queue."""
         if not target:
-            raise CommandError("Say what to resume, with --topic, --consumer or --queue.")
+            raise CommandError("Say what to resume, with --topic, --consumer, --queue or --task.")
         [(kind, name)] = target.items()
         if resume(**target, by=by, reason=options["reason"] or ""):
             self.stdout.write(f"Resumed the {kind} {name}.")
         else:
             self.stdout.write(f"The {kind} {name} was not paused.")
+
+    def finish(self) -> None:
+        """List the remaining pauses, because they may still block the same messages."""
         for line in self.listing():
             self.stdout.write(f"Still paused: {line}")

@@ -43,7 +43,8 @@ class AllDeadLetters:
         self._tables: list[SearchableStore] = []
         self.deliveries = DeadDeliveries(outbox_alias(), {})
         self.table: DeadLetterTable | None = None
-        if delivers or needs_database:
+        # Durable tasks may have left dead letters, even if the setting is gone.
+        if delivers or needs_database or outbox_settings().celery.app:
             self.deliveries = DeadDeliveries.stored_in(outbox_alias())
             self._tables.append(self.deliveries)
         if needs_database or keeps_in_table() or own_stores():

@@ -62,7 +62,7 @@ class Diagnosis:
     consumer: str = field(default="", kw_only=True)
     """The consumer whose deliveries have the problem, or an empty string."""
     task: str = field(default="", kw_only=True)
-    """The Django task whose deliveries have the problem. The consumer is then ``django-tasks``."""
+    """The task whose deliveries have the problem. The consumer is then the one that runs it."""
     state: str = field(default="", kw_only=True)
     """The state of those deliveries, which is one of ``tallies.STATES``, or an empty string."""
     message: UUID | None = field(default=None, kw_only=True)

@@ -5,6 +5,7 @@ The three causes need different actions: no worker reads the queue, the workers 
 
 from __future__ import annotations
 
+from dataclasses import replace
 from datetime import timedelta
 from typing import Final
 
@@ -12,11 +13,12 @@ from django.utils.translation import gettext as _
 
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, Report
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
+from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words
-from django_outbox.operations.monitoring.flow import FlowRow
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS
+from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK
+from django_outbox.operations.monitoring.tallies import Cohort, Tally
 from django_outbox.startup.lazy import on_use
 
 #: A worker that has run for this long, and for two ticks, should have received the relay task.
@@ -34,7 +36,12 @@ def wakes_workers() -> bool:
 
 
 def _readers(stats: Stats, consumer: str = "") -> list[Report]:
-    """Return the reports of the connected workers that get the wake-ups of a consumer, or of the relay."""
+    """Return the reports of the connected workers that get the wake-ups of a consumer, or of the relay.
+
+    For durable tasks, they are the workers of the queue in which a call has waited longest.
+    """
+    if queue := _slowest_queue(stats, consumer):
+        return [each for each in readers_of_calls(stats, queue) if each.celery_queue]
     return [
         report
         for process in stats.consumers
@@ -42,6 +49,51 @@ def _readers(stats: Stats, consumer: str = "") -> list[Report]:
         if process.state == "running" and report.celery_queue
         if (report.consumer == consumer if consumer else report.transport == RELAY_READER)
     ]
+
+
+def _slowest_queue(stats: Stats, consumer: str) -> str:
+    """Return the queue with workers in which a durable call has waited longest, or "" for other consumers."""
+    queues = due_calls(stats) if consumer == DURABLE_CONSUMER else {}
+    return next((each for each in queues if readers_of_calls(stats, each)), "")
+
+
+def due_calls(stats: Stats) -> dict[str, Tally]:
+    """Return the due calls of durable tasks by their Celery queue, with the longest wait first."""
+    tallies = stats.tallies.get((CONSUMER, DURABLE_CONSUMER))
+    if tallies is None or tallies.is_paused:
+        return {}
+    by_queue: dict[str, list[Cohort]] = {}
+    for each in sorted(tallies.cohorts, key=lambda each: -each.age):
+        if each.state is State.DUE:
+            by_queue.setdefault(each.task_queue, []).append(each)
+    return {queue: replace(tallies, cohorts=tuple(own))["due"] for queue, own in by_queue.items()}
+
+
+def readers_of_calls(stats: Stats, queue: str) -> list[Report]:
+    """Return the reports of the connected workers that run the durable calls of this Celery queue."""
+    return [
+        report
+        for process in stats.consumers
+        for report in process.reports
+        if process.state == "running" and report.consumer == DURABLE_CONSUMER
+        if queue in report.celery_queues or not report.celery_queue  # outbox_consume reads all.
+    ]
+
+
+def advice_for_unread_calls(stats: Stats, queue: str) -> str:
+    """Return what to do if durable calls wait in a queue that no worker reads."""
+    if not wakes_workers():
+        return _(
+            "Only Celery workers with OUTBOX['CELERY']['APP'] run stored calls. Restore that setting"
+            " until they have run, or discard them."
+        )
+    if any(each.state == "disconnected" for each in stats.consumers):
+        return _("A Celery worker cannot reach its broker. Check the broker. No messages are lost.")
+    advice = _(
+        "Start one with: celery worker -Q %s. The calls wait until then, and never become dead letters."
+        " Changing task_routes affects only new calls."
+    )
+    return advice % queue
 
 
 def expects_ticks(stats: Stats) -> bool:
@@ -89,8 +141,8 @@ def cause_if_busy(stats: Stats, consumer: str = "") -> str:
         for report in (it for each in workers for it in each.reports if it.consumer):
             running[report.consumer] = max(report.running_for, running.get(report.consumer, 0))
     for each in stats.tallies.values():
-        is_served = (TASK_CONSUMER if each.kind == TASK else each.name) in served
-        if is_served and each.name != TASK_CONSUMER and (age := each["running"].oldest):
+        is_served = each.consumer in served and each.name not in TASK_CONSUMERS
+        if is_served and (age := each["running"].oldest):
             running[each.name] = age.total_seconds()
     name = max(running, key=running.__getitem__, default="")
     if running.get(name, 0) >= _BRIEFLY:
@@ -101,14 +153,14 @@ def cause_if_busy(stats: Stats, consumer: str = "") -> str:
     return ""
 
 
-def _advice_if_busy(readers: list[Report]) -> str:
+def _advice_if_busy(readers: list[Report], queue: str = "") -> str:
     if not all(each.busy_for for each in readers):
         return ""
     advice = _(
         "All Celery workers that read the queue '%s' are busy. Check whether a task hangs. Otherwise, add"
         " worker processes, or route this work to a queue of its own."
     )
-    return advice % readers[0].celery_queue
+    return advice % (queue or readers[0].celery_queue)
 
 
 def _advice_without_beat() -> str:
@@ -162,20 +214,21 @@ def overload(stats: Stats, row: FlowRow) -> tuple[str, str] | None:
         "Add worker processes for the queue '%s', make the handler faster, or route other work to a"
         " queue of its own. More processes do not help if most messages belong to one aggregate."
     )
-    return cause % f"{max(round(rate), 1):,}", advice % readers[0].celery_queue
+    queue = _slowest_queue(stats, row.name) or readers[0].celery_queue
+    return cause % f"{max(round(rate), 1):,}", advice % queue
 
 
 def advice_if_behind(stats: Stats, consumer: str) -> str:
     """Return what to do if a consumer is behind, or an empty string if Celery does not explain that."""
     if not (readers := _readers(stats, consumer)):
         return ""
-    if advice := _advice_if_busy(readers):
+    if advice := _advice_if_busy(readers, _slowest_queue(stats, consumer)):
         return advice
     if not stats.relays_alive:
         return why_no_relay(stats)[1]
     if advice := advice_if_ticks_are_rare(outbox_settings().alert_lag):
         return advice
-    if consumer == TASK_CONSUMER:
+    if consumer in TASK_CONSUMERS:
         return ""
     return _(
         "Its Celery workers have idle processes. Check whether celery beat has just stopped, the task's"

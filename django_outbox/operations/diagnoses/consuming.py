@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from datetime import timedelta
 from typing import Any, Final
 
@@ -12,11 +13,11 @@ from django.utils.translation import ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import is_registered
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words, with_zone
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, matches
 from django_outbox.operations.advice import advice_for
-from django_outbox.operations.diagnoses import celery, deliveries
+from django_outbox.operations.diagnoses import celery, deliveries, durable
 from django_outbox.operations.diagnoses.absence import Absence, fate
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.limits import waits_only_for_limits
@@ -29,7 +30,7 @@ from django_outbox.operations.monitoring.flow import (
     FlowRow,
 )
 from django_outbox.operations.monitoring.stats import Stats
-from django_outbox.operations.monitoring.tallies import TASK, Tallies
+from django_outbox.operations.monitoring.tallies import TASK, Tallies, tasks_of
 
 #: A consumer is failing after this many failed attempts, if they are consecutive or a large enough share.
 _FAILURES: Final = 3
@@ -109,6 +110,8 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     for row in _with_backlog(stats):
         if row.attached != 0 or row.kind == PUBLISHER or row.is_missing:
             continue
+        if row.name == DURABLE_CONSUMER and durable.unread_queues(stats):
+            continue  # Each queue is reported by itself.
         waiting, last = _waiting(row), row.last_process
         if _is_unserved(row, stats, limits):
             level = Level.ERROR
@@ -143,6 +146,8 @@ def no_consumer(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "It was probably renamed, so starting a worker could repeat events. Follow the advice of"
                 " manage.py outbox_consumers first."
             )
+        elif row.name == DURABLE_CONSUMER and celery.wakes_workers():
+            advice = celery.advice_without_worker(stats, row.name)
         elif row.transport == "database" and not is_registered(row.name):
             advice = _(
                 "This code does not declare the consumer. Start a worker with the code that does, or"
@@ -255,6 +260,8 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if row.cause in KEY_CAUSES:
             code = "missing_key"
             summary = _("'%(name)s' cannot decrypt messages, because a key is missing.") % words
+        elif row.name == DURABLE_CONSUMER:
+            continue  # These attempts include retries and revoked calls. A failure is a dead letter.
         elif row.streak >= _FAILURES:
             summary = _("The last %(number)d attempts of '%(name)s' have all failed.")
             summary %= {**words, "number": row.streak}
@@ -272,7 +279,7 @@ def consumer_failing(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
 def unknown_to_workers(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each consumer whose deliveries wait for a worker with newer code."""
     for row in _with_backlog(stats):
-        if count := row.unknown_to_workers:
+        if (count := row.unknown_to_workers) and row.name != DURABLE_CONSUMER:
             summary = ngettext(
                 "%(number)s message for '%(name)s' has a topic, task or version that its worker does not know.",
                 "%(number)s messages for '%(name)s' have a topic, task or version that their worker does not know.",
@@ -338,6 +345,8 @@ def consumer_behind(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         if _is_unserved(row, stats, limits) or waits_only_for_limits(row, stats, limits.lag):
             continue
         oldest = row.oldest or none
+        if row.name == DURABLE_CONSUMER:
+            oldest = durable.longest_wait_in_read_queues(stats)
         is_explained = row.attached == 0 or row.cause == Cause.SERVICE_DOWN
         stuck_for = none if is_explained else row.without_progress or none
         if oldest > limits.lag:
@@ -406,17 +415,20 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     Nothing is reported if that limit is None.
     """
     causes = {row.dead_letter_queue: row.dead_cause for row in stats.flow}
-    found = [
-        (name, name, Count(number), causes.get(name, ""))
+    found: list[tuple[str, str, Count, str, Tallies | None]] = [
+        (name, name, Count(number), causes.get(name, ""), None)
         for name, number in stats.dead_letters.items()
         if number
     ]
-    found += [
-        (row.name, f"{row.kind}:{row.name}", row.dead, row.dead_cause)
-        for row in stats.flow
-        if row.kind in (CONSUMER, PUBLISHER) and row.dead and row.dead.number
-    ]
-    for name, queue, count, cause in sorted(found, key=lambda each: -each[2].number):
+    for row in stats.flow:
+        if row.kind in (CONSUMER, PUBLISHER) and row.dead and row.dead.number:
+            queue = f"{row.kind}:{row.name}"
+            own = stats.tallies.get((CONSUMER, row.name)) if row.kind == CONSUMER else None
+            found += [
+                (row.name, queue, it["dead"].count, it.cause_of(State.DEAD), it)
+                for it in (_by_task(stats, own) if own else ())
+            ] or [(row.name, queue, row.dead, row.dead_cause, None)]
+    for name, queue, count, cause, tallies in sorted(found, key=lambda each: -each[2].number):
         if limits.dead is None or count.number <= limits.dead:
             continue
         summary = ngettext(
@@ -424,27 +436,40 @@ def dead_letters(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             "'%(name)s' has %(number)s dead letters.",
             count.number,
         )
-        tallies = stats.tallies.get((CONSUMER, name)) if queue == f"{CONSUMER}:{name}" else None
-        if tallies and name == TASK_CONSUMER:
-            tallies = _only_dead_task(stats, count) or tallies
         dead = [each for each in (tallies.cohorts if tallies else ()) if each.state is State.DEAD]
         latest = min(dead, key=lambda each: (each.cause != cause, each.age), default=None)
         yield Diagnosis(
             "dead_letters",
-            Level.ERROR,
+            Level.WARNING if tallies and _expires(tallies) else Level.ERROR,
             name,
             summary % {"name": tallies.name if tallies else name, "number": count},
-            advice_for(cause) or _("Fix the cause, then requeue or discard the dead letters."),
+            advice_for(cause, name)
+            or _("Fix the cause, then requeue or discard the dead letters."),
             Button(_("Requeue or discard"), view="dead_letters", query={"queue": queue}),
             **(deliveries.naming(tallies, latest) if tallies and latest else {}),
         )
 
 
-def _only_dead_task(stats: Stats, dead: Count) -> Tallies | None:
-    """Return the tallies of the task to which all dead letters of tasks belong, if there is one."""
-    tasks = (each for each in stats.tallies.values() if each.kind == TASK)
-    found = next((each for each in tasks if each["dead"].count == dead), None)
-    return None if dead.is_estimate else found
+def _expires(tallies: Tallies) -> bool:
+    """Return whether the project expects this task to fail, because its dead letters have a period."""
+    periods = outbox_settings().retention.dead_tasks
+    return tallies.kind == TASK and any(matches(each, tallies.name) for each in periods)
+
+
+def _by_task(stats: Stats, consumer: Tallies) -> list[Tallies]:
+    """Divide a consumer's dead letters, so that those which expire do not hide the others.
+
+    The others keep the consumer's name, unless they all belong to one task.
+    """
+    tasks = [each for each in tasks_of(stats.tallies, consumer.name) if each["dead"].count.number]
+    expiring, others = list(filter(_expires, tasks)), [it for it in tasks if not _expires(it)]
+    skipped = {id(cohort) for each in expiring for cohort in each.cohorts}
+    rest = replace(consumer, cohorts=tuple(it for it in consumer.cohorts if id(it) not in skipped))
+    dead = rest["dead"].count
+    if len(others) == 1 and others[0]["dead"].count == dead and not dead.is_estimate:
+        return [*others, *expiring]
+    # If counting has stopped at its limit, other tasks may have dead letters that were not counted.
+    return [rest, *expiring] if dead.number else [consumer] if dead.is_estimate else expiring
 
 
 def _processes() -> Button:

@@ -18,9 +18,9 @@ from django.utils.translation import ngettext
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, consumer_named, is_registered
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.logs.times import in_words
+from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMER, TASK_CONSUMERS
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
 from django_outbox.operations.diagnoses.publishing import KEY_CAUSES
@@ -46,7 +46,7 @@ _NONE: Final = timedelta(0)
 def _handlers(stats: Stats) -> Iterator[Tallies]:
     """Yield the tallies of each consumer and task that is not paused. No delivery is in two of them."""
     for each in (*stats.tallies.values(), *stats.reported):
-        is_own = each.kind == TASK or (each.kind == CONSUMER and each.name != TASK_CONSUMER)
+        is_own = each.kind == TASK or (each.kind == CONSUMER and each.name not in TASK_CONSUMERS)
         if is_own and not each.is_paused:
             yield each
 
@@ -68,11 +68,20 @@ def naming(tallies: Tallies, cohort: Cohort) -> dict[str, Any]:
             details += " " + _("Last error: %s") % error
     return {
         "details": details,
-        "consumer": TASK_CONSUMER if is_task else tallies.name,
+        "consumer": tallies.consumer,
         "task": tallies.name if is_task else "",
         "state": "" if tallies.queue else _NAMES[cohort.state],
         "message": example.message_id if example and isinstance(example.message_id, UUID) else None,
     }
+
+
+def continuing_command(stats: Stats, kind: str, name: str) -> tuple[str, str]:
+    """Return the consumer of a task or consumer, and the command that makes its deliveries due."""
+    consumer, which = name, "--all"
+    if kind == TASK:
+        known = stats.tallies.get((kind, name))
+        consumer, which = known.consumer if known else TASK_CONSUMER, f"--task {name}"
+    return consumer, f"manage.py outbox_requeue --consumer {consumer} --status pending {which}"
 
 
 def _declared(tallies: Tallies) -> Consumer | None:
@@ -155,7 +164,7 @@ def _succeeds(stats: Stats, tallies: Tallies, failed: list[Cohort]) -> bool:
         return True
     # Only the latest done deliveries were read, and they may all belong to busier consumers.
     # On a broker, no done messages are known, and the rates of all tasks are counted together.
-    name = TASK_CONSUMER if tallies.queue and tallies.kind == TASK else tallies.name
+    name = tallies.consumer if tallies.queue else tallies.name
     own = (e for e in stats.flow if (e.kind, e.name, e.queue) == (CONSUMER, name, tallies.queue))
     return any(each.handled_per_minute for each in own)
 
@@ -167,6 +176,8 @@ def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
         summary %= {"name": tallies.name}
         advice = advice_for(cohort.cause)
         return _problem("missing_key", Level.ERROR, tallies, cohort, summary, advice)
+    if tallies.consumer == DURABLE_CONSUMER:  # The task has asked for these retries itself.
+        failed = [each for each in failed if each.cause != Cause.RAISED]
     attempts = sum(
         each.number * max(each.attempts - (each.state is State.STARTED), 1) for each in failed
     )
@@ -178,7 +189,7 @@ def _failing(stats: Stats, tallies: Tallies) -> Diagnosis | None:
         "'%(name)s' is failing: %(number)s messages wait for a retry, and none has been handled since.",
         count.number,
     ) % {"name": tallies.name, "number": count}
-    advice = advice_for(cohort.cause)
+    advice = advice_for(cohort.cause, tallies.consumer)
     return _problem("consumer_failing", Level.ERROR, tallies, cohort, summary, advice)
 
 
@@ -199,7 +210,7 @@ def retrying(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 "%(number)s messages for '%(name)s' have failed and are being tried again.",
                 count.number,
             ) % {"name": tallies.name, "number": count}
-            advice = advice_for(cohort.cause)
+            advice = advice_for(cohort.cause, tallies.consumer)
             yield _problem("retrying", Level.WARNING, tallies, cohort, summary, advice)
 
 
@@ -237,12 +248,15 @@ def handler_hangs(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             " itself when its lease ends."
         )
         level = Level.ERROR if waited > limits.age else Level.WARNING
+        if tallies.consumer == DURABLE_CONSUMER:  # As in Celery, a task may run for hours.
+            level = Level.WARNING if waited > limits.lag else Level.INFO
+            advice = _("If it should not take this long, stop it, and give the task a time_limit.")
         yield _problem("handler_hangs", level, tallies, cohort, summary, advice)
 
 
 def _time_limit(tallies: Tallies) -> timedelta:
     own = declared.timeout if (declared := _declared(tallies)) else None
-    if tallies.kind == TASK:
+    if tallies.run_by == TASK_CONSUMER:
         with suppress(Exception):  # This process may lack the task, or its module may be broken.
             from django_outbox.django_tasks.options import options_for
 
@@ -273,7 +287,7 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         summary = _(
             "Messages for '%(name)s' have waited for %(time)s behind an earlier one of their aggregate."
         ) % {"name": tallies.name, "time": in_words(waited)}
-        if tallies.kind == TASK:
+        if tallies.run_by == TASK_CONSUMER:
             summary = _("Tasks have waited for %(time)s for a lock that '%(name)s' holds.")
             summary %= {"name": tallies.name, "time": in_words(waited)}
         advice = _("Retry or discard the earlier message. The others then follow.")
@@ -290,7 +304,15 @@ def consumer_blocked(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
                 " The others then follow."
             )
         level = Level.ERROR if waited > limits.age else Level.WARNING
+        if _is_own_retry(tallies, cohort):
+            level = Level.WARNING
         yield _problem("consumer_blocked", level, tallies, cohort, summary, advice)
+
+
+def _is_own_retry(tallies: Tallies, cohort: Cohort) -> bool:
+    """Return whether a durable task has asked for these retries, which it may do for as long as it likes."""
+    is_asked_for = cohort.cause in (Cause.RAISED, Cause.HANDLER_POSTPONED) and cohort.attempts > 0
+    return tallies.consumer == DURABLE_CONSUMER and cohort.state in _ACTIVE and is_asked_for
 
 
 def _is_postponed(cohort: Cohort) -> bool:
@@ -301,7 +323,8 @@ def _is_postponed(cohort: Cohort) -> bool:
 def postponed(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report the messages that are still postponed more than ``limits.age`` after their first attempt."""
     for tallies in _handlers(stats):
-        cohort = _first_tried(filter(_is_postponed, tallies.cohorts))
+        found = filter(_is_postponed, tallies.cohorts)
+        cohort = _first_tried(each for each in found if not _is_own_retry(tallies, each))
         if cohort and cohort.since_first_attempt > limits.age:
             summary = _("A message for '%(name)s' has been postponed for %(time)s.")
             summary %= {"name": tallies.name, "time": in_words(cohort.since_first_attempt)}

@@ -7,21 +7,20 @@ from datetime import timedelta
 
 from django.utils.translation import gettext as _
 
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.logs.times import in_words
-from django_outbox.messages.routing import DJANGO_TASKS
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.operations.diagnoses.base import Diagnosis, Level, Limits
-from django_outbox.operations.diagnoses.deliveries import wait_for_worker
+from django_outbox.operations.diagnoses.deliveries import continuing_command, wait_for_worker
 from django_outbox.operations.monitoring.flow import CONSUMER, FlowRow
 from django_outbox.operations.monitoring.stats import LimitSeen, Stats
-from django_outbox.operations.monitoring.tallies import TASK
+from django_outbox.operations.monitoring.tallies import TASK, tasks_of
 
 
 def at_limit(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each limit that keeps messages waiting. A wait above ``limits.age`` is a warning."""
     for each in stats.limited:
         task = each.name if each.kind == TASK else ""
-        consumer = TASK_CONSUMER if task else each.name
+        consumer, command = continuing_command(stats, each.kind, each.name)
         summary = _("'%(name)s' is at its limit, %(limit)s.")
         advice = _(
             "Waiting uses no attempts. If the backlog keeps growing, raise the limit or send fewer"
@@ -29,9 +28,8 @@ def at_limit(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
         )
         if each.held_for:
             summary = _("'%(name)s' has postponed all its messages for another %(time)s.")
-            which = f"--topic '{DJANGO_TASKS}.#.{task}'" if task else "--all"
             advice = _("If this happens often, set a lower max_rate. To continue now, run %s.")
-            advice %= f"manage.py outbox_requeue --consumer {consumer} --status pending {which}"
+            advice %= command
         summary %= {"name": each.name, "limit": each.limit, "time": in_words(each.held_for)}
         is_late = wait_for_worker(stats.tallies[each.kind, each.name]) > limits.age
         level = Level.WARNING if is_late else Level.INFO
@@ -51,8 +49,8 @@ def _outlook(seen: LimitSeen) -> str:
 def waits_only_for_limits(row: FlowRow, stats: Stats, lag: timedelta) -> bool:
     """Return whether limits explain every wait of more than ``lag`` at this consumer."""
     limited = {(each.kind, each.name) for each in stats.limited}
-    if (row.kind, row.name) != (CONSUMER, TASK_CONSUMER):
+    if row.kind != CONSUMER or row.name not in TASK_CONSUMERS:
         return (row.kind, row.name) in limited
-    tasks = {key for key in stats.tallies if key[0] == TASK}
+    tasks = {(TASK, each.name) for each in tasks_of(stats.tallies, row.name)}
     waits = (wait_for_worker(stats.tallies[key]) for key in tasks - limited)
     return bool(tasks & limited) and all(each <= lag for each in waits)

@@ -7,11 +7,10 @@ from collections.abc import Iterator
 from django.utils.translation import gettext as _
 
 from django_outbox.causes import Cause
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.logs.times import in_words, with_zone
-from django_outbox.messages.routing import DJANGO_TASKS
 from django_outbox.operations.advice import advice_for
 from django_outbox.operations.diagnoses.base import Button, Diagnosis, Level, Limits
+from django_outbox.operations.diagnoses.deliveries import continuing_command
 from django_outbox.operations.monitoring.flow import CONSUMER
 from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import TASK
@@ -21,7 +20,8 @@ def service_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     """Report each outage of a consumer that is not paused. A wait above ``limits.age`` is an error."""
     for each in stats.outages:
         task = each.name if each.kind == TASK else ""
-        consumer, waited = TASK_CONSUMER if task else each.name, stats.taken_at - each.since
+        consumer, command = continuing_command(stats, each.kind, each.name)
+        waited = stats.taken_at - each.since
         if stats.pause_of(CONSUMER, consumer):
             continue
         level = Level.WARNING if each.holds_back or waited > limits.lag else Level.INFO
@@ -34,8 +34,6 @@ def service_down(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
             )
         if each.id is not None:
             button = Button(_("Try now"), view="try_now", args=(each.id,))
-            which = f"--topic '{DJANGO_TASKS}.#.{task}'" if task else "--all"
-            command = f"manage.py outbox_requeue --consumer {consumer} --status pending {which}"
             advice += " " + _("To try now, run %s.") % command
         yield Diagnosis(
             "service_down",

@@ -95,6 +95,7 @@ def _replay(rows: OutboxMessageQuerySet, reason: str) -> int:
     webhook endpoints do not. Messages on a Debezium route are handed to Debezium again instead of
     becoming pending.
     """
+    rows = rows.filter(REPLAY.takes)
     if has_deliveries(rows.db):
         clear_for_replay(list(rows.published().values_list("message_id", flat=True)), rows.db)
     # Use each topic's current route, regardless of whether a relay or Debezium published it before.
@@ -218,7 +219,8 @@ DISCARD = Action("discard", _discard, Q(status__in=UNPUBLISHED), UNPUBLISHED)
 REPLAY = Action(
     "replay",
     _replay,
-    Q(status=Status.PUBLISHED),
+    # A durable task has not agreed to run again, so only a forced replay to its consumer takes it.
+    Q(status=Status.PUBLISHED) & ~Q(kind=Kind.DURABLE_TASK),
     (Status.PUBLISHED,),
     reruns_tasks=True,
     relies_on_inbox=True,

@@ -124,16 +124,16 @@ def forced_consumer(name: str, queue: str = "") -> Consumer:
     return task.outbox_consumer
 
 
-def kinds_for(name: str, queue: str = "") -> tuple[Kind, ...]:
+def kinds_for(name: str, queue: str = "", *, force: bool = False) -> tuple[Kind, ...]:
     """Return the kinds of outbox rows that can be replayed to the consumer ``name``.
 
     Events always can. Incoming webhooks never reach a broker, so they are included only if the
-    consumer uses the database transport and no broker ``queue`` is given.
+    consumer uses the database transport and no broker ``queue`` is given. The calls of durable tasks
+    also need ``force``.
     """
-    is_in_database = not queue and _patterns_in_database(name)
-    return (
-        (*EVENT_KINDS, Kind.INCOMING_WEBHOOK, Kind.DURABLE_TASK) if is_in_database else EVENT_KINDS
-    )
+    if queue or not _patterns_in_database(name):
+        return EVENT_KINDS
+    return (*EVENT_KINDS, Kind.INCOMING_WEBHOOK, *[Kind.DURABLE_TASK] * force)
 
 
 def _patterns_in_database(name: str) -> Sequence[str]:
@@ -207,7 +207,7 @@ def replay_to_consumer(
     :raises ReplayStopped: At the first message that the broker does not confirm.
     """
     sent = seen = not_taken = forgotten = 0
-    kinds = kinds_for(name, queue)
+    kinds = kinds_for(name, queue, force=force)
     forced = forced_consumer(name, queue) if force else None
     with destination_of(name, queue) as destination:
         for ids in id_chunks(messages, chunk):

@@ -95,7 +95,7 @@ def state_of(message: OutboxMessage) -> MessageState:
         return MessageState.IN_FLIGHT
     if is_parked_time(message.available_at):
         return MessageState.PAUSED
-    if message.kind not in outbox_settings().routes.kinds:
+    if message.kind not in outbox_settings().relayed_kinds:
         return MessageState.OTHER_KIND
     if message.is_blocked:  # type: ignore[attr-defined]  # annotated
         return MessageState.BLOCKED

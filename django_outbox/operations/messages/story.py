@@ -56,7 +56,7 @@ _MAX_NAMES: Final = 100
 _AT_WORK: Final = ("at work from ", "at work: ")
 #: The page is needed most when something is broken, so these errors only leave states unknown.
 _UNREADABLE: Final = (DatabaseError, ImproperlyConfiguredOutbox, UnknownTenant)
-_FOR_CONSUMERS: Final = (Kind.EVENT, Kind.DEBEZIUM, Kind.INCOMING_WEBHOOK)
+_FOR_CONSUMERS: Final = (Kind.EVENT, Kind.DEBEZIUM, Kind.INCOMING_WEBHOOK, Kind.DURABLE_TASK)
 #: After any other failure, such as a crash, the end of the attempt was recorded late or not at all.
 _ENDED_IN_HANDLER: Final = (Cause.RAISED, Cause.HANDLER_REJECTED, Cause.TIMED_OUT)
 

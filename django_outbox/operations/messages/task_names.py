@@ -1,11 +1,24 @@
-"""Convert between the name of a Django task and the topics of its messages."""
+"""Convert between the name of a task and the topics of its messages.
+
+A task is a Django task or a durable Celery task. Each of the two kinds is run by one built-in consumer.
+"""
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 from django.conf import settings
 
-from django_outbox.conf import task_backends
-from django_outbox.messages.routing import DJANGO_TASKS, fitting_topic
+from django_outbox.conf import has_durable_setting, task_backends
+from django_outbox.exceptions import ImproperlyConfiguredOutbox
+from django_outbox.messages.routing import (
+    DJANGO_TASKS,
+    DURABLE_CONSUMER,
+    DURABLE_TASKS,
+    TASK_CONSUMER,
+    fitting_topic,
+)
+from django_outbox.startup.lazy import on_use
 
 
 def _dotted_queues() -> list[str]:
@@ -16,16 +29,41 @@ def _dotted_queues() -> list[str]:
     return sorted((each for each in words if "." in each), key=lambda each: (-len(each), each))
 
 
-def patterns_of_task(name: str) -> list[str]:
-    """Return the topic patterns that match this task's messages in every queue, and no others."""
-    return [f"{DJANGO_TASKS}.{queue}.{name}" for queue in ("*", *_dotted_queues())]
+def configured_task_consumers() -> tuple[str, ...]:
+    """Return the consumers of the kinds of task that the settings turn on. The default is Django's."""
+    if not has_durable_setting():
+        return (TASK_CONSUMER,)
+    return (TASK_CONSUMER, DURABLE_CONSUMER) if task_backends() else (DURABLE_CONSUMER,)
+
+
+def patterns_of_task(name: str, *consumers: str) -> list[str]:
+    """Return the topic patterns that match this task's messages in every queue, and no others.
+
+    They are for the tasks of these consumers, or else of ``configured_task_consumers()``.
+    """
+    prefixes = {
+        TASK_CONSUMER: [f"{DJANGO_TASKS}.{queue}" for queue in ("*", *_dotted_queues())],
+        DURABLE_CONSUMER: [DURABLE_TASKS],
+    }
+    chosen = consumers or configured_task_consumers()
+    return [f"{prefix}.{name}" for each in chosen for prefix in prefixes[each]]
 
 
 def task_of(topic: str) -> str:
     """Return the name of the task that a topic or pattern stands for, or "" if it is not one task."""
     prefix, _, rest = topic.partition(".")
-    if prefix != DJANGO_TASKS:
-        return ""
-    queue = next((each for each in _dotted_queues() if rest.startswith(f"{each}.")), None)
-    name = rest.removeprefix(f"{queue or rest.partition('.')[0]}.") if "." in rest else ""
+    name = rest if prefix == DURABLE_TASKS else ""
+    if prefix == DJANGO_TASKS and "." in rest:
+        queue = next((each for each in _dotted_queues() if rest.startswith(f"{each}.")), None)
+        name = rest.removeprefix(f"{queue or rest.partition('.')[0]}.")
     return "" if "*" in name or "#" in rest else name
+
+
+def declared_durable_tasks() -> set[str]:
+    """Return the names of the durable tasks that this process has loaded, except for Celery's own."""
+    if has_durable_setting():
+        with suppress(ImproperlyConfiguredOutbox):  # The system checks report it.
+            app = on_use("brokers.celery.project.project_app")()
+            names = on_use("brokers.celery.durable.matching.durable_tasks")(app)
+            return {fitting_topic(each) for each in names if not each.startswith("celery.")}
+    return set()

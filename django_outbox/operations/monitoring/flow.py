@@ -16,6 +16,7 @@ from django.db import connections
 from django_outbox.causes import Cause
 from django_outbox.consumers.activity import REDELIVERY_GRACE, SENDER, Report
 from django_outbox.databases.clock import as_moment
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import ConsumerProcess
 from django_outbox.operations.monitoring.figures import (
     MISSED,
@@ -313,6 +314,10 @@ def _measured(row: FlowRow, found: _Reported, now: datetime) -> FlowRow:
         # Another process may have handled a message since this one began to fail.
         successes = (each.last_result_ago for each in reports if not each.streak)
         stuck_for = max(stuck_for, min([worst.failing_for, *filter(None, successes)]))
+    if (
+        row.name == DURABLE_CONSUMER
+    ):  # A task may run for hours, or keep retrying, while others work.
+        stuck_for = 0.0
     return replace(
         row,
         oldest=oldest,

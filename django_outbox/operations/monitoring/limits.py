@@ -12,6 +12,7 @@ from django.db import connections
 from django_outbox.consumers.registry import consumer_named, is_registered
 from django_outbox.databases.clock import as_moment
 from django_outbox.deliveries.limits import governs_any, limits_of, taken_places
+from django_outbox.messages.routing import fitting_topic
 from django_outbox.models import Quota
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import CONSUMER
@@ -32,7 +33,8 @@ def reached_limits(stats: Stats, alias: str) -> Iterator[LimitSeen]:
 
     stored = Quota.objects.using(alias).select_related("destination").order_by("id")
     for quota in stored if stats.tallies else ():
-        kind, name = (TASK, quota.task) if quota.task else (CONSUMER, quota.destination.name)
+        task = fitting_topic(quota.task)
+        kind, name = (TASK, task) if task else (CONSUMER, quota.destination.name)
         tallies, held = stats.tallies.get((kind, name)), max(-since(quota.held_until), 0.0)
         if tallies is None or tallies.is_paused:
             continue

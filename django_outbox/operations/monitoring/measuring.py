@@ -16,11 +16,12 @@ from django_outbox.databases import database_for
 from django_outbox.databases.bounded import ScalarQuery
 from django_outbox.databases.clock import as_moment
 from django_outbox.databases.features import uses_sql
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
 from django_outbox.encryption.tenancy import confined_tenant
 from django_outbox.history.figures import ANY_TASK, IDLE, RELAYS, TOTAL, UNKNOWN, Figures, Series
+from django_outbox.messages.routing import TASK_CONSUMERS
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage
+from django_outbox.operations.messages.task_names import configured_task_consumers
 from django_outbox.operations.monitoring.backlog import close_monitors, delivery_row
 from django_outbox.operations.monitoring.figures import Count
 from django_outbox.operations.monitoring.flow import (
@@ -139,16 +140,20 @@ def _figures(
     others = (
         IDLE if total.backlog == 0 and not total.is_lower_bound and not unreported else attempts
     )
-    for name in {TASK_CONSUMER, *(each.name for each in all_consumers())} - sources.keys():
+    for name in {
+        *configured_task_consumers(),
+        *(each.name for each in all_consumers()),
+    } - sources.keys():
         found[Series(CONSUMER, name)] = others
     found |= {Series(TASK, row.name): _sum([row]) for row in tasks}
-    all_tasks = found[Series(CONSUMER, TASK_CONSUMER)]
-    is_divided = all_tasks.backlog == 0 or (
-        TASK_CONSUMER in sources and all(row.kind == CONSUMER for row in sources[TASK_CONSUMER])
-    )
-    found[ANY_TASK] = Figures(all_tasks.handled, all_tasks.failed)
-    if is_divided:
-        found[ANY_TASK] = IDLE._replace(is_lower_bound=all_tasks.is_lower_bound)
+    runners = {it: found[key] for it in TASK_CONSUMERS if (key := Series(CONSUMER, it)) in found}
+    found[ANY_TASK] = IDLE._replace(is_lower_bound=any(e.is_lower_bound for e in runners.values()))
+    for name, all_tasks in runners.items():
+        is_divided = all_tasks.backlog == 0 or (
+            name in sources and all(row.kind == CONSUMER for row in sources[name])
+        )
+        if not is_divided:
+            found[ANY_TASK] = Figures(all_tasks.handled, all_tasks.failed)
     return found
 
 

@@ -19,7 +19,7 @@ from django_outbox.consumers.registry import REACTION_SUFFIX, Consumer, is_regis
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import routed_consumers, stored_consumers
 from django_outbox.encryption.scanning.locations import has_table
-from django_outbox.messages.routing import overlap
+from django_outbox.messages.routing import TASK_CONSUMERS, overlap
 from django_outbox.models import Delivery, Destination, ProcessedMessage
 from django_outbox.operations.monitoring.flow import ConsumerSeen, consumer_processes
 
@@ -45,6 +45,7 @@ class Rename:
 
 def likely_renames(alias: str, names: Sequence[str]) -> tuple[Rename, ...]:
     """Return the likely renames among these stored consumers. If all are declared, no query is made."""
+    names = [each for each in names if each not in TASK_CONSUMERS]
     gone = [it for it in names if not it.endswith(REACTION_SUFFIX) and not is_registered(it)]
     if not gone:
         return ()
@@ -53,7 +54,7 @@ def likely_renames(alias: str, names: Sequence[str]) -> tuple[Rename, ...]:
     recent = set(rows.filter(created_at__gt=DatabaseNow() - _RECENT))
     pairs = product(
         [stored[name] for name in gone if name in stored],
-        [each for each in routed_consumers() if each.name in stored],
+        [each for each in routed_consumers() if each.name in stored and each.name in names],
     )
     found, paired = [], set[str]()
     for undeclared, consumer in sorted(pairs, key=lambda pair: _likeness(*pair), reverse=True):

@@ -81,7 +81,8 @@ def _of_queue(row: FlowRow, reports: _Reports, now: datetime) -> Iterator[Tallie
                 cohorts.append(_cohort(State.BLOCKED, waited))
     for (kind, name), cohorts in groups.items():
         capped = frozenset({"due"} if len(cohorts) >= REPORTED else ())
-        yield Tallies(kind, name, tuple(cohorts), capped=capped, queue=row.name)
+        run_by = TASK_CONSUMER if kind == TASK else ""
+        yield Tallies(kind, name, tuple(cohorts), capped=capped, queue=row.name, run_by=run_by)
 
 
 def _running(reports: _Reports, *, is_waited_for: bool) -> Iterator[_Found]:

@@ -75,7 +75,7 @@ def count_messages(
     if has_pauses:
         before = Q(available_at__lt=as_parameter(PARKED_FROM, connections[messages.db]))
         waiting, states["scheduled"] = waiting.filter(before), states["scheduled"].filter(before)
-    kinds = outbox_settings().routes.kinds
+    kinds = outbox_settings().relayed_kinds
     is_other = Case(When(kind__in=kinds, then=False), default=True, output_field=BooleanField())
     of_kind = waiting.not_leased().annotate(is_other=is_other).values("is_other")
     in_order = waiting.annotate(is_blocked=IsBlocked()).values("is_blocked")

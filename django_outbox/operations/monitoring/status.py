@@ -6,12 +6,13 @@ from contextlib import suppress
 from dataclasses import replace
 
 from django_outbox.conf import outbox_settings
+from django_outbox.consumers.activity import Report
 from django_outbox.consumers.registry import all_consumers
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.databases.capturing import connector_state
 from django_outbox.databases.vacuum import vacuum_holders
 from django_outbox.exceptions import ImproperlyConfiguredOutbox
-from django_outbox.messages.routing import Kind
+from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import PauseKind
 from django_outbox.operations.monitoring.backlog import BrokerReadings, delivery_rows, read_brokers
 from django_outbox.operations.monitoring.extensions import extensions
@@ -95,10 +96,27 @@ def _with_stored_consumers(process: ConsumerSeen, stats: Stats) -> ConsumerSeen:
         return process
     reports = tuple(
         each
-        for each in process.reports
+        for each in (*process.reports, *_for_stored_calls(process))
         if each.transport != "database" or (CONSUMER, each.consumer) in stats.tallies
     )
     return replace(process, reports=reports)
+
+
+def _for_stored_calls(process: ConsumerSeen) -> list[Report]:
+    """Return a report for a Celery worker without ``DURABLE``, which still runs the stored calls."""
+    if DURABLE_CONSUMER in process.consumes:
+        return []
+    return [
+        Report(
+            transport="database",
+            consumer=DURABLE_CONSUMER,
+            celery_queue=each.celery_queues[0],
+            celery_queues=each.celery_queues,
+            busy_for=each.busy_for,
+        )
+        for each in process.reports[:1]
+        if each.celery_queues
+    ]
 
 
 def _with_queues(pause: PauseSeen) -> PauseSeen:

@@ -7,8 +7,8 @@ queries depends neither on the number of deliveries nor on the number of consume
 from __future__ import annotations
 
 from collections import Counter, defaultdict
-from collections.abc import Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime, timedelta
 from typing import Any, Final, NamedTuple, TypeAlias
 from uuid import UUID
@@ -36,9 +36,8 @@ from django_outbox.databases import outbox_alias
 from django_outbox.databases.bounded import oldest_of_groups
 from django_outbox.databases.clock import DatabaseNow, as_moment
 from django_outbox.databases.features import uses_sql
-from django_outbox.deliveries.dispatch import TASK_CONSUMER
 from django_outbox.deliveries.lifecycle import State
-from django_outbox.messages.routing import DJANGO_TASKS
+from django_outbox.messages.routing import DJANGO_TASKS, DURABLE_TASKS, TASK_CONSUMERS
 from django_outbox.models import (
     Delivery,
     DeliveryStatus,
@@ -71,7 +70,7 @@ LABELS: Final[dict[str, Promise]] = {
 }
 #: The states of a delivery that waits only for its next attempt.
 WAITING: Final = (State.DUE, State.CLAIMED, State.RETRYING, State.POSTPONED)
-#: The ``kind`` of the tallies of a Django task.
+#: The ``kind`` of the tallies of a Django task or a durable Celery task.
 TASK: Final = "task"
 
 #: The maximum number of blocked deliveries that are counted, for all destinations together.
@@ -114,6 +113,8 @@ class Cohort:
     """Whether each has been attempted, and later deliveries of its aggregate wait for it."""
     cause: str = ""
     """The ``Cause`` of the last attempt that has a result."""
+    task_queue: str = ""
+    """The queue of a task's calls."""
     number: int
     age: timedelta
     since_first_attempt: timedelta
@@ -159,6 +160,13 @@ class Tallies:
     """The states whose counts are lower bounds, because counting stopped at a limit."""
     queue: str = ""
     """The broker's queue, if these are not stored deliveries but the messages that workers report."""
+    run_by: str = ""
+    """The consumer that runs a task. If both kinds of task have the name, it is the one with more waiting."""
+
+    @property
+    def consumer(self) -> str:
+        """The name of the consumer or publisher that gets the deliveries."""
+        return self.run_by or self.name
 
     def __getitem__(self, state: str) -> Tally:
         states = _states_of(state, is_paused=self.is_paused)
@@ -198,6 +206,11 @@ class Tallies:
         return {state: tally.as_json() for state, tally in self.items()}
 
 
+def tasks_of(tallies: Mapping[tuple[str, str], Tallies], consumer: str) -> list[Tallies]:
+    """Return the tallies of the tasks that this consumer runs."""
+    return [each for each in tallies.values() if each.run_by == consumer]
+
+
 def _states_of(state: str, *, is_paused: bool) -> tuple[State, ...]:
     # A delivery that a worker has only prefetched still waits.
     waiting = (State.DUE, State.CLAIMED)
@@ -215,25 +228,32 @@ def deliveries_of(kind: str, name: str, state: str | None = None) -> QuerySet[De
     """
     alias = outbox_alias()
     rows: QuerySet[Delivery] = Delivery.objects.using(alias)
+    names: Sequence[str] = [name]
     if kind == TASK:
         topic = Concat(
             Value(f"{DJANGO_TASKS}."), "queue", Value(f".{name}"), output_field=CharField()
         )
-        rows = rows.filter(Q(topic=topic) | Q(topic=name))
-        kind, name = DestinationKind.CONSUMER, TASK_CONSUMER
-    stored = Destination.objects.using(alias).filter(kind=kind, name=name)
-    rows = rows.filter(destination_id__in=list(stored.values_list("id", flat=True)))
+        rows = rows.filter(Q(topic=topic) | Q(topic__in=[name, f"{DURABLE_TASKS}.{name}"]))
+        kind, names = DestinationKind.CONSUMER, TASK_CONSUMERS
+    stored = Destination.objects.using(alias).filter(kind=kind, name__in=names)
+    ids = dict(stored.values_list("name", "id"))
     if state is None:
-        return rows
-    pause = _consumer_pauses(alias).filter(name=name)
-    is_paused = kind == DestinationKind.CONSUMER and state in ("due", "paused") and pause.exists()
-    conditions = [each.condition for each in _states_of(state, is_paused=is_paused)]
+        return rows.filter(destination_id__in=list(ids.values()))
+    paused = set[str]()
+    if kind == DestinationKind.CONSUMER and state in ("due", "paused"):
+        paused = set(_consumer_pauses(alias).filter(name__in=names).values_list("name", flat=True))
+    conditions = [
+        Q(each.condition, destination_id=pk)
+        for consumer, pk in ids.items()
+        for each in _states_of(state, is_paused=consumer in paused)
+    ]
     return rows.filter(Q(*conditions, _connector=Q.OR)) if conditions else rows.none()
 
 
 def task_name(topic: str, queue: str) -> str:
     """Return the name of the task that a delivery with this topic and task queue runs."""
-    return topic.removeprefix(f"{DJANGO_TASKS}.{queue}.")
+    is_durable = topic.startswith(f"{DURABLE_TASKS}.")
+    return topic.removeprefix(f"{DURABLE_TASKS}." if is_durable else f"{DJANGO_TASKS}.{queue}.")
 
 
 def _consumer_pauses(alias: str) -> QuerySet[Pause]:
@@ -246,7 +266,7 @@ def count_deliveries(
     """Return the tallies of each stored consumer and publisher, and of each task with recent deliveries.
 
     The keys are ``(kind, name)``, in sorted order. The deliveries of tasks are counted twice: under
-    the name of their task, and under the consumer ``django-tasks``. Up to ``COUNTED`` pending and as
+    the name of their task, and under the consumer that runs it. Up to ``COUNTED`` pending and as
     many dead deliveries are counted for each destination.
 
     :param database: The database alias. The default is the outbox's database.
@@ -261,7 +281,7 @@ def count_deliveries(
         return {}
     paused = set(_consumer_pauses(alias).values_list("name", flat=True))
     cohorts, blocked = _cohorts(alias, destinations, among)
-    found = {}
+    found: dict[tuple[str, str], Tallies] = {}
     for each in destinations:
         capped = {"dead"} if each.many_dead else set()
         if each.many_pending:
@@ -273,8 +293,19 @@ def count_deliveries(
         groups = {(TASK, task): own for task, own in by_task.items() if task}
         groups[each.kind, each.name] = [cohort for own in by_task.values() for cohort in own]
         for key, own in groups.items():
-            found[key] = Tallies(*key, tuple(own), is_paused, frozenset(capped))
+            run_by = each.name if key[0] == TASK else ""
+            new = Tallies(*key, tuple(own), is_paused, frozenset(capped), run_by=run_by)
+            found[key] = _joined(found[key], new) if key in found else new
     return dict(sorted(found.items()))
+
+
+def _joined(*namesakes: Tallies) -> Tallies:
+    """Add up a Django task and a durable task with one name, as after moving it from one kind to the other."""
+    busier = max(namesakes, key=lambda it: it.tally(lambda e: e.state != State.DONE).count.number)
+    cohorts = tuple(cohort for each in namesakes for cohort in each.cohorts)
+    return replace(
+        busier, cohorts=cohorts, capped=frozenset().union(*(e.capped for e in namesakes))
+    )
 
 
 def _in_index_order(deliveries: _Rows, status: str) -> _Rows:
@@ -301,7 +332,7 @@ def _with_sizes(destinations: QuerySet[Destination], *, is_known: bool) -> _Rows
 
 def _parts(alias: str, destinations: Sequence[Any], among: Sequence[int] | None) -> Iterator[_Rows]:
     """Yield querysets that together select the deliveries to count, each from one index."""
-    tasks = [each.id for each in destinations if each.name == TASK_CONSUMER]
+    tasks = [each.id for each in destinations if each.name in TASK_CONSUMERS]
     deliveries = _described(Delivery.objects.using(alias), tasks)
     if among is not None:
         yield deliveries.filter(id__in=among or [0])
@@ -400,6 +431,7 @@ def _cohorts(
             is_unknown=bool(row["is_unknown"]),
             is_blocking=bool(row["is_blocking"]),
             cause=row["cause"],
+            task_queue=row["task_queue"],
             number=row["number"],
             age=age(row["since"]),
             since_first_attempt=age(row["first_attempt"]),

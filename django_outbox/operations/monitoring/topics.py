@@ -16,7 +16,14 @@ from enum import Enum, auto
 from django_outbox.conf import DATABASE_PUBLISHER, LOCAL_PUBLISHER, OutboxSettings, outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers
 from django_outbox.event_types.registry import all_event_types
-from django_outbox.messages.routing import DOCUMENT_PREFIXES, EVENT_KINDS, covers, matches, overlap
+from django_outbox.messages.routing import (
+    DOCUMENT_PREFIXES,
+    DURABLE_TASKS,
+    EVENT_KINDS,
+    covers,
+    matches,
+    overlap,
+)
 from django_outbox.publishers.broker import Bindings, Broker
 from django_outbox.publishers.registry import all_brokers, broker_of
 from django_outbox.transports.queues import ConsumedQueue, binding_matches
@@ -161,8 +168,8 @@ def _of_consumer(
         if settings.publishers[alias].backend in (LOCAL_PUBLISHER, DATABASE_PUBLISHER)
     ]
     for pattern in consumer.patterns:
-        if pattern.startswith(DOCUMENT_PREFIXES):
-            continue  # Incoming webhooks have neither a queue nor an event type.
+        if pattern.startswith((*DOCUMENT_PREFIXES, f"{DURABLE_TASKS}.")):
+            continue  # Incoming webhooks and durable calls have neither a queue nor an event type.
         if not any(overlap(pattern, each) for each in (*bound, *local)):
             yield DeadEnd(
                 Gap.QUEUE_OF_CONSUMER,

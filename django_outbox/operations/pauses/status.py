@@ -13,6 +13,7 @@ from django_outbox.event_types.registry import all_event_types
 from django_outbox.messages.routing import form_problem, matches
 from django_outbox.models import OutboxMessage, OutboxMessageQuerySet, Pause, PauseKind
 from django_outbox.operations.diagnoses import Diagnosis, diagnose
+from django_outbox.operations.messages.task_names import declared_durable_tasks, task_of
 from django_outbox.operations.monitoring.extensions import extensions
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.pauses import older_relays
@@ -48,6 +49,9 @@ def _unmatched(stored: Pause) -> list[str]:
     patterns = {pattern for each in all_consumers() for pattern in each.patterns}
     known |= {each for each in patterns if form_problem(each) is None}
     if stored.name in patterns or any(matches(stored.name, topic) for topic in known):
+        return []
+    # Pausing a task by its name pauses its topics as a Django task and as a durable task.
+    if (task := task_of(stored.name)) and task in {*map(task_of, known), *declared_durable_tasks()}:
         return []
     text = _(
         "No event type, consumer or recent message has a topic that matches '%s'. The pause is in"

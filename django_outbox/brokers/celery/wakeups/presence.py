@@ -94,11 +94,14 @@ class _JobActivity(Activity):
         self._queues = {job: queue_of(worker.app, job) for job in _jobs()}
         self._busy_from: float | None = None
 
-    @needs(WORKER_REPORTS, otherwise=lambda self: self._queues)
     def served(self) -> dict[Job, str]:
         """Return the jobs whose wake-ups reach this worker, each with its queue."""
-        read = self._worker.app.amqp.queues.consume_from
+        read = self._read_queues()
         return {job: queue for job, queue in self._queues.items() if queue in read}
+
+    @needs(WORKER_REPORTS, otherwise=lambda self: self._worker.app.amqp.queues)
+    def _read_queues(self) -> Any:
+        return self._worker.app.amqp.queues.consume_from
 
     def reports(self) -> list[Report]:
         """Return a report for each consumer, one for the relay task, and one for webhooks."""
@@ -123,7 +126,9 @@ class _JobActivity(Activity):
                 kind = RELAY_READER if job.work is Work.RELAY else SENDER
                 reports.append(Report(transport=kind, busy_for=busy_for, celery_queue=queue))
         busy_with = _oldest_task(running) if is_busy else {}
-        return [replace(each, busy_with=busy_with) for each in reports]
+        reports = reports or [Report(transport=self.transport, busy_for=busy_for)]
+        queues = sorted(self._read_queues())
+        return [replace(each, busy_with=busy_with, celery_queues=queues) for each in reports]
 
 
 def _oldest_task(running: list[Any]) -> dict[str, float]:
