@@ -9,6 +9,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Sequence
 from contextlib import closing
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
@@ -17,6 +18,7 @@ from django.conf import settings
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for
 from django_outbox.encryption.transactions import on_commit
+from django_outbox.messages.routing import DURABLE_CONSUMER, Kind
 from django_outbox.models import OutboxMessage, Status
 from django_outbox.signals import message_enqueued
 
@@ -67,9 +69,12 @@ def publish_committed(alias: str, ids: tuple[int, int]) -> None:
 
     _thread.is_publishing = True
     try:
-        relay = RelayWithMail(database_for(alias), runs_schedules=False)
+        # A durable task runs in a worker, whose wake-up expects to find the call in the outbox.
+        routes = outbox_settings().routes.of_kind(*set(Kind) - {Kind.DURABLE_TASK})
+        own = replace(outbox_settings(), routes=routes)
+        relay = RelayWithMail(database_for(alias), own, runs_schedules=False)
         runners = [RelayRunner(relay), *registered_runners(alias)]
-        if consumers := routed_consumers():
+        if consumers := [each for each in routed_consumers() if each.name != DURABLE_CONSUMER]:
             workers = DeliveryWorkers(alias, consumers)
             workers.store_consumers()
             runners.append(workers)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection
 from contextlib import closing
 from dataclasses import replace
@@ -13,11 +14,11 @@ from django_outbox.consumers.attempt import retry_policy
 from django_outbox.consumers.limits import NO_LIMITS
 from django_outbox.consumers.options import AttemptOptions
 from django_outbox.consumers.policy import Failed
-from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
+from django_outbox.consumers.registry import Consumer, with_reactions
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.workers import DeliveryWorkers
 from django_outbox.messages import Message
-from django_outbox.messages.routing import Route, Routes
+from django_outbox.messages.routing import DURABLE_CONSUMER, Route, Routes
 from django_outbox.runtime.stop import StopFlag
 from django_outbox.signals import consumer_failed
 
@@ -41,6 +42,17 @@ def only_to(settings: OutboxSettings, aliases: Collection[str]) -> OutboxSetting
     return replace(settings, routes=Routes(tuple(map(narrowed, settings.routes.routes))))
 
 
+def raised_by_handler(error: BaseException) -> BaseException | None:
+    """Return the exception behind Celery's ``Retry``, or any other exception itself.
+
+    Return None for a retry without an exception, which is no failure.
+    """
+    celery = sys.modules.get("celery.exceptions")
+    if celery is None or not isinstance(error, celery.Retry):
+        return error
+    return error.exc if isinstance(error.exc, BaseException) else None
+
+
 class DrainedDeliveries:
     """Runs the due deliveries of the database transport for ``Outbox.drain()``, in the calling
     thread.
@@ -48,10 +60,8 @@ class DrainedDeliveries:
     For each failed attempt, it appends a line of text to the list ``failures``.
     """
 
-    def __init__(self, failures: list[str]) -> None:
-        consumers = [
-            _retrying_after(each, _NOT_IN_A_TEST) for each in with_reactions(all_consumers())
-        ]
+    def __init__(self, failures: list[str], declared: Collection[Consumer]) -> None:
+        consumers = [_retrying_after(each, _NOT_IN_A_TEST) for each in with_reactions(declared)]
         self._workers = DeliveryWorkers(outbox_alias(), consumers)
         self._failures = failures
 
@@ -67,6 +77,8 @@ class DrainedDeliveries:
     def _note_failure(
         self, consumer: Consumer, message: Message, failed: Failed, **kwargs: Any
     ) -> None:
+        if consumer.name == DURABLE_CONSUMER and raised_by_handler(kwargs["error"]) is None:
+            return
         self._failures.append(
             f"  {message.topic} {message.id} consumer {consumer.name!r}: {failed.full_reason}"
         )

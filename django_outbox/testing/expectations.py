@@ -15,14 +15,17 @@ from typing import TYPE_CHECKING, Any, Final
 
 from django.utils.module_loading import import_string
 
-from django_outbox.conf import TASK_BACKEND
+from django_outbox.conf import TASK_BACKEND, has_durable_setting
+from django_outbox.consumers.failures import has_keyring
 from django_outbox.encryption.conf import keyring
 from django_outbox.event_types.adapters import plain_payload
 from django_outbox.event_types.registry import event_types_of
 from django_outbox.event_types.sealing import decrypt_fields, find_encrypted_fields, masked_payload
 from django_outbox.messages.routing import (
+    CALL_PREFIXES,
     CELERY_TASKS,
     DJANGO_TASKS,
+    DURABLE_TASKS,
     fitting_topic,
     form_problem,
     matches,
@@ -56,11 +59,12 @@ def expectation(
     kwargs: Mapping[str, Any] | None = None,
 ) -> Expectation:
     """Return the expectation for the arguments of ``Outbox.assert_enqueued()``."""
-    if _is_task(named):
+    if _is_task(named) or _is_durable_task(named):
         if payload is not ANYTHING:
             raise TypeError("A task has no payload. Pass its arguments as args=… and kwargs=….")
         task: Any = named
-        return _of_task(task, args, kwargs)
+        given = _given(args, kwargs)
+        return _of_task(task, given) if _is_task(task) else _of_durable_task(task, given)
     if not isinstance(named, str) and not event_types_of(_class_of(named)):
         _refuse(named)
     if args is not None or kwargs is not None:
@@ -82,6 +86,14 @@ def _is_task(named: object) -> bool:
     from django_outbox.django_tasks.compat import is_task
 
     return is_task(named)
+
+
+def _is_durable_task(named: Any) -> bool:
+    if not (has_durable_setting() and hasattr(named, "apply_async") and hasattr(named, "name")):
+        return False
+    from django_outbox.brokers.celery.durable.matching import is_durable
+
+    return is_durable(named.app, named.name)
 
 
 def _refuse(named: object) -> None:
@@ -131,9 +143,34 @@ def _of_event(named: str | type[Any], payload: Any) -> Expectation:
     return Expectation(repr(topic), is_met_by, {"payload fields": masked_payload(topic, shown)})
 
 
-def _of_task(
-    task: Task[..., Any], args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None
-) -> Expectation:
+def _given(args: Sequence[Any] | None, kwargs: Mapping[str, Any] | None) -> dict[str, Any]:
+    """Return those of a task's expected ``args`` and ``kwargs`` that were given."""
+    if isinstance(args, str | bytes) or not isinstance(args, Sequence | None):
+        raise TypeError(f"args must be a list or a tuple, but its type is {type(args).__name__}.")
+    if not isinstance(kwargs, Mapping | None):
+        raise TypeError(f"kwargs must be a dict, but its type is {type(kwargs).__name__}.")
+    return {name: it for name, it in {"args": args, "kwargs": kwargs}.items() if it is not None}
+
+
+def _of_durable_task(task: Any, given: Mapping[str, Any]) -> Expectation:
+    from django_outbox.brokers.celery.arguments import arguments_of, as_stored
+
+    if given and task.serializer != "json":
+        raise TypeError(
+            f"Only JSON arguments can be compared, but {task.name} uses another format."
+        )
+    topic, wanted = fitting_topic(DURABLE_TASKS, task.name), as_stored(given)
+
+    def is_met_by(message: OutboxMessage) -> bool:
+        return message.topic == topic and all(
+            _is_same(arguments_of(message)[name], value) for name, value in wanted.items()
+        )
+
+    shown = dict.fromkeys(wanted, "(encrypted)") if has_keyring() else wanted
+    return Expectation(repr(task.name), is_met_by, shown)
+
+
+def _of_task(task: Task[..., Any], given: Mapping[str, Any]) -> Expectation:
     from django_outbox.django_tasks import OutboxBackend
     from django_outbox.django_tasks.compat import framework_of
     from django_outbox.django_tasks.results import arguments_of
@@ -144,13 +181,8 @@ def _of_task(
             f"The task {path} never reaches the outbox, because TASKS[{task.backend!r}] is"
             f" {type(backend).__name__}. Set its BACKEND to {TASK_BACKEND!r} for this test."
         )
-    if isinstance(args, str | bytes) or not isinstance(args, Sequence | None):
-        raise TypeError(f"args must be a list or a tuple, but its type is {type(args).__name__}.")
-    if not isinstance(kwargs, Mapping | None):
-        raise TypeError(f"kwargs must be a dict, but its type is {type(kwargs).__name__}.")
-    given = {"args": args, "kwargs": kwargs}
     normalize = framework_of(task).normalize_json
-    wanted = {name: normalize(value) for name, value in given.items() if value is not None}
+    wanted = {name: normalize(value) for name, value in given.items()}
     declared = import_string(path)
     options = {
         name: getattr(task, name)
@@ -173,7 +205,9 @@ def _of_task(
 
 def _names_of(message: OutboxMessage) -> list[str]:
     """Return the message's topic, and the name of its Django or Celery task if it has one."""
-    return [message.topic, _task_path(message) or message.topic.removeprefix(f"{CELERY_TASKS}.")]
+    is_call = message.topic.startswith(CALL_PREFIXES)
+    name = message.topic.partition(".")[2] if is_call else _task_path(message)
+    return [message.topic, name or message.topic]
 
 
 def _task_path(message: OutboxMessage) -> str | None:

@@ -43,7 +43,14 @@ from django_outbox.event_types.adapters import EventInstance
 from django_outbox.event_types.registry import latest_version
 from django_outbox.mail.capture import capturing_publisher
 from django_outbox.messages import Message
-from django_outbox.messages.routing import DJANGO_TASKS, EVENT_KINDS, Kind, TopicSelection
+from django_outbox.messages.routing import (
+    DJANGO_TASKS,
+    DURABLE_CONSUMER,
+    DURABLE_TASKS,
+    EVENT_KINDS,
+    Kind,
+    TopicSelection,
+)
 from django_outbox.models import (
     Delivery,
     MessageKey,
@@ -73,7 +80,7 @@ from django_outbox.testing.celery_tasks import (
     celery_publishers,
     log_skipped_tasks,
 )
-from django_outbox.testing.deliveries import DrainedDeliveries, only_to
+from django_outbox.testing.deliveries import DrainedDeliveries, only_to, raised_by_handler
 from django_outbox.testing.expectations import ANYTHING, Expectation, expectation
 from django_outbox.testing.simulation import Recorder
 
@@ -132,10 +139,10 @@ class Outbox:
         args: Sequence[Any] | None = None,
         kwargs: Mapping[str, Any] | None = None,
     ) -> OutboxMessage:
-        """Assert that an event or a Django task was enqueued, and return the last match.
+        """Assert that an event or a task was enqueued, and return the last match.
 
         :param topic: A topic, a pattern such as ``"order.#"``, the class of an event type, an
-            instance of such a class, or a Django task. With a class or an instance, only messages
+            instance of such a class, a Django task or a durable task. With a class or an instance, only messages
             in that class's version match. An instance is also used as the expected payload. If you
             pass ``task.using(…)``, the options that it changes must match too.
         :param payload: The expected payload. A dict needs to contain only the fields that you want
@@ -203,8 +210,8 @@ class Outbox:
         """Publish all due messages, including those that consumers enqueue in the meantime.
 
         Each message is tried once. A message that fails is either scheduled for a retry or marked
-        as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Stored calls of
-        Celery tasks are not published and stay in the table. E-mail is added to ``django.core.mail.outbox``
+        as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Durable tasks
+        are run, but the calls that ``OutboxCelery`` has stored stay in the table. E-mail is added to ``django.core.mail.outbox``
         instead of being sent, and incoming webhooks are passed to their consumers. Outgoing webhooks
         are added to ``webhooks``.
 
@@ -334,6 +341,7 @@ class Outbox:
         own = _publishers_for_documents(recorder, is_local=publisher is None)
         settings = _for_draining(outbox_settings())
         aliases = [] if publisher is not None or recorder.is_simulating else database_publishers()
+        aliases = [each for each in aliases if each != DURABLE_TASKS]
         if celery_tasks and _shares_a_route(aliases, celery_tasks):
             aliases = []  # Only the local publisher can call both the consumers and the tasks.
         if aliases:
@@ -345,7 +353,11 @@ class Outbox:
         deliveries = None
         if aliases or isinstance(publisher, DatabasePublisher):
             store_consumers(routed_consumers() if aliases else all_consumers())
-            deliveries = DrainedDeliveries(recorder.failures)
+            deliveries = DrainedDeliveries(recorder.failures, all_consumers())
+        if DURABLE_TASKS in settings.publishers:  # Such a task runs only from its delivery.
+            own[DURABLE_TASKS] = recorder.beside(DatabasePublisher(DURABLE_TASKS, _LOCAL))
+            only_calls = [each for each in all_consumers() if each.name == DURABLE_CONSUMER]
+            deliveries = deliveries or DrainedDeliveries(recorder.failures, only_calls)
         relay = Relay(
             database_for(outbox_alias()),
             settings=settings,
@@ -559,10 +571,12 @@ def _publishers_for_documents(recorder: Recorder, *, is_local: bool) -> dict[str
 
 
 def _for_draining(settings: OutboxSettings) -> OutboxSettings:
-    """Return settings that route no Celery tasks and that delay retries beyond the end of a test."""
+    """Return settings that route no calls of ``OutboxCelery``, and that delay retries beyond the end of a test."""
     retry = settings.retry
     retry = replace(retry, base=_NEVER_IN_A_TEST, cap=_NEVER_IN_A_TEST)
-    routes = settings.routes.of_kind(*EVENT_KINDS, Kind.MAIL, Kind.INCOMING_WEBHOOK)
+    routes = settings.routes.of_kind(
+        *EVENT_KINDS, Kind.MAIL, Kind.INCOMING_WEBHOOK, Kind.DURABLE_TASK
+    )
     return replace(settings, retry=retry, routes=routes, breaker_cap=_NEVER_IN_A_TEST)
 
 
@@ -571,7 +585,8 @@ def _raised_by_consumers(errors: list[Exception]) -> Iterator[None]:
     """Collect the exceptions that handlers raise, so that a failed test can show a traceback."""
 
     def remember(error: Exception, **kwargs: Any) -> None:
-        errors.append(error)
+        if isinstance(raised := raised_by_handler(error), Exception):
+            errors.append(raised)
 
     consumer_failed.connect(remember, weak=False)
     try:

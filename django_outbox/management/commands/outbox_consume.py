@@ -52,6 +52,7 @@ from django_outbox.management.process import (
     relays_for,
     task_consumer,
 )
+from django_outbox.messages.routing import DURABLE_TASKS
 from django_outbox.observers import untraced
 from django_outbox.publishers.registry import receiver_for
 from django_outbox.relay.health import LivenessFile
@@ -397,10 +398,14 @@ class _BrokerWorkers(Workers):
 
 def _uses_database(options: Mapping[str, Any]) -> bool:
     """Return whether the options select deliveries from the database instead of a broker."""
-    aliases, publisher = database_publishers(), options["publisher"]
+    # Celery's workers run the durable tasks, whose publisher says nothing about the project's events.
+    aliases = [each for each in database_publishers() if each != DURABLE_TASKS]
+    publisher = options["publisher"]
     if not options["queue"]:
         # A project whose only deliveries are webhooks has no broker to receive from either.
-        only_relays = options["relay"] and delivering_publishers(outbox_settings())
+        only_relays = options["relay"] and {*delivering_publishers(outbox_settings())} - {
+            DURABLE_TASKS
+        }
         return publisher in aliases if publisher else bool(aliases or only_relays)
     if publisher in aliases:
         raise CommandError(
