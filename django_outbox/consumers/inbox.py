@@ -322,8 +322,7 @@ class InboxTable:
 
     def contains(self, consumer: str, message: Message) -> bool:
         """Return whether the inbox records that the consumer has processed the message."""
-        rows = ProcessedMessage.objects.using(self.alias)
-        is_known = rows.filter(consumer=consumer, message_id=message.id).exists()
+        is_known = database_for(self.alias).is_in_inbox(consumer, message.id)
         return is_known or bool(processed_unbound(self.alias, consumer, [message]))
 
     def among(self, consumer: str, message_ids: Collection[UUID]) -> list[UUID]:

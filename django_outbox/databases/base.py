@@ -67,6 +67,7 @@ _CLAIMABLE_IDS = """
 {with_busy}
 SELECT id FROM {table} {due_index} WHERE status = 'pending' AND {free} ORDER BY {order} LIMIT {rows}
 """
+_IS_PROCESSED = "SELECT 1 FROM {table} WHERE consumer = %s AND message_id = %s"
 # The conditions that implement ``Limits.known_pauses`` (claim nothing if a pause of topics exists
 # that the relay does not know yet) and ``Limits.only`` (claim only the listed rows). The bound on
 # the due time ends the scan early.
@@ -480,6 +481,15 @@ class Database(ABC):
         if was_locked:
             self._locked_elsewhere -= ids
         return new
+
+    def is_in_inbox(self, consumer: str, message_id: UUID) -> bool:
+        """Return whether the consumer has an inbox row for the message.
+
+        Every durable call asks this, and the ORM would take longer to compile the query than to run it.
+        """
+        with self.connection.cursor() as cursor:
+            cursor.execute(_IS_PROCESSED.format(table=self.inbox_table), (consumer, message_id.hex))
+            return cursor.fetchone() is not None
 
     def prepare_inbox(self, *, is_on: bool) -> None:  # noqa: B027 - only PostgreSQL gains from it
         """Turn the use of a prepared statement for the inbox's INSERT on or off, for this thread.

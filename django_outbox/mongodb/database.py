@@ -264,6 +264,12 @@ class MongoDB(Database):
             due = max(now, as_stored(row.available_at, self.connection))
         return due.replace(microsecond=due.microsecond // 1000 * 1000)
 
+    def is_in_inbox(self, consumer: str, message_id: UUID) -> bool:
+        inbox = self._collection("django_outbox_processedmessage")
+        key = {"consumer": consumer, "message_id": message_id.hex}
+        with database_errors():
+            return inbox.find_one(key, ["_id"], session=self._session) is not None
+
     def _insert_new(
         self, consumer: str, rows: Sequence[Mapping[str, object]], max_wait: float
     ) -> set[UUID]:

@@ -76,6 +76,13 @@ def test_insert_new_skips_duplicates_without_breaking_the_transaction(database: 
     assert ProcessedMessage.objects.count() == 3
 
 
+def test_is_in_inbox_finds_only_the_row_of_that_consumer_and_message(database: Database) -> None:
+    known = uuid4()
+    insert(database, known)
+    asked = [("ledger", known), ("Ledger", known), ("ledger", uuid4())]
+    assert [database.is_in_inbox(*each) for each in asked] == [True, False, False]
+
+
 def test_each_consumer_has_an_inbox_of_its_own(database: Database) -> None:
     message_id = uuid4()
     assert insert(database, message_id, consumer="ledger") == {message_id}
