@@ -75,8 +75,6 @@ class Command(ActionCommand):
             raise CommandError("--queue can only be used with --new-consumer NAME.")
         if options["force"] and not options["new_consumer"]:
             raise CommandError("--force can only be used with --consumer NAME.")
-        if options["new_consumer"] == DURABLE_CONSUMER and not options["force"]:
-            raise CommandError(_DURABLE)
         if options["force"]:
             forced_consumer(options["new_consumer"], options["queue"])
         super().handle(*args, **options)
@@ -130,7 +128,8 @@ class Command(ActionCommand):
 
     def _say_nothing_matches(self, selection: Selection, options: dict[str, Any]) -> None:
         super()._say_nothing_matches(selection, options)
-        if has_durable_setting() and not options["new_consumer"]:
+        may_be_meant = options["new_consumer"] in ("", DURABLE_CONSUMER) and not options["force"]
+        if may_be_meant and has_durable_setting():
             self.stdout.write(_DURABLE)
 
     def _say_not_taken(self, number: int, name: str) -> None:

@@ -296,8 +296,7 @@ def test_only_a_forced_replay_runs_a_finished_call_again(durable, pay, browse):
     for chosen in ({"_selected_action": message.pk}, {"filters": "topic=durable-task.shop.pay"}):
         client.post(f"{LIST}act/replay/", {**chosen, "confirmed": "1", "reason": "x"}, follow=True)
     forced = ("outbox_replay", "--task", "shop.pay", "--consumer", "celery-tasks")
-    with pytest.raises(CommandError, match="repeats their effects"):
-        run(*forced)
+    assert "repeats their effects" in run(*forced)
     assert OutboxMessage.objects.get().status == "published"
     run(*forced, "--force")
     durable.later()
