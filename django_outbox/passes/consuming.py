@@ -184,12 +184,15 @@ class RouteWorker(ClaimObserver):
             report_running(current.call_id, "", 0.0)
         if current.has_asked_for_help:
             return
+        paces = self._claimer.paces
         if claim.is_full:
             due = [each for each in self._claimer.lanes if each.due_in <= 0]
-            ask = self._waker.wake if len(due) > 1 else self._waker.wake_if_due
-            current.has_asked_for_help = ask(due)
+            # A consumer's first claim takes one delivery, so it is full however little work there is.
+            if len(due) > 1 and paces[claim.lane.name].timed:
+                current.has_asked_for_help = self._waker.wake(due)
+            else:
+                current.has_asked_for_help = self._waker.wake_if_due([claim.lane])
         elif following:
-            paces = self._claimer.paces
             seconds = paces[claim.lane.name].seconds * len(claim.deliveries)
             if seconds + sum(paces[each.name].seconds for each in following[:-1]) > _WORTH_HELP:
                 current.has_asked_for_help = self._waker.wake(following)

@@ -12,6 +12,7 @@ from django.db.models import F
 
 from django_outbox import Event, enqueue_many
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work
+from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers import consumer
 from django_outbox.databases import database_for, mysql
@@ -195,7 +196,7 @@ def test_the_tick_finds_what_is_due_before_the_positions(shop):
 
 def test_ticks_leave_out_a_search_that_has_become_slow(shop, monkeypatch):
     shop.task()(book)
-    monkeypatch.setattr(lanes.SurveySpacing, "interval", lambda self: 3600)
+    monkeypatch.setattr(lanes.SurveySpacing, "interval", lambda self, **how: 3600)
     shop.tick()
     send(1)
     Relay().drain()
@@ -236,6 +237,7 @@ def test_idle_consumers_add_no_query_and_few_function_calls(shop):
 def backlog(shop, monkeypatch):
     """Nine due deliveries, and passes that each have time for one."""
     monkeypatch.setattr(answering, "LONG_SLICE", 3600)
+    monkeypatch.setattr(Pacing, "allows", lambda *args: True)
     monkeypatch.setattr(consuming._Slice, "is_set", property(lambda self: self.worker.count > 0))
     monkeypatch.setattr(consuming.RouteWorker, "claimed", lambda self, claim: None)
     shop.task()(book)
