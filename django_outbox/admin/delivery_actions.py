@@ -42,7 +42,7 @@ from django_outbox.admin.steps import KINDS
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.clock import as_parameter, as_utc, read_clock
 from django_outbox.deliveries.destinations import has_deliveries
-from django_outbox.deliveries.lifecycle import is_overtaken
+from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.models import AuditEntry, Delivery
 from django_outbox.operations.audit import described
 from django_outbox.operations.bulk import SELECTION, Step
@@ -325,6 +325,6 @@ def _preview(
         "state_label": STATE_LABELS[chosen.state],
         "parts": [] if chosen.ids else list(chosen.filters.parts()),
         "fault": fault,
-        "overtaken": 0 if action.is_dangerous else rows.filter(is_overtaken()).count(),
+        "overtaken": 0 if action.is_dangerous else count_passed(rows),
         "named": [(it, links.message(it.message_id), events.get(it.message_id)) for it in named],
     }

@@ -43,12 +43,10 @@ from typing import Any, Final, NamedTuple
 from uuid import UUID, uuid4
 
 from django.db import Error as DatabaseError
-from django.db import connections
 from django.db.backends.utils import CursorWrapper
 from django.db.models import (
     Case,
     CharField,
-    Exists,
     F,
     Max,
     OuterRef,
@@ -58,17 +56,14 @@ from django.db.models import (
     TextField,
     Value,
     When,
-    Window,
 )
 from django.db.models.functions import Concat
 from django.db.models.lookups import IsNull
 
 from django_outbox.causes import Cause
-from django_outbox.databases import outbox_alias
 from django_outbox.databases.base import ROWS_PER_STATEMENT, chunks
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
-from django_outbox.databases.features import repeats_subqueries
 from django_outbox.databases.parking import is_parked, shifted
 from django_outbox.deliveries.table import DeliveryTable, NewDelivery, Statement
 from django_outbox.encryption.transactions import on_commit
@@ -90,6 +85,7 @@ _TO_STOP: Final = Q(stop_requested_at__isnull=False)
 _MOVABLE: Final = Q(_FREE, ~is_parked(), status=DeliveryStatus.PENDING)
 _HELD_BACK: Final = Q(_MOVABLE, last_cause=Cause.SERVICE_DOWN.value)
 _BLOCKING: Final = Q(status=DeliveryStatus.DEAD, blocks_when_dead=True)
+_KEYS_PER_SCAN: Final = 10_000
 
 # A message that the application has cancelled or replaced, and its deliveries, have one of these at
 # the start of ``last_error``. They are stored and read back, so they must not change.
@@ -159,24 +155,27 @@ def is_waiting_for_retry() -> Q:
     return State.RETRYING.condition | State.POSTPONED.condition
 
 
-def is_overtaken() -> Q:
-    """Return a filter for the deliveries of whose aggregate a later one has succeeded or is running.
+def count_passed(deliveries: QuerySet[Delivery]) -> int:
+    """Count the deliveries of whose aggregate a later one has succeeded or is running.
 
-    Deliveries that have been pruned are not seen.
+    Deliveries that have been pruned are not seen. No index lists the done deliveries of an aggregate,
+    so a subquery could scan the table once for each row. This scans it once for 10,000 rows.
     """
-    has_passed = State.DONE.condition | State.STARTED.condition
-    if repeats_subqueries(connections[outbox_alias()]):
-        # No index has the finished deliveries of an aggregate, and SQLite would read the table for each row.
-        last = Window(Max(Case(When(has_passed, then="id"))), ["destination_id", "ordering_key"])
-        ordered = Delivery.objects.filter(ordering_key__isnull=False).alias(last=last)
-        return Q(pk__in=ordered.filter(id__lt=F("last")).values("pk"))
-    later = Delivery.objects.filter(
-        has_passed,
-        destination_id=OuterRef("destination_id"),
-        ordering_key=OuterRef("ordering_key"),
-        id__gt=OuterRef("id"),
+    columns = ("destination_id", "ordering_key")
+    rows = sorted(deliveries.exclude(ordering_key=None).values_list("id", *columns))
+    ahead = Delivery.objects.using(deliveries.db).filter(
+        State.DONE.condition | State.STARTED.condition
     )
-    return Q(Exists(later))
+    number = 0
+    for start in range(0, len(rows), _KEYS_PER_SCAN):
+        part = rows[start : start + _KEYS_PER_SCAN]
+        ids, destinations, keys = map(set, zip(*part, strict=True))
+        later = ahead.filter(
+            id__gt=min(ids), destination_id__in=destinations, ordering_key__in=keys
+        )
+        last = {row[:2]: row[2] for row in later.values_list(*columns).annotate(Max("id"))}
+        number += sum(pk < last.get((to, key), 0) for pk, to, key in part)
+    return number
 
 
 def concerned_by(outage: Outage) -> Q:

@@ -12,7 +12,7 @@ from django.db.models import Count
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import outbox_alias
 from django_outbox.deliveries.destinations import uses_deliveries
-from django_outbox.deliveries.lifecycle import is_overtaken
+from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.management.arguments import (
     LEFT_ALONE,
     ActionCommand,
@@ -65,9 +65,7 @@ class ChangingCommand(ActionCommand):
         selected = SelectedDeliveries(self.action, selection, [consumer])
         name = option_value(consumer.kind, consumer.name)
         which = f"of {name} ({selection.describe()})"
-        if self.action is REQUEUE and (
-            overtaken := selected.changeable().filter(is_overtaken()).count()
-        ):
+        if self.action is REQUEUE and (overtaken := count_passed(selected.changeable())):
             self.stdout.write(order_warning(overtaken))
         if options["dry_run"]:
             self._preview_deliveries(selected, which)

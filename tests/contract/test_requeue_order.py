@@ -14,7 +14,7 @@ from django_outbox.consumers.registry import isolated_registry
 from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.deliveries.lifecycle import is_overtaken
+from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, Destination
 from django_outbox.operations.pauses import pause, resume
@@ -59,7 +59,7 @@ def test_it_goes_before_one_that_waits_for_a_retry(dead):
     second, third = claim()
     store_for().retry(second, HOUR, 1, "a bug")
     store_for().release([third])
-    assert not dead.filter(is_overtaken()).exists()
+    assert not count_passed(dead)
     store_for().requeue(dead)
     consume()
     assert states() == [("done", 1), ("pending", 1), ("blocked", 0)]
@@ -80,7 +80,7 @@ def test_it_goes_before_claimed_ones_from_the_moment_of_its_commit(dead):
 def test_it_waits_for_a_running_one_and_goes_before_its_retry(dead):
     second, third = claim()
     store_for().start([second])
-    assert dead.filter(is_overtaken()).exists()
+    assert count_passed(dead)
     store_for().requeue(dead)
     assert claim() == []
     assert store_for().start([third]) == []
@@ -99,7 +99,7 @@ def test_it_does_not_run_beside_a_successor_that_was_claimed_with_its_predecesso
     consume()
     assert booked() == []
     assert store_for().finish([third]) == (True, False)
-    assert dead.filter(is_overtaken()).exists()
+    assert count_passed(dead)
     consume()
     assert booked() == [1, 4]
 
