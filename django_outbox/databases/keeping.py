@@ -25,7 +25,7 @@ from django_outbox.context import start_detached
 from django_outbox.databases import compat
 from django_outbox.databases.connecting import may_have_ended, refresh
 from django_outbox.databases.sessions import SESSIONS
-from django_outbox.databases.watchdog import watching
+from django_outbox.databases.watchdog import resuming_watch, watching
 
 #: The seconds after which a connection that was set aside is closed, to free its place on the server.
 _LONGEST_ASIDE: Final = 1.0
@@ -78,7 +78,8 @@ def connection_set_aside(alias: str) -> Iterator[None]:
         return
     _set_aside.take(connection, monotonic() + _LONGEST_ASIDE)
     try:
-        yield
+        with resuming_watch(connection):
+            yield
     finally:
         with suppress(DatabaseError):
             connection.close()
