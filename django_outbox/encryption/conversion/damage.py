@@ -35,7 +35,7 @@ _LONGEST_NAME = 30
 def refuse_damaged(text: str, using: str) -> None:
     """Raise ``DecryptionFailed`` if a stored text that counts as plaintext has a damaged token."""
     __traceback_hide__ = True
-    if _has_remains(text, using) and not _is_of_another_column(text):
+    if has_remains(text, using) and not _is_of_another_column(text):
         raise DecryptionFailed(
             "the value contains a damaged token, probably because code with a plain field has"
             " edited the ciphertext. Repair or replace it. See"
@@ -43,7 +43,8 @@ def refuse_damaged(text: str, using: str) -> None:
         )
 
 
-def _has_remains(text: str, using: str) -> bool:
+def has_remains(text: str, using: str) -> bool:
+    """Return whether the text contains a token, or a part of one."""
     __traceback_hide__ = True
     if stump := _STUMP.fullmatch(text):
         return any(kid.startswith(stump["kid"]) for _, kid in known_fingerprints(using))

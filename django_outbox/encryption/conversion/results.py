@@ -116,6 +116,8 @@ class Results:
         for each, field in self._fields(apps, "new"):
             with self._skipping_errors(each):
                 now = self._contexts(field, anywhere=each.changes_context)
+                if gone := (each.before or {}).keys() - now.keys():
+                    now |= dict.fromkeys(samples.mangled(field, gone, self.using), DAMAGED)
                 problems += self._blamed(each, now, is_applied=is_applied)
         return problems
 

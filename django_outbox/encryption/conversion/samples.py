@@ -6,10 +6,12 @@ from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+from django.core.exceptions import ValidationError
 from django.db.models import Value
 from django.db.models.lookups import Contains
 
 from django_outbox.encryption import conf, crypto
+from django_outbox.encryption.conversion.damage import has_remains
 from django_outbox.encryption.exceptions import DecryptionFailed, EncryptionError
 from django_outbox.encryption.fields import column_text
 from django_outbox.encryption.guards.queries import stored_text
@@ -59,6 +61,20 @@ def tokens(field: Any, using: str, *, anywhere: bool = False) -> dict[Any, str]:
         if len(parts) == 1 and len(read) < VALUES:
             break
     return {pk: raw for pk, raw in found.items() if crypto.is_well_formed(raw)}
+
+
+def mangled(field: Any, pks: Collection[Any], using: str) -> list[Any]:
+    """Return those of the rows whose token was edited so much that ``tokens()`` passes over it."""
+    __traceback_hide__ = True
+    try:
+        rows = all_rows(field.model, using).filter(pk__in=pks)
+    except (TypeError, ValueError, ValidationError):
+        return []  # The primary key has another type now.
+    return [
+        pk
+        for pk, raw in rows.values_list("pk", stored_text(field))
+        if raw and not crypto.is_well_formed(text := column_text(raw)) and has_remains(text, using)
+    ]
 
 
 def contexts_of(

@@ -160,6 +160,24 @@ def test_a_run_is_blamed_for_the_values_that_it_damages_and_for_no_others():
             migrate(4)
 
 
+@pytest.mark.parametrize("edit", ["SUBSTR(value, 1, 20)", "UPPER(value)"])
+def test_a_run_is_blamed_for_a_value_that_no_longer_looks_like_a_token(edit):
+    with history(CREATE, [migrations.RunSQL(f"UPDATE {TABLE} SET value = {edit}")]):
+        migrate(1)
+        cards(1).create(value="123")
+        with pytest.raises(ValuesUnreadable, match=r"card\.value has a value that is damaged"):
+            migrate(2)
+
+
+def test_a_run_may_clear_values_or_replace_them_with_plaintext():
+    replace = f"UPDATE {TABLE} SET value = CASE WHEN id = 1 THEN 'none' END"
+    with history(CREATE, [migrations.RunSQL(replace)]):
+        migrate(1)
+        for pk in (1, 2):
+            cards(1).create(pk=pk, value="123")
+        assert "contains plaintext" in migrate(2)
+
+
 def test_the_cost_does_not_grow_with_the_table(monkeypatch):
     monkeypatch.setattr(samples, "VALUES", 2)
     opened, open_any = set(), samples.open_any
