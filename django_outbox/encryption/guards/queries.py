@@ -23,6 +23,7 @@ from django.db.models import (
     Lookup,
     Subquery,
     TextField,
+    Transform,
     Value,
     When,
 )
@@ -79,10 +80,20 @@ def ciphertext_of(expression: Any) -> Any:
     sources = sources_of(expression)
     if not sources:
         return encrypted_output_of(expression)
+    if isinstance(expression, IsNull):
+        sources = list(map(_unconverted, sources))
     found = list(filter(None, map(ciphertext_of, sources)))
     if found:
         return _passed_on(expression, found[0])
     return encrypted_output_of(expression) if isinstance(expression, ExpressionWrapper) else None
+
+
+def _unconverted(expression: Any) -> Any:
+    """Return the expression without the wrappers that only give it a name or an ``output_field``."""
+    is_subquery = isinstance(expression, Subquery) and expression.template == Subquery.template
+    if is_subquery or isinstance(expression, ExpressionWrapper | Ref):
+        return _unconverted(sources_of(expression)[0])
+    return expression
 
 
 def sources_of(expression: Any) -> list[Any]:
@@ -134,6 +145,8 @@ def _passed_on(expression: Any, field: Any) -> Any:
         case Count() if not getattr(expression, "distinct", False):
             return None
         case IsNull():
+            return None
+        case Transform() if name == "ArrayLenTransform":  # Importing it would require psycopg.
             return None
         case Lookup() if getattr(expression, "asks_blind_index", False):
             return None

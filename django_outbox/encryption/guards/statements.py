@@ -159,7 +159,7 @@ def _without_their_row(query: Any, compared: list[Any]) -> Iterator[Any]:
     """Yield the encrypted fields that would make DISTINCT or GROUP BY tell equal rows apart.
 
     Ciphertext does no harm if the other compared columns already determine the row that it is read
-    from, as the primary key or a foreign key to it does.
+    from, as the primary key, a foreign key to it, or a unique column without NULLs does.
     """
     encrypted = [(each, field) for each in compared if (field := ciphertext_of(each))]
     if not encrypted:
@@ -172,7 +172,8 @@ def _without_their_row(query: Any, compared: list[Any]) -> Iterator[Any]:
     rows = {
         alias
         for alias, target in plain
-        if all((alias, key) in plain for key in target.model._meta.pk_fields)
+        if (target.unique and not target.null and not target.generated)
+        or all((alias, key) in plain for key in target.model._meta.pk_fields)
     }
     for alias, join in query.alias_map.items():
         # The aliases are in join order. The first table has no join fields.

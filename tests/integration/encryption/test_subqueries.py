@@ -128,6 +128,8 @@ def test_ciphertext_can_be_passed_on_counted_and_tested_for_null():
     assert [*customers.annotate(n=known).order_by("-n")] == [ada, bea]
     assert orders.filter(Exists(customers.values("notes"))).count() == 3
     assert customers.order_by("notes").count() == 2
+    as_text = orders.alias(n=notes(output_field=models.TextField()))
+    assert (as_text.filter(n__isnull=False).count(), as_text.filter(n=None).count()) == (3, 0)
     assert len(customers.only("name").union(twins.only("name"))) == 2
 
 
@@ -138,6 +140,10 @@ def test_distinct_on_and_arrays():
     orders.create(number=1, customer=customers.create(name="Ada", notes="n"))
     assert [*customers.distinct("name").values_list("notes")] == [("n",)]
     assert orders.annotate(n=ArraySubquery(customers.values("notes"))).get().n == ["n"]
+    arrays = orders.annotate(n=ArraySubquery(customers.values("notes")))
+    assert [arrays.filter(n__len=length).count() for length in (0, 1)] == [0, 1]
+    with pytest.raises(FieldError, match="is encrypted"):
+        list(arrays.filter(n__contains=["n"]))
     with pytest.raises(FieldError, match="is encrypted"):
         list(through_filtered_relation().distinct("ada__notes"))
 
@@ -161,6 +167,24 @@ def test_an_update_of_a_parent_table_is_refused_before_the_child_changes():
     # The tables do not exist, so any statement would raise another error.
     with pytest.raises(FieldError, match=r"Place\.name would receive its ciphertext"):
         Shop.objects.update(rating=1, name=F("secret"))
+
+
+@isolate_apps("tests.encryptionapp")
+@on_postgresql
+def test_a_unique_column_determines_the_row_unless_it_is_nullable():
+    class Account(models.Model):
+        code = models.IntegerField(unique=True)
+        former_code = models.IntegerField(unique=True, null=True)
+
+        class Meta:
+            app_label = "encryptionapp"
+
+    accounts = Account.objects.annotate(
+        n=Subquery(customers.filter(pk=OuterRef("pk")).values("notes"))
+    )
+    assert "SELECT DISTINCT" in str(accounts.values("code", "n").distinct().query)
+    with pytest.raises(FieldError, match="is encrypted"):
+        str(accounts.values("former_code", "n").distinct().query)
 
 
 @on_postgresql
