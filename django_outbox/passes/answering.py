@@ -69,10 +69,11 @@ class Passes:
         if wake_up.hints.since is not None:
             self._relays_on.add(wake_up.route)
         created = self._publish(self._relay, wake_up, budget.seconds / 2)
-        is_late = bool(created) and monotonic() > budget.ends  # A handler would lack that time.
-        share = self._share_out(wake_up, created, is_late=is_late)
+        share = self._share_out(wake_up, created)
         self.waker.wake_if_due(share.for_others)
-        if share.own or share.skipped or share.searches:
+        if created and monotonic() > budget.ends:  # A handler would lack the time that was used.
+            self._hand_over(share.own, wake_up)
+        elif share.own or share.skipped or share.searches:
             with self._borrowed_worker(wake_up, share.consumers) as worker:
                 unfinished = worker.handle(share, wake_up, budget)
             self._continue_lanes(unfinished, wake_up.route)
@@ -129,7 +130,7 @@ class Passes:
         is_own_backlog = self._publishing[work[0]].is_behind
         return bool(wake_up.hints.lanes) or (self._has_continued(work) and not is_own_backlog)
 
-    def _share_out(self, wake_up: WakeUp, created: list[Lane], *, is_late: bool) -> Share:
+    def _share_out(self, wake_up: WakeUp, created: list[Lane]) -> Share:
         """Decide who reads the lanes that the wake-up has named, and those that the relay has ``created``."""
         job, named = wake_up.job, lanes_in(wake_up.hints)
         share = Share(self.waker.consumers_of(wake_up))
@@ -139,13 +140,20 @@ class Passes:
                 self.waker.wake_consumers(but=share.consumers)
         serves = lanes_served(share.consumers, [job.queue] if job.queue else [])
         for lane in (*named, *created):
-            if is_late or not serves(lane):
+            if not serves(lane):
                 share.for_others.append(lane)
             elif not self._is_superseded(wake_up, lane.key):
                 share.own.append(lane)
             else:  # The newer wake-up may have come and gone before the relay created a delivery.
                 (share.for_others if lane in created else share.skipped).append(lane)
         return share
+
+    def _hand_over(self, lanes: Sequence[Lane], wake_up: WakeUp) -> None:
+        """Leave these lanes to another pass, because the relay has used up this one's time."""
+        if wake_up.hints.lanes:  # The next pass must not relay, or the handlers might never run.
+            self.waker.wake_if_due(lanes)
+        else:  # Otherwise the wake-up of every waiting commit would take a whole slice too.
+            self._continue_lanes(lanes, wake_up.route)
 
     def _continue_lanes(self, lanes: Sequence[Lane], route: Sequence[Any]) -> None:
         """Continue a backlog. If commits wake this route, the new wake-up replaces theirs too."""

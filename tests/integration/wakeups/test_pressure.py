@@ -281,6 +281,18 @@ def test_a_pass_whose_handlers_are_behind_relays_one_batch_although_commits_keep
     assert (booked(), Delivery.objects.count()) == ([0, 1], 10)
 
 
+def test_a_relay_that_uses_up_the_slice_does_not_keep_the_handlers_from_running(
+    shop, backlog, monkeypatch
+):
+    monkeypatch.setattr(consuming.Budget, "ends", 0)
+    for number in (9, 10):
+        shop.answer(shop.take()[0])
+        send(number)
+    assert booked() == []
+    shop.work()
+    assert booked() == list(range(11))
+
+
 def test_a_backlog_does_not_supersede_the_wake_up_of_another_consumer(shop, backlog):
     shop.task("stock", topics=["stock.*"])(lambda message: book(message, "stock"))
     send(1, topic="stock.counted")
