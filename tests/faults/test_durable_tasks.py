@@ -96,7 +96,7 @@ def test_each_call_has_its_own_time_limits_and_may_outlast_those_of_consumers(pr
     project.diary.wait_for("began")
     project.tasks["atomic"].delay("soft", never)
     hard = project.tasks["late"].apply_async(["hard", never], soft_time_limit=99)
-    project.tasks["stuck"].delay()
+    project.tasks["stuck"].apply_async(soft_time_limit=9999)
     settle(project, 3)
     project.go.touch()
     settle(project, 4)

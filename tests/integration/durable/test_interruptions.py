@@ -5,11 +5,13 @@ from io import StringIO
 import pytest
 from celery import Task
 from celery.exceptions import Ignore, WorkerLostError
+from celery.signals import task_postrun
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 
 from django_outbox.brokers.celery.durable import attempt
 from django_outbox.brokers.celery.durable.attempt import DurableAttempt
+from django_outbox.databases.keeping import borrowed_connection
 from django_outbox.deliveries.source import DatabaseSource
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
@@ -269,3 +271,32 @@ def test_an_outcome_that_can_never_be_stored_is_an_interruption(durable, monkeyp
     durable.task("shop.book")(book).delay(1)
     durable.work(), durable.later()
     assert (booked(), outcomes()) == ([1], [INTERRUPTED])
+
+
+@on_postgresql_and_mysql
+@pytest.mark.parametrize("fails", [False, True])
+@pytest.mark.parametrize("is_manual", [False, True])
+def test_a_task_that_leaves_autocommit_off_spoils_neither_its_callbacks_nor_the_worker(
+    durable, is_manual, fails
+):
+    @durable.task("shop.import")
+    def load():
+        book(1)
+        transaction.set_autocommit(False) if is_manual else transaction.atomic().__enter__()
+        book(2)
+        if fails:
+            raise ValueError
+
+    def close(**kwargs):  # Celery's Django fixup does this in a worker.
+        connection.close()
+
+    other = durable.task("shop.book")(lambda amount: book(amount))
+    load.apply_async(link=other.si(3), link_error=other.si(4))
+    task_postrun.connect(close)
+    try:
+        with borrowed_connection("default"):  # The task then gets a session of its own.
+            durable.work()
+    finally:
+        task_postrun.disconnect(close)
+    assert booked() == [1, 4 if fails else 3]
+    assert statuses() == ["dead" if fails else "done", "done"]

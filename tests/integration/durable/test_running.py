@@ -92,6 +92,23 @@ def test_the_tasks_own_class_may_change_the_arguments_and_forbid_queries(durable
         assert result.get(timeout=1) == 20
 
 
+def test_a_task_that_forbids_queries_may_call_another_task(durable):
+    def forbid(*args):
+        raise PermissionError
+
+    @durable.task("shop.report")
+    def report():
+        with connection.execute_wrapper(forbid):
+            other.delay(1)
+            with pytest.raises(PermissionError):
+                book(2)
+
+    other = durable.task("shop.book")(book)
+    report.delay()
+    assert durable.work() == []
+    assert (booked(), outcomes()) == ([1], [("done", "")] * 2)
+
+
 @pytest.mark.parametrize("error", [ValueError("declined"), OperationalError("deadlock detected")])
 def test_a_task_that_raises_is_one_dead_letter_and_is_not_repeated(durable, heard, error):
     @durable.task("shop.pay", acks_late=True)

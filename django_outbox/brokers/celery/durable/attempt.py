@@ -7,7 +7,7 @@ the moment it is called, every outcome is decided here.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from contextlib import nullcontext, suppress
+from contextlib import suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from functools import cached_property, partial
@@ -33,6 +33,7 @@ from django_outbox.brokers.celery.durable.run import (
     is_atomic,
     surround,
 )
+from django_outbox.brokers.celery.durable.session import own_session
 from django_outbox.brokers.celery.durable.time_limits import time_limits
 from django_outbox.brokers.celery.durable.waking import wake_for_retry
 from django_outbox.brokers.celery.durable.worker import WorkerState
@@ -60,7 +61,6 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.databases import Database, set_to
 from django_outbox.databases.errors import is_retryable, is_transient, lost_connection
-from django_outbox.databases.keeping import connection_set_aside
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.exceptions import (
     HandlerStopped,
@@ -128,15 +128,15 @@ class DurableAttempt(Attempt):
     def _trace(self, message: Message) -> BaseException | None:
         """Give the call to Celery's tracer. Return what has ended it, or None if it has succeeded."""
         __traceback_hide__ = True
-        request, task, alias = self._request, self._task, self._database.alias
+        request, task, database = self._request, self._task, self._database
         surround(task)
         self._run = run = Run(task, request.fields, partial(self._invoke, message))
         self.lease.delivery.must_not_repeat = True
-        shares_session = task.app.conf.get("CELERY_DB_REUSE_MAX")
+        is_shared = bool(task.app.conf.get("CELERY_DB_REUSE_MAX"))
         try:
             with (
                 keeping_tenant(),
-                nullcontext() if shares_session else connection_set_aside(alias),
+                own_session(database, is_shared=is_shared),
                 set_to(current_run, run),
                 restoring_state(self.consumer, [message]) as call,
                 time_limits(call, self._worker.pool, *request.time_limits, self._note_stuck),
@@ -263,7 +263,8 @@ class DurableAttempt(Attempt):
         failed = endings.POLLS
         if isinstance(cause, BaseException):
             failed = endings.failure_in_task(cause, self._database.alias)
-        self._ending = failed, endings.as_asked(failed, due_at - datetime.now(UTC), self.number)
+        delay = max(due_at - datetime.now(UTC), timedelta(0))
+        self._ending = failed, endings.as_asked(failed, delay, self.number)
 
     def _persist(self, store: Callable[[], object]) -> None:
         """Call ``store`` in a transaction, and again on a new connection until the database is back."""

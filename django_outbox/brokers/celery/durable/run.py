@@ -8,6 +8,7 @@ opens its transaction, and a ``Run`` notes how the function has ended.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import AbstractContextManager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
@@ -17,8 +18,10 @@ from celery.exceptions import Ignore
 
 from django_outbox.brokers.celery.calls.task_classes import rebase
 from django_outbox.brokers.celery.durable import compat
+from django_outbox.brokers.celery.durable.session import only_wrappers
 from django_outbox.brokers.celery.state import is_resending
 from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases.compat import execute_wrappers
 from django_outbox.startup.lazy import on_use
 
 if TYPE_CHECKING:
@@ -44,6 +47,10 @@ class Run:
     has_returned: bool = False
     error: BaseException | None = None
     """What the function has raised."""
+    has_left_transaction: bool = False
+    """Whether the function has ended with autocommit off or a transaction open, which nobody commits."""
+    wrappers: tuple[Any, ...] = ()
+    """The wrappers of the connection's statements before the function has added any."""
     retry: NextCall | None = None
     held: list[NextCall] = field(default_factory=list)
 
@@ -56,8 +63,11 @@ class Run:
     def holds_calls(self) -> bool:
         """Whether a call that is made now replaces or follows this one.
 
-        The body of a chord is not held back, because the result backend would not ask for it again.
+        The body of a chord is not held back, because the result backend would not ask for it again,
+        unless it would be rolled back otherwise.
         """
+        if self.has_left_transaction:
+            return True
         if not self.has_returned:
             return is_resending()
         is_free = not database_for(outbox_alias()).is_in_transaction
@@ -76,15 +86,25 @@ class Run:
         else:
             self.held.append(call)
 
+    def unguarded(self) -> AbstractContextManager[None]:
+        """Return the block in which to store a call, even if the running function forbids queries."""
+        if not self.has_begun or self.has_ended:
+            return nullcontext()
+        return only_wrappers(database_for(outbox_alias()), self.wrappers)
+
     def call(self, function: Callable[[], Any]) -> Any:
         """Call the task's function, and note how it ends."""
         __traceback_hide__ = True
-        self.has_begun = True
+        database = database_for(outbox_alias())
+        self.has_begun, was_in_transaction = True, database.is_in_transaction
+        self.wrappers = tuple(execute_wrappers(database.connection))
         try:
             returned = self.invoke(function)
         except BaseException as error:
             self.error = error
             raise
+        finally:
+            self.has_left_transaction = database.is_in_transaction and not was_in_transaction
         self.has_returned = True
         return returned
 

@@ -66,10 +66,11 @@ def store_if_durable(*arguments: Any) -> bool:
     :param arguments: The fields of an ``Outgoing``.
     :raises MessageTooLarge: The call exceeds ``MAX_MESSAGE_BYTES``. Nothing is stored.
     """
-    outgoing = Outgoing(*arguments)
-    if current_run.get() is None and not is_selected(outgoing.name):
+    outgoing, run = Outgoing(*arguments), current_run.get()
+    if run is None and not is_selected(outgoing.name):
         return False
-    return outside_event_loop(partial(_store_if_durable, outgoing))
+    with run.unguarded() if run else nullcontext():
+        return outside_event_loop(partial(_store_if_durable, outgoing))
 
 
 def _store_if_durable(outgoing: Outgoing) -> bool:

@@ -31,6 +31,8 @@ def time_limits(
     If the task ignores that interruption, another thread calls ``before_exit`` and ends the process.
     """
     call.allow(hard if pool == "prefork" else None)
+    if hard and soft and soft > hard:  # Waiting for it would delay the end of a stuck process.
+        soft = None
     if pool == "prefork" and (hard or soft):
         with limits.process.owned(), _watching(call, soft, before_exit):
             yield
