@@ -329,3 +329,12 @@ def test_a_replay_runs_a_finished_call_again_only_with_force(durable):
     call_command(*replay, "--consumer", "celery-tasks", "--force", stdout=StringIO())
     durable.later()
     assert booked() == [1, 1]
+
+
+def test_the_dead_letter_of_a_result_that_cannot_be_encoded_says_that_the_task_has_returned(
+    durable,
+):
+    durable.task("shop.pay")(lambda: book(1) or object()).delay()
+    durable.work()
+    assert (booked(), outcomes()) == ([1], [("dead", "raised")])
+    assert "EncodeError after the task had returned" in Delivery.objects.get().last_error

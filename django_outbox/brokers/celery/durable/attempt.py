@@ -361,6 +361,8 @@ class DurableAttempt(Attempt):
             self._request.report_terminated()
         if failed.failure is Failure.POSTPONED:  # It counts, so that the next run is "redelivered".
             return failed, endings.as_asked(failed, failed.delay or timedelta(0), self.number)
+        if self._run and self._run.has_returned and not self._has_committed:
+            failed = replace(failed, reason=f"{failed.reason}{endings.AFTER_RETURNING}")
         return failed, GiveUp(failed.reason, failed.cause.value, failed.details)
 
     def _after_crash(self, *, is_timeout: bool) -> Result:

@@ -32,6 +32,8 @@ TIMED_OUT: Final = Failed(
 POLLS: Final = Failed(
     Failure.RAISED, "the task asked for a retry", specific_cause=Cause.HANDLER_POSTPONED
 )
+#: Added to the reason if Celery has failed a finished task, for example for a result that it cannot encode.
+AFTER_RETURNING: Final = " after the task had returned, so a requeue repeats its effects"
 #: How long a call waits after ``Reject(requeue=True)``.
 _REQUEUE_DELAY: Final = timedelta(seconds=1)
 
