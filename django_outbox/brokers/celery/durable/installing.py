@@ -43,7 +43,7 @@ def intercept_calls(app: Any) -> None:
 
 
 def _surround_if_atomic(task: Any) -> None:
-    if getattr(task, "atomic", None) is True:
+    if getattr(task, "atomic", None) is True and not hasattr(type(task), "outbox_consumer"):
         on_use("brokers.celery.durable.run.surround")(task)
 
 
