@@ -1,4 +1,4 @@
-"""How the list and the page of a message show its state and link to its aggregate."""
+"""How the list and the page of a message show its state."""
 
 from __future__ import annotations
 
@@ -46,13 +46,3 @@ def badge(message: OutboxMessage) -> SafeString:
 def badge_of(state: TextChoices) -> SafeString:
     """Return a state as HTML."""
     return format_html('<span class="outbox-state outbox-{}">{}</span>', state, state.label)
-
-
-def aggregate_query(message: OutboxMessage) -> str:
-    """Return the query string that lists all messages of this message's aggregate."""
-    from django_outbox.admin.lists import query_string
-    from django_outbox.operations.messages.selection import Selection
-
-    return query_string(
-        Selection(aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id)
-    )

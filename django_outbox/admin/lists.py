@@ -172,6 +172,15 @@ def query_string(selection: Selection, **changes: Any) -> str:
     return f"?{urlencode(query_parameters(selection, **changes))}"
 
 
+def aggregate_query(message: OutboxMessage) -> str:
+    """Return the query string that lists all messages of this message's aggregate."""
+    from django_outbox.operations.messages.selection import Selection
+
+    return query_string(
+        Selection(aggregate_type=message.aggregate_type, aggregate_id=message.aggregate_id)
+    )
+
+
 def query_parameters(selection: Selection, **changes: Any) -> dict[str, str]:
     """Return the parameters of ``query_string()``."""
     aggregate = selection.aggregate_id

@@ -24,8 +24,8 @@ from django_outbox.admin.arguments import (
     may_reveal_arguments,
 )
 from django_outbox.admin.audit import audit_rows, entries_of
-from django_outbox.admin.badges import aggregate_query, badge, badge_of, note_failures
-from django_outbox.admin.lists import query_string
+from django_outbox.admin.badges import badge, badge_of, note_failures
+from django_outbox.admin.lists import aggregate_query, query_string
 from django_outbox.admin.messages import OutboxMessageAdmin
 from django_outbox.admin.payload import has_personal, masked_html, pretty, revealed_html
 from django_outbox.admin.story import name_of, story_context

@@ -17,8 +17,9 @@ from django.utils.translation import gettext as _
 from django.utils.translation import gettext_lazy
 
 from django_outbox.admin import menu
-from django_outbox.admin.badges import aggregate_query, badge, failures
+from django_outbox.admin.badges import badge, failures
 from django_outbox.admin.base import MessagesAdmin
+from django_outbox.admin.lists import aggregate_query
 from django_outbox.logs.times import as_element, in_words
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.states import (
