@@ -253,6 +253,15 @@ def test_a_call_that_was_rejected_with_requeue_is_redelivered(durable):
     assert booked() == [1]
 
 
+@pytest.mark.parametrize("atomic", [False, True])
+def test_an_exception_in_throws_fails_the_result_but_is_no_dead_letter(durable, atomic):
+    task = durable.task("shop.reserve", throws=(ZeroDivisionError,), atomic=atomic)
+    result = (task(lambda: book(1) or 1 / 0).s() | durable.task("shop.book")(book).si(2)).delay()
+    durable.work()
+    assert (result.parent.state, outcomes()) == ("FAILURE", [("done", "")])
+    assert booked() == ([] if atomic else [1])
+
+
 def test_an_expired_call_is_revoked_and_is_no_dead_letter(durable, heard):
     result = durable.task("shop.book")(book).apply_async([1], expires=-1)
     durable.work()

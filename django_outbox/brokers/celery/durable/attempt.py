@@ -202,6 +202,8 @@ class DurableAttempt(Attempt):
             return True
         if isinstance(error, Retry):  # Its retry may have gone to the broker.
             return run.retry is None and self._ending is None
+        if error is run.error and isinstance(error, tuple(run.task.throws)):
+            return self._ending is None  # Celery has stored the failure, which the task expects.
         are_made = bool(run.held) and not run.request.get("chord")
         has_all_steps = are_made or not self._request.has_next_steps
         return run.has_returned and has_all_steps and not isinstance(error, EncodeError)
