@@ -9,6 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 
+from django.db import IntegrityError
+
 from django_outbox.consumers.commit import BeforeCommit, ReportingConflicts, effect_transaction
 from django_outbox.consumers.guard import RefusingUndoneErasure, restoring_state
 from django_outbox.consumers.inbox import (
@@ -33,10 +35,13 @@ from django_outbox.databases import database_for, set_to
 from django_outbox.databases.base import INBOX_LOCK_TIMEOUT
 from django_outbox.encryption.exceptions import is_about_erased
 from django_outbox.event_types.reading import read_message
+from django_outbox.logs.safety import get_logger
 from django_outbox.messages import Message
 from django_outbox.tenants import (
     keeping_tenant,
 )
+
+logger = get_logger("django_outbox.consumers")
 
 
 def apply_once(
@@ -129,8 +134,31 @@ def apply_unless_seen(consumer: Consumer, message: Message) -> Processed:
         if not is_about_erased(error):
             raise
         processed = Processed.ERASED
-    record_success(alias, partial(seen.add, name, inbox_row(message)))
+    try:
+        record_success(alias, partial(seen.add, name, inbox_row(message)))
+    except IntegrityError:
+        if database_for(alias).is_in_transaction:
+            raise
+        report_unrecorded(consumer, message)
     return processed
+
+
+def report_unrecorded(consumer: Consumer, message: Message) -> None:
+    """Log that a handler without a transaction has succeeded, but the id of its inbox row was taken.
+
+    The message must still be acknowledged, because each retry would repeat the effect.
+    """
+    logger.error(
+        "%s has handled the message %s, but the id of its inbox row is taken, so a replay would repeat"
+        " it. Reset the sequences with sqlsequencereset.",
+        consumer.name,
+        message.id,
+        extra={
+            "event": "success_not_recorded",
+            "consumer": consumer.name,
+            "message_id": str(message.id),
+        },
+    )
 
 
 class Effect:

@@ -135,6 +135,22 @@ def test_an_external_call_is_reserved_or_fails_but_is_never_taken_for_another(da
 
 
 @on_postgresql
+def test_a_handler_without_a_transaction_is_not_repeated_if_its_inbox_id_is_taken(
+    database, settings, caplog
+):
+    settings.OUTBOX = deliveries.SETTINGS
+    consumer("order.placed", name="ledger", mode="seen")(deliveries.book)
+    deliveries.send(1)
+    deliveries.consume()
+    rewind(ProcessedMessage)
+    deliveries.send(2)
+    deliveries.consume()
+    assert list(Delivery.objects.values_list("status", flat=True)) == ["done", "done"]
+    assert deliveries.booked() == [1, 2]
+    assert "sqlsequencereset" in caplog.text
+
+
+@on_postgresql
 def test_an_event_is_not_published_while_its_delivery_cannot_be_stored(database, settings, caplog):
     settings.OUTBOX = deliveries.SETTINGS
     consumer("order.placed", name="ledger")(deliveries.book)

@@ -16,6 +16,7 @@ from typing import Any
 
 from celery.exceptions import Ignore, Reject, Retry
 from django.db import Error as DatabaseError
+from django.db import IntegrityError
 from kombu.exceptions import EncodeError, SerializationError, SerializerNotInstalled
 from kombu.utils import json
 
@@ -42,7 +43,7 @@ from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.attempt import Attempt, LeaseLost, decide
 from django_outbox.consumers.commit import effect_transaction
-from django_outbox.consumers.effect import caused_by
+from django_outbox.consumers.effect import caused_by, report_unrecorded
 from django_outbox.consumers.guard import restoring_state
 from django_outbox.consumers.inbox import InboxTable, inbox_name, inbox_row
 from django_outbox.consumers.options import MAX_ATTEMPTS
@@ -215,9 +216,11 @@ class DurableAttempt(Attempt):
         calls, run = self._take_calls(), self._run
         has_stored_value = bool(run and run.has_returned and self._request.has_next_steps)
 
-        def store() -> None:
+        def store(*, with_inbox_row: bool = True) -> None:
             if not self._has_committed:
-                is_first = self._record(message)
+                is_first = (
+                    self._record(message) if with_inbox_row else not self._is_recorded(message)
+                )
             elif has_stored_value:
                 is_first = CallRow(self._database, self.message.id).forget_returned()
             else:
@@ -230,7 +233,13 @@ class DurableAttempt(Attempt):
             except LeaseLost:
                 self.lease.store.finish_late(self.lease.delivery)
 
-        self._persist(store)
+        try:
+            self._persist(store)
+        except IntegrityError:  # A sequence is behind. A dead letter would invite a second run.
+            if self._has_committed:
+                raise
+            self._persist(partial(store, with_inbox_row=False))
+            report_unrecorded(self.consumer, message)
 
     def _store_failure(self, error: BaseException) -> None:
         """Decide what follows the error, and store a retry."""
