@@ -86,8 +86,9 @@ ACTIONS: Final = {
             DISCARD,
             gettext_lazy("Discard"),
             gettext_lazy(
-                "These messages will not be handled here, unless you replay them to this consumer. Other"
-                " consumers still get them. Messages that they were blocking will be handled."
+                "These messages will not be handled here, unless they are replayed. If they have failed,"
+                " a replay to all consumers can run them too. Other consumers still get them. Messages"
+                " that they were blocking will be handled."
             ),
             ngettext_lazy("%d message discarded.", "%d messages discarded."),
             is_dangerous=True,

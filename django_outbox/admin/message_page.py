@@ -281,6 +281,8 @@ def _message_page(
     state = state_of(message)
     # A postponed message gets the advice and the actions of a retrying one.
     acts_as = MessageState.RETRYING if is_postponed(message) else state
+    # The only action on a published message is a replay, which skips the calls of durable tasks.
+    is_handed_over = message.kind == Kind.DURABLE_TASK and state is MessageState.PUBLISHED
     topic, payload = message.topic, _without_arguments(message)
     is_personal = has_personal(topic, payload)
     holds_others = state.status in (Status.PENDING, Status.DEAD)
@@ -320,7 +322,7 @@ def _message_page(
         "has_personal": is_personal,
         "behind": waiting_behind(message, among) if holds_others else None,
         "blocked_by": blocked_by(message, among) if state is MessageState.BLOCKED else None,
-        "actions": admin.actions_on(request, acts_as),
+        "actions": [] if is_handed_over else admin.actions_on(request, acts_as),
         # A replay concerns every consumer, so it is not the first answer to the failure of one.
         "has_failed": bool(told["dead_at"] or told["retrying_at"])
         and state is MessageState.PUBLISHED,

@@ -15,6 +15,7 @@ from uuid import UUID
 
 from django.core.management.base import CommandError
 
+from django_outbox.conf import has_durable_setting
 from django_outbox.databases import is_secondary, outbox_alias
 from django_outbox.deliveries.lifecycle import count_passed
 from django_outbox.exceptions import DeadLettersUnavailable
@@ -32,6 +33,7 @@ from django_outbox.management.arguments import (
 )
 from django_outbox.management.outboxes import in_each_outbox
 from django_outbox.management.output import OutboxCommand, lines
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import AuditEntry, AuditOutcome
 from django_outbox.operations.audit import audited, described
 from django_outbox.operations.dead_letters.actions import (
@@ -192,6 +194,12 @@ class Command(OutboxCommand):
         )
         if not self._has_written:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
+            if selection.message_ids and has_durable_setting():
+                self.stdout.write(
+                    "--id takes a message id. For the id of a Celery task, use outbox_requeue"
+                    f" --consumer {DURABLE_CONSUMER} --correlation-id TASK_ID, or outbox_discard with"
+                    " the same options. Add --dry-run to look first."
+                )
 
     def _table(
         self,
@@ -368,8 +376,8 @@ def _selection(options: dict[str, Any]) -> Selection:
         )
     if options["decision"] is not None and not given and not options["all"]:
         raise CommandError(
-            "No dead letters are selected. Give a filter (--id, --topic, --error, --since,"
-            " --until), or --all. To list them first, omit --requeue and --discard."
+            "No dead letters are selected. Give a filter (--id, --topic, --task, --aggregate,"
+            " --error, --since, --until), or --all. To list them first, omit --requeue and --discard."
         )
     if options["decision"] is Decision.DISCARD and not (
         options["reason"].strip() or options["dry_run"]

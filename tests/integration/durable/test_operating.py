@@ -16,15 +16,24 @@ from django_outbox.brokers.celery.wakeups import presence
 from django_outbox.consumers.registry import consumer
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
-from django_outbox.models import ConsumerProcess, Delivery, Destination, OutboxMessage, Pause, Quota
+from django_outbox.models import (
+    ConsumerProcess,
+    Delivery,
+    Destination,
+    OutboxMessage,
+    Pause,
+    ProcessedMessage,
+    Quota,
+)
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
 from django_outbox.operations.personal_data.reencryption import PayloadSource
 from django_outbox.operations.stopping import StopOutcome, stop
 from django_outbox.operations.stored_consumers import rename_warnings
 from tests.integration.admin.conftest import LIST, browse, hidden
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import Crash, book, booked, outcomes
+from tests.support.rows import rewind
 from tests.support.tenants import HOOK, active, tenant
 
 __all__ = ["browse"]
@@ -231,6 +240,31 @@ def test_dead_letters_are_grouped_and_selected_by_task(durable, failing, browse)
     durable.later()
     run("outbox_dead_letters", "--task", "shop.mail", "--requeue")
     assert [status for status, _ in outcomes()] == ["dead", "dead", "dead", "pending"]
+
+
+@on_postgresql
+def test_a_finished_call_is_no_dead_letter_if_its_inbox_id_is_taken(database, durable, pay, caplog):
+    pay.delay(1)
+    durable.work()
+    rewind(ProcessedMessage)
+    (pay.si(2) | pay.si(3)).delay()
+    durable.work()
+    assert [status for status, _ in outcomes()] == ["done"] * 3
+    assert booked() == [1, 2, 3]
+    assert "sqlsequencereset" in caplog.text
+
+
+def test_the_commands_lead_from_a_task_id_to_its_dead_letter(durable, failing):
+    hint = run("outbox_dead_letters", "--id", failing[0].id)
+    assert "outbox_requeue --consumer celery-tasks --correlation-id TASK_ID" in hint
+    run("outbox_requeue", "--consumer", "celery-tasks", "--correlation-id", failing[0].id)
+    assert [status for status, _ in outcomes()] == ["pending", "dead", "dead", "dead"]
+
+
+def test_the_page_of_a_call_offers_no_replay(durable, failing, browse):
+    text = page_of(browse("view", "requeue", "replay"), failing[0]).text
+    assert "Requeue for shop.ping" in text
+    assert "Replay…" not in text
 
 
 def test_an_interrupted_call_warns_of_its_effect(durable, browse):
