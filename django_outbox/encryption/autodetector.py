@@ -45,8 +45,15 @@ class Autodetector(compat.AutodetectorHooks, MigrationAutodetector):
         found = super().changes(*args, **kwargs)
         output = getattr(self.questioner, "prompt_output", None)
         if output is not None:
-            for problem in check_recorded_contexts(self._field_before):
+            problems = check_recorded_contexts(self._field_before)
+            for problem in problems:
                 output.write(f"{problem.msg}\n{problem.hint}")
+            # After an earlier rename, the values may have been converted since.
+            if problems and not (self.renamed_fields or self.renamed_models):
+                output.write(
+                    "This advice is based only on the migrations. If outbox_reencrypt has converted"
+                    " the values, follow the hint of manage.py check --database instead."
+                )
         return found
 
     def _field_before(self, field: Any) -> Any:

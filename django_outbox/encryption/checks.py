@@ -567,8 +567,22 @@ def _check_contexts() -> Iterator[CheckMessage]:
         ("ALLOW_FOREIGN_TOKENS", settings.allow_foreign_tokens),
     ):
         for context in sorted(contexts - known):
-            text = f'OUTBOX_ENCRYPTION["{setting}"]: {context!r} is not an encrypted field.'
-            yield finding("E027", text, "Name fields by their context, usually app.model.field.")
+            yield unknown_context(setting, context)
+
+
+def unknown_context(setting: str, name: str) -> CheckMessage:
+    """Return the error for a name in ``setting`` that is not the context of any field."""
+    label, _, field_name = name.rpartition(".")
+    fields: Iterable[Any] = ()
+    with suppress(LookupError, ValueError):
+        fields = apps.get_model(label)._meta.fields
+    for field in fields:
+        # The field was renamed, or is inherited.
+        if isinstance(field, EncryptedField) and field.name.lower() == field_name:
+            text = f'OUTBOX_ENCRYPTION["{setting}"]: {name!r} is not the context of that field.'
+            return finding("E027", text, f"List {field.seal_context!r} instead.")
+    text = f'OUTBOX_ENCRYPTION["{setting}"]: {name!r} is not an encrypted field.'
+    return finding("E027", text, "Name fields by their context, usually app.model.field.")
 
 
 # Checks of admin classes that would search, filter or sort by ciphertext.
@@ -591,8 +605,13 @@ def _check_admin_class(admin: Any) -> Iterator[CheckMessage]:
     for option in ("search_fields", "list_filter", "ordering", "date_hierarchy"):
         named = getattr(admin, option, None) or ()
         for field in _encrypted(admin.model, [named] if isinstance(named, str) else named):
-            hint = "Use the field's BlindIndexField, or leave it out."
-            if option == "search_fields":
+            hint = "Leave it out."
+            if option == "list_filter":
+                hint = (
+                    "Leave it out, or write a SimpleListFilter. Filtering by a value needs a"
+                    " BlindIndexField."
+                )
+            elif option == "search_fields":
                 hint = (
                     "Use django_outbox.encryption.admin.BlindSearchMixin with blind_search_fields"
                     " (whole values) or decrypt_search_fields (any part)."

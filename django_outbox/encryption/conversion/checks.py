@@ -14,7 +14,7 @@ from django.db.models.lookups import Contains
 
 from django_outbox.encryption import conf, crypto
 from django_outbox.encryption.blind_index import lookups_of
-from django_outbox.encryption.checks import finding
+from django_outbox.encryption.checks import finding, unknown_context
 from django_outbox.encryption.conversion.samples import at_both_ends
 from django_outbox.encryption.conversion.stored_checks import will_replace_values
 from django_outbox.encryption.decryptors.foreign_tokens import foreign_format
@@ -39,9 +39,7 @@ def check_setting(app_configs: Any = None, **kwargs: Any) -> list[CheckMessage]:
     for context in _listed():
         field = fields.get(context)
         if field is None:
-            text = f"{_SETTING}: {context!r} is not an encrypted field."
-            hint = "Name fields by their context, usually app.model.field."
-            found.append(finding("E027", text, hint))
+            found.append(unknown_context("WRITE_PLAINTEXT", context))
         elif field.previously or isinstance(field, EncryptedBinaryField):
             why = "has previously=…" if field.previously else "is binary"
             text = f"{label_of(field)} {why}, so it cannot be written as plaintext."

@@ -179,10 +179,17 @@ class Results:
         kept = self._context_to_keep(each, contexts, are_all, is_applied)
         if kept is not None and not self.backwards:
             then = "and run makemigrations" if is_applied else "and in the migration"
-            argument = stored_checks.context_argument(
-                each.new.field_in(project), self._kept(), kept
-            )
-            return f"Keep their context in the model, {then}. {argument}"
+            field = each.new.field_in(project)
+            argument = stored_checks.context_argument(field, self._kept(), kept)
+            cure = f"Keep their context in the model, {then}. {argument}"
+            is_chosen = field is not None and field.has_given_context and field.seal_context != kept
+            # The command needs the column under the name that the model gives it.
+            if is_chosen and (is_applied or (each.old and each.old.label == each.new.label)):
+                cure += (
+                    "\nDo not change the argument if another database depends on it. "
+                    + stored_checks.reencrypt_hint(each.new.label, contexts)
+                )
+            return cure
         if is_applied or (each.before is not None and set(contexts) <= set(each.before.values())):
             return stored_checks.reencrypt_hint(each.new.label, contexts)
         return _COPY_IN_PYTHON

@@ -78,12 +78,15 @@ def _check_source(
             yield _not_verified(source, location, f"the query raised {type(error).__name__}")
         return
     for each in failed:
+        hint = each.hint
+        if isinstance(source, rotation.FieldSource):
+            hint = f"If E031 names this column too, follow only its hint. {hint}"
         # A single failing value under an old key may simply be damaged. That is only a warning, so
         # that migrate can run.
         if each.is_total and (each.tried > 1 or each.kid == conf.keyring().primary.kid):
-            yield finding("E050", str(each), each.hint)
+            yield finding("E050", str(each), hint)
         else:
-            yield finding("W050", str(each), each.hint)
+            yield finding("W050", str(each), hint)
 
 
 def _not_verified(source: rotation.Source, location: Location, reason: str) -> CheckMessage:

@@ -9,12 +9,14 @@ from dataclasses import replace
 from datetime import timedelta
 from typing import Any
 
+from django.apps import apps
 from django.core.management.base import BaseCommand, CommandError
 from django.db import connections
 
 from django_outbox.encryption import rotation
 from django_outbox.encryption.audit import Report
 from django_outbox.encryption.exceptions import EncryptionError, one_line
+from django_outbox.encryption.fields import EncryptedField
 from django_outbox.encryption.management import add_ignore_argument
 from django_outbox.encryption.scanning.locations import Location
 from django_outbox.encryption.scanning.survey import survey, tables_of
@@ -130,6 +132,22 @@ class RewritingCommand(BaseCommand):
         if is_on_terminal:
             self.stderr.write("\r\x1b[K", ending="")
         return results
+
+    def warn_of_inherited_columns(self, names: list[str]) -> None:
+        """Name the columns that a selected model has only through its parent, as they are left out."""
+        selected = tuple(f"{name.lower()}." for name in names)
+        columns = {
+            rotation.FieldSource(field).name
+            for model in apps.get_models()
+            for field in model._meta.fields
+            if isinstance(field, EncryptedField)
+            and f"{model._meta.label_lower}.{field.name.lower()}.".startswith(selected)
+        }
+        left_out = sorted(each for each in columns if not f"{each.lower()}.".startswith(selected))
+        if left_out:
+            self.stderr.write(
+                f"Inherited columns are left out unless you name them: {' '.join(left_out)}"
+            )
 
     def _print(
         self, source: rotation.Source, where: Location, result: rotation.Result, task: rotation.Task

@@ -433,6 +433,8 @@ def test_an_admin_class_that_would_compare_tokens(options: dict[str, Any], expec
     site.register(Customer, **options)
     messages = [m for m in check_admin() if m.obj is type(site._registry[Customer])]
     assert ids(messages) == expected
+    if "list_filter" in options and expected:
+        assert "SimpleListFilter" in str(messages[0].hint)
 
 
 # Stored values.

@@ -355,10 +355,42 @@ executor.migrate(executor.loader.graph.leaf_nodes())
     assert "outbox_reencrypt crm.customer.vat\n" in project.run("$ migrate", fails=True)
     read = OPEN.format(model="Customer", field="vat")
     assert "W285" in project.run("$ outbox_reencrypt", "$ migrate", read)
+    assert "follow the hint of manage.py check --database" in project.run("$ makemigrations")
 
     # The former context can be had back too.
     project.write("crm/models.py", renamed.replace("=20", "=20, context='crm.customer.tax_id'"))
     assert "W285" not in project.run("$ outbox_reencrypt crm", "$ migrate", CHANGED, read)
+
+
+def test_a_database_that_missed_a_conversion_is_told_to_convert(project: SmallProject):
+    project.write("crm/models.py", HEAD + CUSTOMER)
+    project.run("$ makemigrations crm", "$ migrate", STORE.format(model="Customer", field="tax_id"))
+    project.write("crm/models.py", HEAD + CUSTOMER.replace("=20", "=20, context='tax'"))
+    project.run("$ makemigrations crm")
+    assert "If E031 names this column too" in project.run("$ migrate", fails=True)
+    output = project.run("$ migrate --skip-checks", fails=True)
+    command = re.search(r"depends on it.* manage.py (outbox_reencrypt .+)", output)
+    assert command, output
+    project.run(f"$ {command[1]}", "$ migrate", OPEN.format(model="Customer", field="tax_id"))
+
+
+def test_commands_and_settings_name_the_parent_of_an_inherited_column(project: SmallProject):
+    child = "class Member(Customer):\n    card = EncryptedCharField(max_length=20)\n"
+    project.write("crm/models.py", HEAD + CUSTOMER + child)
+    project.run("$ makemigrations crm", "$ migrate")
+    note = "left out unless you name them: crm.customer.tax_id"
+    assert note in project.run("$ outbox_reencrypt crm.member")
+    assert note in project.run("$ outbox_decrypt crm.member", fails=True)
+    assert note not in project.run("$ outbox_reencrypt crm", "$ outbox_reencrypt crm.member.card")
+    check = """
+from django.conf import settings
+from django.core.management import call_command
+from django.test import override_settings
+listed = {**settings.OUTBOX_ENCRYPTION, "WRITE_PLAINTEXT": ["crm.member.tax_id"]}
+with override_settings(OUTBOX_ENCRYPTION=listed):
+    call_command("check")
+"""
+    assert "List 'crm.customer.tax_id' instead." in project.run(check, fails=True)
 
 
 @with_every_project_database

@@ -44,6 +44,7 @@ class Command(RewritingCommand):
     def handle(self, *args: Any, columns: list[str], **options: Any) -> None:
         """Decrypt the columns in each database, and fail if any value is left encrypted."""
         task = self.task(options)
+        self.warn_of_inherited_columns(columns)
         fields = {source.name: source.field for name in columns for source in _decryptable(name)}
         work, problems = self.locate(list(map(DecryptingSource, fields.values())), options)
         for message in check_journal(sorted({location.alias for _, location in work})):

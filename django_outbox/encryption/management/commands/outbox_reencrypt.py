@@ -73,6 +73,7 @@ class Command(RewritingCommand):
         """
         task = replace(self.task(options), index=options["index"])
         rings = _rings()
+        self.warn_of_inherited_columns(sources)
         selected = selected_sources(sources)
         converters = _converters(selected, options["from_context"], is_named=bool(sources))
         if options["new_keys"]:
