@@ -19,7 +19,6 @@ from django.utils.translation import gettext_lazy
 from django_outbox.admin import menu
 from django_outbox.admin.badges import badge, failures
 from django_outbox.admin.base import MessagesAdmin
-from django_outbox.admin.lists import aggregate_query
 from django_outbox.logs.times import as_element, in_words
 from django_outbox.models import OutboxMessage
 from django_outbox.operations.messages.states import (
@@ -168,7 +167,8 @@ class OutboxMessageAdmin(MessagesAdmin):
         if not message.aggregate_id:
             return ""
         name = f"{message.aggregate_type} {message.aggregate_id}".strip()
-        return format_html('<a href="{}">{}</a>', aggregate_query(message), name)
+        query = on_use("admin.lists.aggregate_query")(message)
+        return format_html('<a href="{}">{}</a>', query, name)
 
     @admin.display(description=gettext_lazy("when"))
     def timing(self, message: OutboxMessage) -> SafeString:
