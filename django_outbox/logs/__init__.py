@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 import sysconfig
 import traceback
@@ -19,6 +20,8 @@ _INSTALLED: Final = (
     "<frozen",
     *(sysconfig.get_path(name) for name in ("stdlib", "purelib", "platlib")),
 )
+#: The path prefix of this package, which is elsewhere if it is vendored or installed as editable.
+_PACKAGE: Final = f"{PurePath(__file__).parents[1]}{os.sep}"
 #: The packages through which a worker calls a handler.
 _CALLERS: Final = frozenset(
     {"django_outbox", "django", "django_tasks", "celery", "asgiref", *sys.stdlib_module_names}
@@ -118,7 +121,7 @@ def raised_at(error: BaseException, parts: int = 1) -> str:
     ``parts`` is the number of trailing components of the file's path to include.
     """
     places = [(f.f_code.co_filename, line) for f, line in traceback.walk_tb(error.__traceback__)]
-    own = [place for place in places if not place[0].startswith(_INSTALLED)]
+    own = [place for place in places if not place[0].startswith((*_INSTALLED, _PACKAGE))]
     return "".join(
         f"{PurePath(*PurePath(name).parts[-parts:]).as_posix()}:{line}"
         for name, line in (own or places)[-1:]

@@ -64,3 +64,9 @@ def test_an_error_is_placed_where_the_projects_own_code_is_left():
     assert raised_at(deep.value) == f"test_logs.py:{first + 2}"
     assert raised_at(shallow.value) == f"test_logs.py:{first + 7}"
     assert raised_at(ValueError()) == ""
+
+
+def test_an_error_is_not_placed_in_this_package_wherever_that_is_installed():
+    with pytest.raises(AttributeError) as raised:
+        ContextFilter().filter(None)
+    assert raised_at(raised.value) == f"test_logs.py:{raised.tb.tb_lineno}"
