@@ -1,7 +1,7 @@
 """The Celery app, which is used only if ``OUTBOX_CELERY_URL`` is set.
 
 Install the extra ``[celery]`` and put the broker's URL into ``.env``, for example
-``OUTBOX_CELERY_URL=amqp://guest:guest@127.0.0.1//``. A ``redis://`` URL needs the package ``redis``.
+``OUTBOX_CELERY_URL=amqp://guest:guest@127.0.0.1//``. A ``redis://`` URL needs ``celery[redis]``.
 Then run::
 
     python manage.py migrate

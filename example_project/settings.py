@@ -1,12 +1,13 @@
 """Settings of the example: everything that differs between machines comes from the environment.
 
 With nothing set it runs on SQLite, and the relay hands events to the consumers of its own process.
-Two variables make a service of it: ``DATABASE_URL`` (PostgreSQL, MySQL, MariaDB or MongoDB) and
-``OUTBOX_BROKER_URL`` (RabbitMQ) or ``OUTBOX_KAFKA_SERVERS`` (Kafka). With both,
-``OUTBOX_PUBLISHED_BY=debezium`` does without a relay.
+``DATABASE_URL`` names PostgreSQL, MySQL, MariaDB or MongoDB instead.
 
-``OUTBOX_CELERY_URL`` (RabbitMQ or Redis) uses Celery instead: its workers run the relay, and the ledger's
-consumers are tasks. See ``celery.py``.
+``OUTBOX_CELERY_URL`` (RabbitMQ or Redis) gives the recommended set-up: Celery's tasks are durable, its
+workers run the relay, and the ledger's consumers are tasks. See ``celery.py``.
+
+Without Celery, ``OUTBOX_BROKER_URL`` (RabbitMQ) or ``OUTBOX_KAFKA_SERVERS`` (Kafka) sends the events to a
+broker. ``OUTBOX_PUBLISHED_BY=debezium`` then does without a relay.
 
 ``SEND_RECEIPTS=true`` mails a receipt for each payment, which the relay prints on its console.
 ``STRIPE_WEBHOOK_SECRET`` records payments from Stripe's webhooks at ``/webhooks/stripe/``.
@@ -144,7 +145,7 @@ OUTBOX_ENCRYPTION: dict[str, Any] = {
     "KEYRINGS": {"default": env.str("OUTBOX_KEYRING"), "index": env.str("OUTBOX_INDEX_KEYRING")}
 }
 if CELERY_BROKER_URL := env.str("OUTBOX_CELERY_URL", default=""):
-    OUTBOX["CELERY"] = {"APP": "example_project.celery:app"}
+    OUTBOX["CELERY"] = {"APP": "example_project.celery:app", "DURABLE": ["#"]}
     OUTBOX["PUBLISH_ON_COMMIT"] = False  # Each commit wakes a worker instead.
     # The example has the ledger's consumers twice, and uses the tasks here.
     OUTBOX["AUTODISCOVER_EXCLUDE"] = ["example_project.ledger.consumers"]

@@ -1,15 +1,27 @@
-"""The ledger's consumers as Celery tasks, which replace ``consumers.py`` if ``OUTBOX_CELERY_URL`` is set.
+"""The ledger's Celery tasks, which are used if ``OUTBOX_CELERY_URL`` is set.
 
-They have the names of those consumers, so that they take over their waiting events and their inbox.
+The consumer tasks replace ``consumers.py``. They have the names of those consumers, so that they take over
+their waiting events and their inbox.
 """
 
 from __future__ import annotations
 
 from celery import Task, shared_task
+from celery.utils.log import get_task_logger
 
 from django_outbox import Message
-from django_outbox.consumers.celery import ConsumerMixin
+from django_outbox.contrib.celery import ConsumerMixin
 from example_project.ledger.booking import Account, book
+from example_project.ledger.models import Entry
+
+logger = get_task_logger(__name__)
+
+
+@shared_task
+def report_balance(reference: str) -> None:
+    """Log what is still owed for an invoice. This is an ordinary task, which ``DURABLE`` makes durable."""
+    entries = Entry.objects.filter(reference=reference, account=Account.RECEIVABLE)
+    logger.info("Invoice %s has a balance of %s.", reference, sum(each.amount for each in entries))
 
 
 class LedgerTask(ConsumerMixin, Task):  # type: ignore[misc]
@@ -28,3 +40,4 @@ def book_invoice(message: Message) -> None:
 def book_payment(message: Message) -> None:
     """Move the invoice's total from the receivables to the bank account."""
     book(message, debit=Account.BANK, credit=Account.RECEIVABLE)
+    report_balance.delay(message.payload["number"])  # The call commits with the booking.

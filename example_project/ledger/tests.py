@@ -49,3 +49,11 @@ class LedgerTests(OutboxTestMixin, TestCase):
     def test_the_celery_task_books_an_invoice_once(self) -> None:
         self.outbox.drain(twice=True)
         self.assertEqual(balance("receivable"), Decimal(120))
+
+    @skipUnless(settings.CELERY_BROKER_URL, "OUTBOX_CELERY_URL is not set")
+    def test_a_payment_calls_the_durable_task(self) -> None:
+        record_payment(self.invoice.pk)
+        with self.assertLogs("example_project.ledger.tasks") as logs:
+            self.outbox.drain()
+        [line] = logs.output
+        self.assertIn("has a balance of 0.00", line)

@@ -206,8 +206,11 @@ def test_beat_and_a_celery_worker_book_the_examples_invoice(
         celery("beat", f"--schedule={tmp_path / 'schedule'}", **variables),
     ):
         inbox = "SELECT consumer FROM django_outbox_processedmessage ORDER BY consumer"
-        wait_until(lambda: database.execute(inbox).rowcount == 2, "both events are handled")
-        assert database.execute(inbox).fetchall() == [("ledger.invoices",), ("ledger.payments",)]
+        wait_until(
+            lambda: database.execute(inbox).rowcount == 3, "both events and the call are done"
+        )
+        handled = [name for (name,) in database.execute(inbox)]
+        assert handled == ["celery-tasks", "ledger.invoices", "ledger.payments"]
         assert database.execute("SELECT * FROM ledger_entry").rowcount == 4
 
 

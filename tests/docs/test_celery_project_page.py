@@ -12,7 +12,6 @@ from tests.docs.celery_project import HOLDS
 from tests.docs.celery_project_page import (
     BEAT,
     ENTRIES,
-    INSTALLATION,
     PAGE,
     WORKER,
     enqueue,
@@ -93,13 +92,21 @@ def follow_the_readme(project):
     story = (DOCS.parent / "README.md").read_text().partition("\n## Other set-ups")[0]
     # The README names each file in a comment, because a caption needs Sphinx.
     story = re.sub(r"```python\n# (.*)\n", r"```{code-block} python\n:caption: \1\n\n", story)
-    before, _, after = story.replace(INSTALLATION, "").partition(f"$ {WORKER}\n$ {BEAT}\n```")
-    project.reader.do(f"{before}```")
+    story = re.sub(r"\$ python -m pip install .*\n", "", story)
+    set_up, _, rest = story.partition(f"$ {WORKER}\n$ {BEAT}\n```")
+    events, _, encryption = rest.partition("## Encrypt a field")
+    project.reader.do(f"{set_up}```")
+    project.python(call_tasks("purged"))
+    project.run("celery -A shop purge --force")
+    project.reader.do(events)
+    project.run("python manage.py migrate")
     project.start("worker", WORKER)
+    project.start("mail", MAIL_WORKER)
     project.start("beat", BEAT)
+    assert set(project.finished("purged").values()) == {1}
     project.python(ISSUE_INVOICE)
     wait_for_entries(project, ["A-1"])
-    project.reader.do(after)
+    project.reader.do(encryption)
     (stored,) = project.query("SELECT tax_id FROM billing_customer")
     assert TAX_NUMBER not in stored
 
@@ -160,7 +167,7 @@ def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
 
 
 @pytest.mark.parametrize("project", ["redis"], indirect=True)
-def test_the_readme_books_an_invoice_and_encrypts_a_field(project):
+def test_the_readme_keeps_calls_books_an_invoice_and_encrypts_a_field(project):
     follow_the_readme(project)
 
 

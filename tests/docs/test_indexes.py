@@ -1,4 +1,4 @@
-"""Every page is named on the front page, and every page that the code names is there."""
+"""Every page is in the sidebar, and every page that the code names is there."""
 
 from __future__ import annotations
 
@@ -7,13 +7,14 @@ from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
 LINK = re.compile(r"\[([^\]]+)\]\(([^)#:]+\.md)\)")
-FRONT = [(text, DOCS / page) for text, page in LINK.findall((DOCS / "index.md").read_text("utf-8"))]
 DECISIONS = DOCS / "decisions"
 
 
-def test_the_front_page_links_to_every_page_for_users() -> None:
+def test_the_sidebar_lists_every_page_for_users() -> None:
+    trees = (DOCS / "index.md").read_text("utf-8").partition("```{toctree}")[2]
+    listed = {DOCS / f"{name}.md" for name in re.findall(r"^[\w/-]+$", trees, re.MULTILINE)}
     others = {DOCS / "index.md", *DECISIONS.glob("*.md")}
-    assert {page for _, page in FRONT} == {*DOCS.rglob("*.md")} - others
+    assert listed == {*DOCS.rglob("*.md")} - others
 
 
 def test_a_decision_is_listed_by_its_title() -> None:

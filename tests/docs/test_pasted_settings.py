@@ -8,8 +8,8 @@ from tests.support.pages import DOCS
 
 BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n)?(.*?)^```", re.M | re.S)
 SETS_UP = re.compile(r"^ *(OUTBOX \|?=|INSTALLED_APPS \+=)", re.M)
-#: These guides start from new projects, and say so.
-OTHER_PROJECTS = {"celery-project.md", "share-events.md"}
+#: These guides start from projects without the package.
+OTHER_PROJECTS = {"celery-project.md", "durable-tasks.md", "share-events.md"}
 
 
 def settings_in(page):

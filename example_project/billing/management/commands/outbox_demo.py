@@ -18,12 +18,12 @@ NEXT = """
                  {run} runserver
                  and http://127.0.0.1:8000/admin/: messages, inbox, ledger, invoices. Issue the
                  draft that is left over from step 3: the ledger has it at once
+   Celery        durable tasks and consumer tasks: see example_project/celery.py
    RabbitMQ      put OUTBOX_BROKER_URL=amqp://guest:guest@127.0.0.1:5672/%2F into .env, then
                  {run} outbox_topology
                  {run} outbox_relay
                  {run} outbox_consume --queue ledger
    Kafka         OUTBOX_KAFKA_SERVERS=127.0.0.1:9092 instead, and the same commands
-   Celery        OUTBOX_CELERY_URL instead: see example_project/celery.py
    PostgreSQL    put DATABASE_URL=postgres://user:password@127.0.0.1:5432/name into .env, then
                  {postgresql}
 """
