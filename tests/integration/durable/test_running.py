@@ -1,5 +1,6 @@
 """A stored call runs as it would in Celery."""
 
+import warnings
 from io import StringIO
 
 import pytest
@@ -8,6 +9,7 @@ from celery.exceptions import Ignore, Reject
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 
+from django_outbox.brokers.celery import early_calls
 from django_outbox.models import Delivery, Outage, OutboxMessage, Quota
 from tests.support.databases import on_every_database
 from tests.support.durable_shop import book, booked, outcomes
@@ -17,6 +19,11 @@ ORDER = {"headers": {"outbox-order-key": "invoice 7"}}
 
 def requeue():
     call_command("outbox_dead_letters", "--requeue", "--all", stdout=StringIO())
+
+
+def early_warnings(caplog):
+    found = [each for each in caplog.records if getattr(each, "event", "") == "task_called_early"]
+    return [each.getMessage() for each in found]
 
 
 @pytest.fixture
@@ -347,3 +354,50 @@ def test_the_dead_letter_of_a_result_that_cannot_be_encoded_says_that_the_task_h
     durable.work()
     assert (booked(), outcomes()) == ([1], [("dead", "raised")])
     assert "EncodeError after the task had returned" in Delivery.objects.get().last_error
+
+
+@pytest.mark.parametrize("patterns", [["shop.pay"], []], ids=["only this task", "turned off"])
+def test_an_atomic_task_is_warned_of_a_call_that_its_rollback_would_not_undo(
+    durable, caplog, monkeypatch, patterns
+):
+    monkeypatch.setattr(early_calls, "_warned", set())
+    early_calls.watch_calls()  # As a worker does when it starts.
+    mail = durable.task("shop.mail")(lambda: None)
+
+    @durable.task("shop.pay", atomic=True)
+    def pay():
+        mail.delay()
+        transaction.on_commit(mail.delay)
+
+    pay.delay()
+    durable.configure(DURABLE=patterns)
+    with warnings.catch_warnings(action="ignore", category=RuntimeWarning):
+        assert durable.work() == ["shop.mail", "shop.mail"]
+    [text] = early_warnings(caplog)
+    assert text.startswith("shop.pay calls the task shop.mail at ")
+
+
+@pytest.mark.parametrize(("atomic", "excluded"), [(True, []), (False, ["shop.book"])])
+def test_other_calls_from_a_task_need_no_warning(durable, caplog, atomic, excluded):
+    early_calls.watch_calls()
+    durable.configure(DURABLE=["#"], EXCLUDE=excluded)
+    child = durable.task("shop.book")(book)
+    durable.task("shop.pay", atomic=atomic)(lambda: child.delay(1).id).delay()
+    assert durable.work() == excluded
+    assert (outcomes()[0], early_warnings(caplog)) == (("done", ""), [])
+
+
+@pytest.mark.parametrize("join", ["chain", "link"])
+@pytest.mark.parametrize(("is_ignored", "is_immutable"), [(1, 1), (1, 0), (0, 1)])
+def test_an_atomic_task_may_return_anything_if_nobody_reads_it(
+    durable, join, is_ignored, is_immutable
+):
+    declare = durable.task("shop.pay", atomic=True, ignore_result=bool(is_ignored))
+    first = declare(lambda: book(1) or object()).s()
+    second = durable.task("shop.book")(book).s(2).set(immutable=bool(is_immutable))
+    (first | second if join == "chain" else first.set(link=[second])).delay()
+    durable.work()
+    if is_ignored and is_immutable:
+        assert (booked(), outcomes()) == ([1, 2], [("done", ""), ("done", "")])
+    else:
+        assert (booked(), outcomes()) == ([], [("dead", "raised")])

@@ -60,6 +60,7 @@ from django_outbox.consumers.policy import (
     RetryLater,
     wait_for_new_code,
 )
+from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, set_to
 from django_outbox.databases.errors import is_retryable, is_transient, lost_connection
 from django_outbox.deliveries.source import LeasedDelivery
@@ -179,9 +180,10 @@ class DurableAttempt(Attempt):
             if not self._record(message):
                 raise MessageInProgress
             savepoint = database.begin_effect()
-            returned = function()
+            with set_to(uncommitted_consumer, self._task.name):
+                returned = function()
             if self._request.has_next_steps:
-                CallRow(database, self.message.id).keep_returned(returned, self._task.serializer)
+                self._keep_returned(returned)
             return returned
 
         def before_commit(*args: object) -> None:
@@ -196,6 +198,17 @@ class DurableAttempt(Attempt):
             raise
         self._has_committed = True
         return returned
+
+    def _keep_returned(self, value: Any) -> None:
+        """Store the return value. As in Celery, one that nobody reads need not be serializable."""
+        __traceback_hide__ = True
+        row, serializer = CallRow(self._database, self.message.id), self._task.serializer
+        try:
+            row.keep_returned(value, serializer)
+        except EncodeError:
+            if self._request.is_value_read:
+                raise
+            row.keep_returned(None, serializer)
 
     def _has_succeeded(self, run: Run, error: BaseException | None) -> bool:
         """Return whether the call is finished. After the task, only its next steps can still fail it."""

@@ -12,6 +12,7 @@ from typing import Any
 
 from celery import signals, states
 from celery.app.task import Context
+from celery.backends.base import DisabledBackend
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from celery.utils.nodenames import gethostname
 from kombu import Message as KombuMessage
@@ -59,6 +60,17 @@ class StoredRequest:
     def has_next_steps(self) -> bool:
         """Whether a chain, a callback or a chord waits for the task's return value."""
         return any(self.fields.get(each) for each in ("chain", "callbacks", "chord"))
+
+    @property
+    def is_value_read(self) -> bool:
+        """Whether the result backend or a next step gets the task's return value."""
+        fields = self.fields
+        has_backend = not isinstance(self._task.backend, DisabledBackend)
+        if fields.get("chord") or (has_backend and not fields.get("ignore_result")):
+            return True
+        # Celery keeps the rest of a chain in reverse order.
+        steps = [*(fields.get("callbacks") or ()), *(fields.get("chain") or ())[-1:]]
+        return not all(each.get("immutable") for each in steps)
 
     @property
     def has_expired(self) -> bool:
