@@ -1,8 +1,22 @@
 """A transactional outbox, an idempotent inbox and encrypted personal data for Django.
 
-The core is the way of a message. ``producer`` stores it in the outbox (``models``, ``databases``),
-and ``relay`` passes it to one of the ``publishers``. A worker from ``transports`` receives it, and
-``consumers`` handles it once. Everything else builds on these.
+The core is the way of a message (``messages``). ``producer`` stores it in the outbox (``models``,
+``databases``), and ``relay`` passes it to one of the ``publishers``, which sends it to a broker or
+stores it in ``deliveries``. A worker from ``transports`` receives it, and ``consumers`` handles it
+once. The core relies on ``runtime``, ``pauses``, ``logs``, ``startup``, ``migrating`` and
+``libraries``.
+
+These folders are optional. Each serves a feature that a project may never use:
+
+* ``brokers`` has Celery, including durable tasks, RabbitMQ and Kafka. ``passes`` runs the core in
+  Celery's workers.
+* ``encryption`` has the encrypted fields, and also works without the outbox.
+* ``event_types``, ``django_tasks``, ``schedules``, ``mail``, ``webhooks`` and ``idempotency`` add
+  kinds of messages and requests.
+* ``mongodb`` and ``contrib`` connect other packages, and ``testing`` has helpers for tests.
+
+The remaining folders are for operating all of this: ``operations``, ``history``, ``checks``,
+``management``, and ``admin`` with its templates.
 
 The public names are imported on first use (PEP 562), so that Django can load this package as an app
 before its models are ready.
