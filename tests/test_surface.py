@@ -84,7 +84,9 @@ MODULES = {
     "django_outbox.encryption.blind_index": "tag_of tags_of",
     "django_outbox.encryption.debug": "MaskingReporterFilter",
     "django_outbox.encryption.decryptors": "Decryptor EncryptedModelFields FernetEncryptedFields",
-    "django_outbox.encryption.erasure": "register_place register_unreached subject_erased",
+    "django_outbox.encryption.erasure": (
+        "register_place register_unreached subject_began_anew subject_erased subject_erasing"
+    ),
     "django_outbox.encryption.erasure_admin": "EraseMixin",
     "django_outbox.encryption.erasure_places": "Erasure Person Place",
     "django_outbox.encryption.exceptions": "",
@@ -93,6 +95,7 @@ MODULES = {
     ),
     "django_outbox.encryption.key_admin": "register",
     "django_outbox.encryption.kms": "",
+    "django_outbox.encryption.models": "SubjectKey",
     "django_outbox.encryption.providers": "",
     "django_outbox.encryption.rotation": "Source register_source",
     "django_outbox.event_types": "",
@@ -104,8 +107,11 @@ MODULES = {
     "django_outbox.models": "",
     "django_outbox.observers": "Observer add_observer remove_observer",
     "django_outbox.operations.archive": "JsonLinesArchive",
+    "django_outbox.operations.dead_letters.mover": "store_dead_letter",
     "django_outbox.operations.pauses": "active_pauses pause resume",
     "django_outbox.operations.requeue": "requeue",
+    "django_outbox.operations.stopping": "StopOutcome stop",
+    "django_outbox.operations.tenants": "Retirement retire_tenant",
     "django_outbox.producer": "Event enqueue enqueue_many",
     "django_outbox.publishers.base": "Bounded Outcome Publisher Receipt",
     "django_outbox.publishers.celery": "",
@@ -117,6 +123,7 @@ MODULES = {
     "django_outbox.publishers.rabbitmq": "RabbitMQPublisher",
     "django_outbox.publishers.registry": "publisher_for",
     "django_outbox.relay.loop": "Relay",
+    "django_outbox.schedules": "",
     "django_outbox.signals": "",
     "django_outbox.tasks": "prune relay",
     "django_outbox.tenants": "DjangoTenants Tenants UnknownTenant current_tenant",
@@ -219,9 +226,9 @@ def _settings() -> Iterator[str]:
     """The keys that stand in the reference, which tests of its own hold against the code."""
     for page in ("settings", "encryption", "webhooks"):
         text = (ROOT / "docs" / "reference" / f"{page}.md").read_text(encoding="utf-8")
-        yield from (
-            f"setting {page} {key}" for key in re.findall(r"^\| `([A-Z_]+)` \|", text, re.M)
-        )
+        for key, default in re.findall(r"^\| `([A-Z_]+)` \|(?:[^|\n]*\| `(\{.*?\})`)?", text, re.M):
+            yield f"setting {page} {key}"
+            yield from (f"setting {page} {key} {each}" for each in re.findall(r'"(\w+)":', default))
 
 
 def _documented() -> Iterator[str]:
