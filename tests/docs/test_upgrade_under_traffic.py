@@ -91,6 +91,36 @@ options = {"topics": ["invoice.*"]} if settings.STEP >= 2 else {}
 def book_invoice(self, message):
     book(message)
 """
+DURABLE_SETTINGS = """
+if DEPLOYMENT.startswith("new"):
+    OUTBOX["CELERY"]["DURABLE"] = ["#"]
+"""
+DURABLE_TASK = """
+from pathlib import Path
+
+@shared_task(bind=True)
+def note(self, name):
+    if name == "retrying" and not self.request.retries:
+        raise self.retry(countdown=3600)
+    if name == "dead" and not Path("repaired").exists():
+        raise RuntimeError("This call fails on purpose.")
+    with open("notes", "a") as notes:
+        print(name, file=notes)
+"""
+CALL = """
+from shop.tasks import note
+
+for name in ("done", "retrying", "dead"):
+    note.delay(name)
+note.apply_async(["countdown"], countdown=3600)
+"""
+MAKE_CALLS_DUE = """
+from django.db.models.functions import Now
+from django_outbox.models import Delivery, OutboxMessage
+
+OutboxMessage.objects.pending().filter(topic__endswith=".note").update(available_at=Now())
+Delivery.objects.filter(destination__name="celery-tasks", status="pending").update(available_at=Now())
+"""
 
 
 @pytest.fixture
@@ -118,11 +148,11 @@ def shop(vendor, tmp_path, django_db_blocker):
         yield shop
 
 
-def install_celery(shop, broker_url, release, step=0):
+def install_celery(shop, broker_url, release, step=0, settings="", tasks=""):
     """Start the previous release with a Celery worker and beat."""
-    shop.configure(CELERY_SETTINGS)
+    shop.configure(CELERY_SETTINGS + settings)
     shop.project.write("shop/celery.py", CELERY_APP)
-    shop.project.write("shop/tasks.py", CELERY_TASKS)
+    shop.project.write("shop/tasks.py", CELERY_TASKS + tasks)
     shop.project.write("shop/__init__.py", "from shop.celery import app as celery_app")
     shop.project.env |= {"BROKER": broker_url, "QUEUE": f"ledger-{uuid4().hex[:8]}"}
     celery = ["celery", "-A", "shop"]
@@ -144,7 +174,7 @@ def upgrade_and_roll_back(shop, release, commit):
 
 
 @pytest.mark.parametrize("vendor", ["postgresql", pytest.param("mysql", marks=pytest.mark.deep)])
-@pytest.mark.parametrize("commit", [pytest.param(RELEASE, marks=pytest.mark.deep), OLDER_RELEASE])
+@pytest.mark.parametrize("commit", [RELEASE, OLDER_RELEASE])
 def test_the_database_transport_handles_each_event_once_and_in_order(shop, release, commit):
     shop.configure(DATABASE_TRANSPORT)
     shop.project.write("shop/consumers.py", CONSUMERS)
@@ -172,6 +202,44 @@ def test_old_and_new_celery_workers_share_one_queue(broker, request, shop, relea
         log = (shop.project.directory / f"{name} worker.log").read_text()
         assert "raised unexpected" not in log
         assert "unregistered task" not in log
+
+
+def test_durable_calls_that_a_rollback_leaves_behind_run_after_the_next_upgrade(
+    redis_server, shop, release
+):
+    def wait_for_calls(*expected):
+        calls = """
+            SELECT status, last_error <> '' FROM django_outbox_delivery
+            WHERE lease_expires_at IS NULL AND destination_id IN
+                (SELECT id FROM django_outbox_destination WHERE name = 'celery-tasks')
+        """
+        shop.wait(lambda: sorted(shop.query(calls)) == sorted(expected), f"calls are {expected}")
+
+    def notes():
+        return sorted((shop.project.directory / "notes").read_text().split())
+
+    install_celery(shop, redis_server.url, release, 5, DURABLE_SETTINGS, DURABLE_TASK)
+    new, old = Deployment("new", ROOT), Deployment("old again", release)
+    shop.run(new, *commands("Upgrade"))
+    shop.deploy(new)
+    shop.run(new, CALL)
+    left_behind = [("done", False), ("pending", True), ("dead", True)]
+    wait_for_calls(*left_behind)
+
+    shop.deploy(old)
+    shop.run(new, *rollback_commands(RELEASE))
+    shop.run(old, MAKE_CALLS_DUE, "$ migrate", "$ outbox_prune")
+    shop.wait_for_traffic()
+    wait_for_calls(*left_behind)
+    assert notes() == ["done"]
+
+    (shop.project.directory / "repaired").touch()
+    again = Deployment("new again", ROOT)
+    shop.run(again, *commands("Upgrade"), "$ outbox_requeue --consumer celery-tasks --all")
+    shop.deploy(again)
+    shop.wait(lambda: len(notes()) >= 4, "all calls have run")
+    shop.assert_booked_once()
+    assert notes() == ["countdown", "dead", "done", "retrying"]
 
 
 def test_outbox_consume_on_rabbitmq_handles_each_event_once(rabbitmq, shop, release, commit):

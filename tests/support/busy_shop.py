@@ -173,7 +173,7 @@ class BusyShop:
             SELECT issued_by, booked_by FROM shop_entry JOIN shop_invoice ON shop_invoice.id = number
             WHERE number > {latest}
         """
-        self._wait(lambda: expected <= set(self._query(booked)), f"events flow between {expected}")
+        self.wait(lambda: expected <= set(self.query(booked)), f"events flow between {expected}")
 
     def catch_up(self) -> None:
         """Wait until every invoice that has been committed so far is booked."""
@@ -181,22 +181,22 @@ class BusyShop:
             SELECT id FROM shop_invoice
             WHERE id <= {self._latest_number()} AND id NOT IN (SELECT number FROM shop_entry)
         """
-        self._wait(lambda: not self._query(waiting), "all invoices are booked")
+        self.wait(lambda: not self.query(waiting), "all invoices are booked")
 
     def assert_booked_once(self) -> None:
         """Stop the producer, and check that exactly the committed invoices are booked, each once."""
         [last] = self._running
         last.processes.pop("producer").kill()
         # These locks wait for a commit that the producer sent just before it was killed.
-        self._query("SELECT id FROM shop_customer FOR UPDATE")
+        self.query("SELECT id FROM shop_customer FOR UPDATE")
         self.catch_up()
-        booked = self._query("SELECT number FROM shop_entry ORDER BY number")
-        assert booked == self._query("SELECT id FROM shop_invoice ORDER BY id")
+        booked = self.query("SELECT number FROM shop_entry ORDER BY number")
+        assert booked == self.query("SELECT id FROM shop_invoice ORDER BY id")
         self.run(last, _CHECK_ENCRYPTED_VALUES)
 
     def assert_booked_in_order(self, issued_by: str = "%") -> None:
         """Check that the invoices of each customer were booked in the order of their commits."""
-        booked = self._query(f"""
+        booked = self.query(f"""
             SELECT customer_id, number FROM shop_entry JOIN shop_invoice ON shop_invoice.id = number
             WHERE issued_by LIKE '{issued_by}' ORDER BY customer_id, shop_entry.id
         """)
@@ -222,7 +222,9 @@ class BusyShop:
             self._stack.callback(deployment.processes[role].close)
         self._running.append(deployment)
 
-    def _wait(self, condition: Any, what: str) -> None:
+    def wait(self, condition: Any, what: str) -> None:
+        """Wait for the condition, and fail if a process of a running deployment ends."""
+
         def is_met() -> bool:
             for deployment in self._running:
                 for process in deployment.processes.values():
@@ -232,9 +234,10 @@ class BusyShop:
         wait_until(is_met, what, every=0.2, patience=_PATIENCE)
 
     def _latest_number(self) -> int:
-        return self._query("SELECT max(id) FROM shop_invoice")[0][0] or 0
+        return self.query("SELECT max(id) FROM shop_invoice")[0][0] or 0
 
-    def _query(self, sql: str) -> list[tuple[Any, ...]]:
+    def query(self, sql: str) -> list[tuple[Any, ...]]:
+        """Return the rows of a query on the project's database."""
         with self._connection.cursor() as cursor:
             cursor.execute(sql)
             return list(cursor.fetchall())
