@@ -146,7 +146,8 @@ def _delivery(message_id: UUID | str, consumer: str | None) -> Delivery:
     messages = OutboxMessage.objects.using(alias)
     if not messages.filter(message_id=wanted).exists():  # Celery has its own id for a durable call.
         calls = messages.filter(kind=Kind.DURABLE_TASK, correlation_id=str(wanted))
-        latest = calls.filter(status=Status.PUBLISHED).order_by("-id").only("message_id").first()
+        calls = calls.order_by("-id").only("message_id")
+        latest = calls.filter(status=Status.PUBLISHED).first() or calls.first()
         wanted = latest.message_id if latest else wanted
     headers = messages.filter(message_id=wanted).values_list("headers")
     if not any(tenant is None or each.get(TENANT_HEADER) == tenant for (each,) in headers):

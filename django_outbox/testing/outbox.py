@@ -211,9 +211,9 @@ class Outbox:
 
         Each message is tried once. A message that fails is either scheduled for a retry or marked
         as dead. To run the retry, call ``make_due()`` and then ``drain()`` again. Durable tasks
-        are run, but the calls that ``OutboxCelery`` has stored stay in the table. E-mail is added to ``django.core.mail.outbox``
-        instead of being sent, and incoming webhooks are passed to their consumers. Outgoing webhooks
-        are added to ``webhooks``.
+        are run, but the calls that ``OutboxCelery`` has stored stay in the table. E-mail is added to
+        ``django.core.mail.outbox`` instead of being sent, and incoming webhooks are passed to their
+        consumers. Outgoing webhooks are added to ``webhooks``.
 
         Topics that are routed to the database publisher get their deliveries, which are run too.
 
@@ -235,8 +235,8 @@ class Outbox:
         :param celery_tasks: If true, also run the consumer tasks to which a ``CeleryPublisher`` would
             send the events. A dict that maps topic patterns to task names replaces the settings. By
             default, the tasks are skipped and a warning is logged, which ``False`` turns off.
-        :returns: The messages that were published, except e-mail. Incoming webhooks are left out too
-            if you pass a ``publisher``.
+        :returns: The messages that were published, except e-mail and the calls of durable tasks.
+            Incoming webhooks are left out too if you pass a ``publisher``.
         :raises AssertionError: If a message was not published or a delivery's handler failed,
             unless ``allow_failures`` is true.
         :raises ValueError: If you pass both ``publisher`` and ``celery_tasks``.

@@ -16,6 +16,7 @@ from django_outbox.brokers.celery.wakeups import presence
 from django_outbox.consumers.registry import consumer
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.exceptions import StopRefused
 from django_outbox.models import (
     ConsumerProcess,
     Delivery,
@@ -363,6 +364,12 @@ def test_the_admin_pauses_a_task_that_has_no_calls_yet(durable, pay, browse):
     assert client.get(step.url).context["is_paused"]
     client.post(f"{LIST}selected/resume/", chosen)
     assert not Pause.objects.active().exists()
+
+
+def test_stopping_a_call_that_waits_for_its_countdown_names_its_message(durable, pay):
+    result = pay.apply_async([1], countdown=60)
+    with pytest.raises(StopRefused, match=f"{OutboxMessage.objects.get().message_id}.*discard"):
+        stop(result.id, by="ann", timeout=0)
 
 
 @pytest.mark.parametrize(
