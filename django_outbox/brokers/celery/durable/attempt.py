@@ -415,8 +415,8 @@ class DurableAttempt(Attempt):
         if self._ending is None:  # The outcome could not be stored.
             self._ending = self._cut_short(endings.INTERRUPTED)
         failed = self._ending[0]
-        own = {"consumer": self.consumer, "message": self.message}
-        notify(consumer_failed, **own, error=error, failed=failed)
+        consumer, message = self.consumer, self.message
+        notify(consumer_failed, consumer=consumer, message=message, error=error, failed=failed)
         return failed
 
     def decide(self, result: Result) -> Disposition:
