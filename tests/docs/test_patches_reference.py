@@ -134,7 +134,7 @@ def test_a_celery_worker(tmp_path):
         project.write("settings.py", f"{SETTINGS}INSTALLED_APPS = {apps}\nOUTBOX = {outbox}")
         project.write("shop.py", WORKER.format(folder=tmp_path))
         [line] = re.findall("patched:(.*)", project.run("import shop; shop.report()"))
-    sections = ["django_outbox", "In a worker", "With OutboxCelery"]
+    sections = ["django_outbox", "In a worker", "With OutboxCelery or durable tasks"]
     assert set(line.split()) == set().union(*(LISTED[each] for each in sections))
 
 

@@ -374,8 +374,8 @@ def test_on_conflict_ignore_skips_a_duplicate_message_id_and_returns_none(
     with transaction.atomic():
         first = enqueue("a.b", {"n": 1}, message_id=own, on_conflict="ignore")
     with transaction.atomic():
-        # MySQL cannot say which id was known in the same statement.
-        with django_assert_max_num_queries(2 if database.vendor == "mysql" else 1):
+        # A second statement confirms that the message id, and no other key, caused the conflict.
+        with django_assert_max_num_queries(2 if database.vendor in {"mysql", "postgresql"} else 1):
             assert enqueue("a.b", {"n": 2}, message_id=own, on_conflict="ignore") is None
         Invoice.objects.create(number="the transaction goes on")
     assert first is not None
