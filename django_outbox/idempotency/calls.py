@@ -241,7 +241,7 @@ def find_call(
     :param message: The message for which the request may have been made, or its ``id``.
     :param consumer: The name of the consumer that calls ``once_outside``.
     :param look_up: Asks the other system if the outcome is unknown. Its answer is stored.
-    :param name: The ``name`` that is passed to ``once_outside``.
+    :param name: The ``name`` that is passed to ``once_outside``. Requests with other names are ignored.
     :param using: The ``using`` that is passed to ``once_outside``.
     :returns: ``Found(outcome)`` or ``NOT_MADE``.
     :raises ValueError: ``look_up`` is ``same_key_again``, which does not ask the other system.

@@ -194,12 +194,8 @@ class Command(OutboxCommand):
         )
         if not self._has_written:
             self.stdout.write(f"No dead letters in {', '.join(queues)} ({selection.describe()}).")
-            if selection.message_ids and has_durable_setting():
-                self.stdout.write(
-                    "--id takes a message id. For the id of a Celery task, use outbox_requeue"
-                    f" --consumer {DURABLE_CONSUMER} --correlation-id TASK_ID, or outbox_discard with"
-                    " the same options. Add --dry-run to look first."
-                )
+            for line in _why_none(selection, has_deliveries=bool(of_deliveries)):
+                self.stdout.write(lines([line]))
 
     def _table(
         self,
@@ -335,6 +331,26 @@ def _in_each(
             entry.outcome = AuditOutcome.PARTIAL if entry.count else AuditOutcome.FAILED
             entry.details = " ".join(problems)
             raise CommandError(lines(problems))
+
+
+def _why_none(selection: Selection, *, has_deliveries: bool) -> Iterator[str]:
+    """Yield lines that may explain why no dead letter matches."""
+    if selection.aggregate_type and not selection.aggregate_id:
+        yield (
+            f"{selection.aggregate_type!r} was read as the type of an aggregate. If it is an id, write"
+            f" --aggregate TYPE:{selection.aggregate_type}."
+        )
+    is_known = False
+    for message_id in selection.message_ids if has_deliveries else ():
+        if changes := list(dead_deliveries.history(message_id)):
+            is_known = True
+            yield from (str(message_id), *changes)
+    if selection.message_ids and not is_known and has_durable_setting():
+        yield (
+            "--id takes a message id. For the id of a Celery task, use outbox_requeue"
+            f" --consumer {DURABLE_CONSUMER} --correlation-id TASK_ID, or outbox_discard with"
+            " the same options. Add --dry-run to look first."
+        )
 
 
 def _ambiguity(store: SearchableStore, queue: str, selection: Selection) -> str:

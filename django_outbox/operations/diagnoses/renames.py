@@ -49,7 +49,8 @@ def describe(rename: Rename) -> Diagnosis:
         split = _(
             "If it was split, do not keep or merge its name: the other parts would miss its waiting"
             " events and repeat its effects. Put '%(old)s' back, and follow 'Split a consumer' in the"
-            " manual. If it was only renamed to '%(new)s':"
+            " manual. If you have done that and reached its last step, remove '%(old)s'. If it was"
+            " only renamed to '%(new)s':"
         )
         advice = f"{split} {advice}"
     level = Level.ERROR if rename.has_started else Level.WARNING

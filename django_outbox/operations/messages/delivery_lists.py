@@ -6,7 +6,7 @@ The lists contain what ``monitoring/tallies.py`` counts, and are read in the ord
 from __future__ import annotations
 
 from collections.abc import Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 from django.db.models import Exists, OuterRef, Q, QuerySet
@@ -29,7 +29,11 @@ SEARCHED = 50_000
 
 def filtered(rows: QuerySet[Delivery], filters: Selection) -> QuerySet[Delivery]:
     """Keep the deliveries that match the filters. Their times are those at which they became dead."""
-    rows = rows.filter(filters.common_filter(rows.db, time="finished_at"))
+    rows = rows.filter(replace(filters, error="").common_filter(rows.db, time="finished_at"))
+    if error := filters.error:
+        # Groups are named after the exception, which the last error of a ``RejectMessage`` omits.
+        is_raised = Q(fault__istartswith=f"{error}\n") | Q(fault__icontains=f".{error}\n")
+        rows = with_fault(rows).filter(Q(last_error__icontains=error) | is_raised)
     if filters.aggregate_type or filters.aggregate_id:
         own = Selection(aggregate_type=filters.aggregate_type, aggregate_id=filters.aggregate_id)
         rows = rows.filter(Exists(own.messages().filter(message_id=OuterRef("message_id"))))

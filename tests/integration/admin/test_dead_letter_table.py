@@ -14,6 +14,7 @@ from django_outbox.admin import bulk, choosing, delivery_actions
 from django_outbox.consumers.registry import register_declared
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.django_tasks.running import register_consumer
+from django_outbox.exceptions import RejectMessage
 from django_outbox.models import AuditEntry, Delivery, Destination
 from tests.integration.admin.conftest import LIST, hidden, make, to_the_end
 from tests.integration.admin.dead_letters import PAGE
@@ -33,6 +34,8 @@ def send(message):
         raise KeyError("template")
     if number == 4:
         raise KeyError("address")
+    if number == 5:
+        raise RejectMessage("no such account")
 
 
 @task
@@ -228,6 +231,33 @@ def test_the_commands_do_the_same(browse, orders):
     author = AuditEntry.objects.get(action="dead_letters.requeue").actor
     assert f"by {author}" in run("outbox_dead_letters", "--id", str(orders[1].message_id))
     assert f"by {author}" in browse("view").get(f"{LIST}{orders[1].pk}/change/").text
+
+
+@on_every_database
+@pytest.mark.parametrize(
+    "error", ["RejectMessage", "django_outbox.exceptions.RejectMessage", "such account"]
+)
+def test_the_error_that_the_table_shows_selects_its_group(browse, orders, error):
+    with transaction.atomic():
+        enqueue("order.placed", {"n": 5})
+    consume()
+    assert "django_outbox.exceptions.RejectMessage" in run("outbox_dead_letters")
+    client = browse(*OPERATOR)
+    assert table(client, error=error) == [("mail", 1)]
+    assert table(client, error="exceptions") == table(client, error=".py") == []
+
+    done = run("outbox_dead_letters", "--discard", "--error", error, "--reason", "closed")
+    assert "Discarded 1 message" in done
+    assert [each.status for each in to("mail")] == ["done", *["dead"] * 4, "discarded"]
+
+
+def test_the_command_says_why_it_finds_no_dead_letter(orders):
+    assert "write --aggregate TYPE:4714" in run("outbox_dead_letters", "--aggregate", "4714")
+
+    which = ("--id", str(orders[4].message_id))
+    run("outbox_dead_letters", "--discard", *which, "--reason", "sent by hand")
+    told = run("outbox_dead_letters", *which)
+    assert f"by {AuditEntry.objects.get().actor} for mail: sent by hand" in told
 
 
 def test_a_dead_message_of_the_outbox_says_who_requeued_it(browse):
