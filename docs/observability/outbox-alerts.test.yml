@@ -449,3 +449,20 @@ tests:
         eval_time: 35m
         exp_samples:
           - { labels: '{job="billing"}', value: 1 }
+
+  - name: a limit is too low if hourly batches pile up, but not for one batch that takes hours
+    interval: 1m
+    input_series:
+      - series: 'django_outbox_problems{job="billing", code="at_limit", level="warning", subject="crm"}'
+        values: _x14 1x105
+      - series: 'django_outbox_flow_backlog{job="billing", kind="consumer", name="crm"}'
+        values: 0x9 1000-10x59 1400-10x49
+      - series: 'django_outbox_problems{job="shop", code="at_limit", level="warning", subject="crm"}'
+        values: _x14 1x105
+      - series: 'django_outbox_flow_backlog{job="shop", kind="consumer", name="crm"}'
+        values: 0x9 9000-10x109
+    promql_expr_test:
+      - expr: max by (job) (max_over_time(ALERTS{alertname="OutboxLimitTooLow", alertstate="firing"}[2h]))
+        eval_time: 115m
+        exp_samples:
+          - { labels: '{job="billing"}', value: 1 }

@@ -277,12 +277,18 @@ groups:
             Check whether a handler hangs. Otherwise, make it faster or start more consumers.
 
       - alert: OutboxLimitTooLow
-        # A limited consumer is never reported as behind. A backlog that shrinks, such as a newsletter's, is intended.
+        # A limited consumer is never reported as behind. A backlog that shrinks, such as a newsletter's, is intended,
+        # unless it has grown within an hour in which it was never empty: then batches arrive faster than they finish.
         expr: |
           max by (job, subject) (django_outbox_problems{code="at_limit", level="warning"}) > 0
             unless on (job, subject) label_replace(
               max by (job, name) (django_outbox_flow_backlog{kind="consumer"})
-                < max by (job, name) (django_outbox_flow_backlog{kind="consumer"} offset 15m),
+                < max by (job, name) (django_outbox_flow_backlog{kind="consumer"} offset 15m)
+              unless (
+                max by (job, name) (django_outbox_flow_backlog{kind="consumer"})
+                  > max by (job, name) (django_outbox_flow_backlog{kind="consumer"} offset 1h)
+                and min by (job, name) (min_over_time(django_outbox_flow_backlog{kind="consumer"}[1h])) > 0
+              ),
               "subject", "$1", "name", "(.*)"
             )
         for: 30m
