@@ -29,8 +29,9 @@ class TestDatabase(TransportConformance):
     timeout = PATIENCE
 
     @pytest.fixture(autouse=True)
-    def transport(self, database, outbox_settings):
+    def transport(self, database, outbox_settings, request):
         outbox_settings(**SETTINGS, LEASE=600)
+        self.is_draining = request.node.name.startswith("test_draining_")
         with isolated_registry(), ExitStack() as self.cleanup:
             yield
 
@@ -67,6 +68,7 @@ class TestDatabase(TransportConformance):
         leased = Delivery.objects.filter(lease_token__isnull=False)
         leased.update(lease_expires_at=DatabaseNow())  # The previous worker has ended.
         dispatcher = PollingClaimer(store_for("default"), [consumer])
+        dispatcher.is_draining = self.is_draining  # As outbox_consume --once sets it.
         return DatabaseSource(self.cleanup.enter_context(closing(dispatcher)))
 
     def crash(self, source):
