@@ -21,7 +21,7 @@ from tests.support.databases import on_every_database
 from tests.support.stored_deliveries import PUBLISHERS, consumer, deployed, end, publish, to
 from tests.support.waiting import wait_until
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 
 archived = []
 

@@ -30,6 +30,8 @@ from tests.support.databases import on_every_database, on_sqlite
 from tests.support.deliveries import SETTINGS, book, booked, consume, send, states
 from tests.support.limits import claim_and_stop
 
+pytestmark = pytest.mark.slow
+
 REACTION = "ledger.on_give_up"
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from types import ModuleType
 
+import pytest
+
 from tests.contract import (
     test_conflicts,
     test_database_claim,
@@ -13,6 +15,8 @@ from tests.contract import (
 )
 from tests.support.isolation import isolation
 from tests.support.partitioned import database, partitioned
+
+pytestmark = pytest.mark.slow
 
 __all__ = ["database", "isolation", "partitioned"]
 

@@ -24,7 +24,7 @@ from django_outbox.testing import Outbox, ScriptedPublisher
 from tests.support.databases import on_every_database
 from tests.support.threads import Worker, elsewhere, wait_until
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 
 HOUR = timedelta(hours=1)
 

@@ -25,10 +25,7 @@ from tests.support.rows import LIMITS, statements
 from tests.support.threads import PATIENCE, Worker, elsewhere, wait_for
 from tests.support.waiting import wait_for_a_waiting_connection
 
-pytestmark = [
-    on_every_database,
-    pytest.mark.usefixtures("database"),
-]
+pytestmark = [pytest.mark.slow, on_every_database, pytest.mark.usefixtures("database")]
 
 HOUR = timedelta(hours=1)
 

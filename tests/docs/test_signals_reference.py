@@ -45,10 +45,12 @@ def sent() -> dict[str, set[str]]:
     return found
 
 
+@pytest.mark.slow
 def test_every_signal_is_sent() -> None:
     assert set(sent()) == IN_CODE
 
 
+@pytest.mark.slow
 def test_the_reference_lists_every_signal_with_its_arguments() -> None:
     assert sent() == LISTED
 

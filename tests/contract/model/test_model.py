@@ -36,6 +36,7 @@ def in_project(database, monkeypatch):
         yield
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(900)
 @on_databases(
     "postgresql", *(pytest.param(it, marks=pytest.mark.thorough) for it in ("mysql", "sqlite"))

@@ -23,6 +23,8 @@ from tests.integration.admin.actions import REASON, confirm, everything
 from tests.integration.admin.conftest import LIST, hidden, hours, in_flight, make, to_the_end
 from tests.support.databases import on_every_database
 
+pytestmark = pytest.mark.slow
+
 
 def ask(client: Any, act: str, *messages: OutboxMessage) -> Any:
     """Choose in the list, press Go."""

@@ -28,6 +28,8 @@ from tests.support.deliveries import SETTINGS, consume
 from tests.support.stored_deliveries import consumer, deployed, publish, to
 from tests.support.tasks import task
 
+pytestmark = pytest.mark.slow
+
 DASHBOARD, CONSUMERS = f"{LIST}dashboard/", f"{LIST}consumers/"
 LEDGER = f"{CONSUMERS}consumer/?name=ledger"
 RETRY, DISCARD = f"{LIST}deliveries/requeue/", f"{LIST}deliveries/discard/"

@@ -25,6 +25,8 @@ from tests.support.status import deliver
 from tests.support.stored_deliveries import consumer, deployed, end, publish, to
 from tests.support.tasks import task
 
+pytestmark = pytest.mark.slow
+
 OPERATOR = ("view", "requeue", "discard")
 
 

@@ -31,6 +31,8 @@ from tests.integration.admin.conftest import hours, make
 from tests.support.databases import on_every_database, on_postgresql
 from tests.support.plans import explained
 
+pytestmark = pytest.mark.slow
+
 ROOT = "/admin/django_outbox/"
 SECRET = "Zyxwvut-Qrstu"
 

@@ -25,7 +25,7 @@ from tests.support.webhooks import LOOPBACK, event_types
 OTHER = "sqlite"
 THERE = f"{LIST}in/{OTHER}/"
 ENDPOINTS = "/admin/django_outbox_webhooks/endpoint/"
-pytestmark = pytest.mark.django_db(databases=["default", OTHER])
+pytestmark = [pytest.mark.slow, pytest.mark.django_db(databases=["default", OTHER])]
 
 
 class ByTenant:

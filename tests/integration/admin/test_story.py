@@ -50,6 +50,8 @@ from tests.support.plans import explained
 from tests.support.plants import plant
 from tests.support.stories import operator, page_of, story
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kafka", "plant", "rings"]
 
 SECRET = "<b>Ada Lovelace"

@@ -10,6 +10,8 @@ from django_outbox.consumers.celery import ConsumerTask
 from django_outbox.consumers.registry import isolated_registry
 from django_outbox.contrib.celery import add_consumer_queue
 
+pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
+
 RABBITMQ, REDIS = "amqp://127.0.0.1:1//", "redis://127.0.0.1:1/0"
 BACKEND = "django_outbox.publishers.celery.CeleryPublisher"
 OURS = {f"django_outbox.W{number}" for number in range(191, 202)}

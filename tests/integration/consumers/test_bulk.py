@@ -17,7 +17,7 @@ from tests.support.databases import on_every_database
 from tests.support.messages import received
 from tests.testapp.models import Balance, LedgerEntry
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 
 
 class Bad(Exception):

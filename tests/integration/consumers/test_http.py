@@ -35,7 +35,7 @@ from tests.support.error_reports import reported
 from tests.support.threads import Worker, wait_for
 from tests.testapp.models import Balance, LedgerEntry
 
-pytestmark = pytest.mark.urls("tests.support.idempotent_views")
+pytestmark = [pytest.mark.slow, pytest.mark.urls("tests.support.idempotent_views")]
 
 KEY = "8e03978e-40d5-43e8-bc93-6894a57f9324"
 

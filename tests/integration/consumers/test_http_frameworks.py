@@ -11,6 +11,7 @@ from django_outbox.models import StoredResponse
 from tests.testapp.models import LedgerEntry
 
 pytestmark = [
+    pytest.mark.slow,
     pytest.mark.urls("tests.support.idempotent_apis"),
     pytest.mark.usefixtures("database"),
 ]

@@ -49,7 +49,7 @@ from django_outbox.publishers.local import LocalPublisher
 from tests.support.databases import on_every_database
 from tests.support.messages import received
 
-pytestmark = on_every_database
+pytestmark = [pytest.mark.slow, on_every_database]
 
 #: Equal to many a collation: by case, by accent, by trailing space, by normal form, by emoji.
 ALIKE = [

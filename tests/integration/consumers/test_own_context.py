@@ -20,6 +20,8 @@ from tests.support.deliveries import SETTINGS, consume, send
 from tests.support.messages import received
 from tests.support.sentry import initialised
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["shop"]
 
 customer = ContextVar("customer", default="nobody")

@@ -34,6 +34,8 @@ from . import tasks
 from .conftest import LOCAL
 from .tasks import Refused
 
+pytestmark = [pytest.mark.slow, pytest.mark.compatibility]
+
 SECRET = "a secret for the locks of these tests"
 begun, released, failing = threading.Event(), threading.Event(), set()
 

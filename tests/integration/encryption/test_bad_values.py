@@ -36,6 +36,7 @@ from tests.integration.encryption.conftest import entry, put_stored, stored, wro
 from tests.support.databases import on_every_database_and_mongodb
 
 pytestmark = [
+    pytest.mark.slow,
     on_every_database_and_mongodb,
     pytest.mark.usefixtures("closed_cursors"),
 ]

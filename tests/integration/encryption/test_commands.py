@@ -20,7 +20,7 @@ from django_outbox.encryption.keys.keyrings import weakness
 from tests.encryptionapp.models import Customer, Everything
 from tests.integration.encryption.conftest import entry, put_stored, stored, wrong_entry
 
-pytestmark = pytest.mark.usefixtures("closed_cursors")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("closed_cursors")]
 
 SECRET = "98765432109"
 

@@ -21,7 +21,11 @@ from tests.integration.encryption.conftest import entry, put_stored, stored
 from tests.integration.encryption.history import CONTEXT, alter, cards, create, history, migrate
 from tests.support.databases import on_every_database_and_mongodb
 
-pytestmark = [on_every_database_and_mongodb, pytest.mark.usefixtures("closed_cursors")]
+pytestmark = [
+    pytest.mark.slow,
+    on_every_database_and_mongodb,
+    pytest.mark.usefixtures("closed_cursors"),
+]
 
 COLUMNS = [f"encryptionapp.customer.{name}" for name in ("tax_id", "surname", "notes")]
 

@@ -19,10 +19,7 @@ from tests.integration.encryption.conftest import entry, stored, wrong_entry
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.transactions import managed_by_hand
 
-pytestmark = [
-    on_every_database_and_mongodb,
-    pytest.mark.usefixtures("database"),
-]
+pytestmark = [pytest.mark.slow, on_every_database_and_mongodb, pytest.mark.usefixtures("database")]
 
 
 def recorded() -> set[tuple[str, str]]:

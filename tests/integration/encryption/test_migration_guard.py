@@ -27,7 +27,12 @@ from tests.integration.encryption.history import (
 )
 from tests.support.databases import on_every_database
 
-pytestmark = [on_every_database, pytest.mark.usefixtures("database")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compatibility,
+    on_every_database,
+    pytest.mark.usefixtures("database"),
+]
 
 PLAIN = models.CharField(max_length=20, null=True)
 ENCRYPTED = EncryptedCharField(max_length=20, null=True, context=CONTEXT)

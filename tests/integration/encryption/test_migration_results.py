@@ -20,7 +20,12 @@ from tests.integration.encryption.history import (
 )
 from tests.support.databases import on_every_database
 
-pytestmark = [on_every_database, pytest.mark.usefixtures("database")]
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compatibility,
+    on_every_database,
+    pytest.mark.usefixtures("database"),
+]
 
 
 def encrypted(context=None):

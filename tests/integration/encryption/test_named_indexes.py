@@ -33,6 +33,8 @@ from tests.support.databases import (
     on_mongodb,
 )
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["members"]
 
 

@@ -36,6 +36,8 @@ from tests.integration.encryption.conftest import put_stored
 from tests.integration.encryption.members import Member, members, without_named_indexes
 from tests.support.databases import on_every_database_and_mongodb
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["members"]
 
 

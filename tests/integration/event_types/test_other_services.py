@@ -28,6 +28,8 @@ from django_outbox.exceptions import InvalidPayload, InvalidReceivedPayload
 from django_outbox.models import OutboxMessage
 from tests.support.registries import forget_event_type, forget_upcaster
 
+pytestmark = pytest.mark.slow
+
 TOPIC = "invoice.issued"
 PERSON = "Zyxwvut-Qrstu"
 SCHEMA = {

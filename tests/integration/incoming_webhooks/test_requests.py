@@ -11,6 +11,8 @@ from django_outbox.models import OutboxMessage
 from django_outbox.webhooks.incoming import GitHub, Verifier, webhook_view
 from tests.integration.incoming_webhooks.conftest import SECRET
 
+pytestmark = pytest.mark.slow
+
 BODY = b"payload=%7B%7D"
 FORM = "application/x-www-form-urlencoded"
 SIGNED = GitHub().sign(BODY, SECRET, event_id="1", event_type="push", timestamp=0)

@@ -20,11 +20,15 @@ from tests.integration.mail.through_services import SHOP, relay, rows, send, sta
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.mail_services import ADA, ANSWERS, BOB, ID
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::PendingDeprecationWarning",
-    "ignore::DeprecationWarning",
-    "ignore::anymail.exceptions.AnymailWarning",
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compatibility,
+    pytest.mark.filterwarnings(
+        "ignore::PendingDeprecationWarning",
+        "ignore::DeprecationWarning",
+        "ignore::anymail.exceptions.AnymailWarning",
+    ),
+]
 
 EVE = "eve@example.com"
 

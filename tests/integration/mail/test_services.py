@@ -42,11 +42,15 @@ from tests.support.mail_services import ADA, ANSWERS, BOB, ID, MailService
 from tests.support.smtp import HAS_MAILERS, OUTBOX_BACKEND
 from tests.support.tenants import HOOK, tenant
 
-pytestmark = pytest.mark.filterwarnings(
-    "ignore::PendingDeprecationWarning",
-    "ignore::DeprecationWarning",
-    "ignore::anymail.exceptions.AnymailWarning",
-)
+pytestmark = [
+    pytest.mark.slow,
+    pytest.mark.compatibility,
+    pytest.mark.filterwarnings(
+        "ignore::PendingDeprecationWarning",
+        "ignore::DeprecationWarning",
+        "ignore::anymail.exceptions.AnymailWarning",
+    ),
+]
 
 
 @contextmanager

@@ -20,6 +20,8 @@ from tests.integration.management.debezium_command import (
 from tests.support.databases import on_postgresql_and_mysql, on_sqlite
 from tests.support.postgresql_server import logical_database, postgresql_port
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["logical_database", "postgresql_port"]
 
 RABBITMQ = {

@@ -30,6 +30,8 @@ from tests.support.kafka import kafka
 from tests.support.postgresql_server import logical_database, postgresql_port
 from tests.support.threads import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["kafka", "logical_database", "postgresql_port"]
 
 

@@ -17,7 +17,7 @@ from tests.support.deliveries import send
 from tests.support.status import ago, deliver, health, problems, running
 
 __all__ = ["browse", "shop"]
-pytestmark = pytest.mark.usefixtures("shop")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("shop")]
 
 
 def worker(**busy):

@@ -27,6 +27,8 @@ from tests.support.plants import Plant, plant
 from tests.support.stored import in_flight, stored
 from tests.support.threads import wait_until
 
+pytestmark = pytest.mark.slow
+
 __all__ = ["plant"]
 
 A, B = ("invoice", "a"), ("invoice", "b")

@@ -45,7 +45,7 @@ from tests.support.threads import wait_until
 
 __all__ = ["plant"]
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 @pytest.fixture(autouse=True)

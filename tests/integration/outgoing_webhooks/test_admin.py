@@ -13,6 +13,8 @@ from django_outbox.webhooks.outgoing.retirement import retire_endpoints_of_tenan
 from tests.support.tenants import HOOK, tenant
 from tests.support.webhooks import place, send
 
+pytestmark = pytest.mark.slow
+
 FORM = {"owner": "a", "topics": "order.*\r\n\r\nperson.added", "max_concurrency": "5"}
 
 

@@ -19,6 +19,8 @@ from tests.support.threads import wait_until
 from tests.support.webhook_receiver import Receiver
 from tests.support.webhooks import place, send, senders
 
+pytestmark = pytest.mark.slow
+
 
 def retry_now():
     Delivery.objects.update(available_at=timezone.now() - timedelta(seconds=1))

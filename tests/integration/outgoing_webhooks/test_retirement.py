@@ -20,6 +20,8 @@ from tests.support.databases import on_every_database
 from tests.support.tenants import HOOK, OWN_TABLES, SharedTables, retire, tenant
 from tests.support.webhooks import place, send
 
+pytestmark = pytest.mark.slow
+
 
 def received(receiver):
     send()

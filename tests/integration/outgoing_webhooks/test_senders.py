@@ -19,6 +19,8 @@ from tests.support.databases import on_every_database
 from tests.support.threads import wait_until
 from tests.support.webhooks import LOOPBACK, place, send, senders
 
+pytestmark = pytest.mark.slow
+
 
 def wait_until_done():
     wait_until(lambda: not Delivery.objects.open().exists(), "everything is delivered")

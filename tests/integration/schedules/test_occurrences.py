@@ -23,7 +23,7 @@ from tests.support import tenants
 from tests.support.databases import on_every_database_and_mongodb
 from tests.support.threads import Worker
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 OPERATOR = {"by": Actor("operator"), "reason": ""}
 
 

@@ -17,6 +17,8 @@ from django_outbox.models import Delivery, OutboxMessage
 from tests.support.tasks import task
 from tests.support.tenants import HOOK, SharedTables, retire, tenant
 
+pytestmark = pytest.mark.slow
+
 
 @task
 def follow_up():

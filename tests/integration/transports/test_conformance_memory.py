@@ -9,7 +9,7 @@ import pytest
 from django_outbox.testing import TransportConformance
 from django_outbox.transports import InMemorySource, SourceUnavailable
 
-pytestmark = pytest.mark.usefixtures("database")
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("database")]
 
 
 class Unreliable(InMemorySource):
