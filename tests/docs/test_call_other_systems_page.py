@@ -28,7 +28,7 @@ from tests.testapp.models import LedgerEntry
 __all__ = ["redis_server"]
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/call-other-systems.md").read_text()
-RECIPE, AS_TASK, REFUND = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
+RECIPE, REFUND = re.findall(r"```python\n(.*?)```", PAGE, re.DOTALL)
 #: The requests that the server allows in any second. The page's rate would take over a minute.
 QUOTA = 20
 #: A request that arrives in some second has either started in it, or held one of the recipe's three
@@ -59,6 +59,13 @@ app = Celery("shop", broker=os.environ["BROKER"])
 app.autodiscover_tasks()
 add_periodic_tasks(app)
 """
+
+
+def as_functions(code):
+    """Return the page's tasks in the spelling for a project without Celery."""
+    task = r'@shared_task\(\s*base=ConsumerTask,\s*(name="\w+"),\s*topics=\[(.+?)\]'
+    functions = re.sub(task, r"@consumer(\2, \1", code)
+    return f"from django_outbox.consumers import consumer\n{functions}"
 
 
 class PaymentService(ThreadingHTTPServer):
@@ -137,7 +144,6 @@ def service(request, database, tmp_path):
     line = "django outbox_consume --relay --concurrency 2 --skip-checks"
     if is_celery:
         project.env["BROKER"] = request.getfixturevalue("redis_server").url
-        code = re.sub(r"@consumer\(.*\n", AS_TASK.partition("def pay")[0], code)
         outbox = {"CELERY": {"APP": "shop.app:app"}}
         line = (
             "celery -A shop.app worker -B -s beat{0} -n w{0} -c 2 --without-mingle --without-gossip"
@@ -151,8 +157,8 @@ def service(request, database, tmp_path):
         "import os\nPSP_URL = os.environ['PSP']",
     )
     code = f"from datetime import timedelta\n{code}\n{REFUND}"
-    files = {"tasks" if is_celery else "consumers": code, "models": MODELS, "refunds": MODELS}
-    for name, text in (files | {"app": APP}).items():
+    files = {"tasks": code} if is_celery else {"consumers": as_functions(code)}
+    for name, text in (files | {"models": MODELS, "refunds": MODELS, "app": APP}).items():
         project.write(f"shop/{name}.py", text)
     with PaymentService() as server, ExitStack() as stack:
         threading.Thread(target=server.serve_forever, daemon=True).start()

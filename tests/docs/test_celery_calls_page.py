@@ -33,7 +33,8 @@ assert sent == {!r}, sent
 def test_only_the_relay_sends_calls_and_only_committed_ones(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
         broker = 'CELERY_BROKER_URL = "memory://"\nimport project\n'
-        project.write("settings.py", SETTINGS + FILES["project/settings.py"] + broker)
+        settings = SETTINGS + 'OUTBOX = {"CELERY": {}}\n'
+        project.write("settings.py", settings + FILES["project/settings.py"] + broker)
         for name in ("project/celery.py", "project/__init__.py"):
             project.write(name, FILES[name])
         project.run(

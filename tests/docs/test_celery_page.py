@@ -14,6 +14,7 @@ from tests.support.tasks import PACKAGE
 
 SETTINGS = """
 INSTALLED_APPS = []
+OUTBOX = {}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 """
 MOVE = """

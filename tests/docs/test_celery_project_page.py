@@ -155,6 +155,7 @@ def test_the_opening_recipe_of_a_guide_books_an_event(project, page, consumers):
     project.append("ledger/models.py", MODELS)
     project.run("python manage.py makemigrations ledger")
     project.append("ledger/consumers.py", consumers)
+    project.append("shop/settings.py", "OUTBOX = {}\n")
     text = (DOCS / "howto" / page).read_text()
     recipe, processes, _ = text.partition(f"$ {WORKER}\n$ {BEAT}\n")
     assert processes
@@ -266,7 +267,7 @@ def test_a_project_moves_from_the_publisher_and_back_while_events_wait(project):
     )
     project.python(enqueue("in the broker") + relay_once)
 
-    steps = section("howto/celery.md", "Move from `CeleryPublisher`")
+    steps = section("howto/celery-publisher.md", "Move from `CeleryPublisher`")
     assert re.findall(r"^(\d)\. ", steps, re.MULTILINE) == list("12345")
     replace_in(project, "shop/celery.py", RELEASED_RELAY, "add_periodic_tasks(app)")
     replace_in(project, "ledger/tasks.py", NAME, f"{NAME}, {TOPICS}")

@@ -35,8 +35,9 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
     lines = [re.sub(r" --processes \d+", "", line) for line in lines]  # It excludes --once.
     together, *separate = [f"$ {line} --once" for line in lines]
     with small_project(tmp_path, "sqlite", "django_outbox", "shop") as project:
+        settings = SETTINGS + "OUTBOX = {}\n"
         without_the_app = 'INSTALLED_APPS.remove("django_outbox")\n'
-        project.write("settings.py", SETTINGS + without_the_app + EXAMPLES["settings.py"])
+        project.write("settings.py", settings + without_the_app + EXAMPLES["settings.py"])
         project.write("shop/models.py", MODELS)
         project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
         project.run(
@@ -46,5 +47,5 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
             *(ENQUEUE, "$ outbox_relay --once", notes(2)),
         )
         project.env["OUTBOX_BROKER_URL"] = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
-        project.write("settings.py", SETTINGS + EXAMPLES["settings.py, while moving"])
+        project.write("settings.py", settings + EXAMPLES["settings.py, while moving"])
         project.run("$ outbox_consume --once", notes(3))

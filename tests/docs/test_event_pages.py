@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.pages import DOCS, Reader
+from tests.support.pages import CELERY_APP, DOCS, Reader
 
 pytestmark = [pytest.mark.thorough, pytest.mark.timeout(600)]
 
@@ -25,6 +25,17 @@ INSTALLED_APPS += ["django_outbox", "billing", "ledger"]
 $ python manage.py migrate
 ```
 """
+CELERY = f"""
+```{{code-block}} python
+:caption: shop/celery.py
+
+{CELERY_APP}```
+```{{code-block}} python
+:caption: shop/settings.py (at the end)
+
+OUTBOX = {{"CELERY": {{"APP": "shop.celery:app"}}}}
+```
+"""
 
 
 @pytest.mark.parametrize(
@@ -32,6 +43,6 @@ $ python manage.py migrate
 )
 def test_the_examples_work_as_they_are_written(page: str, tmp_path: Path) -> None:
     reader = Reader(tmp_path, {"DJANGO_SETTINGS_MODULE": "shop.settings"})
-    reader.do(PROJECT)
+    reader.do(PROJECT + CELERY if page == "howto/event-types.md" else PROJECT)
     done = reader.do((DOCS / page).read_text(encoding="utf-8"))
     assert [block.language for block in done].count("pycon") >= 2

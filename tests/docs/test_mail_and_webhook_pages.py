@@ -5,6 +5,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.pages import CELERY_APP
 from tests.support.small_project import SETTINGS, small_project
 from tests.support.smtp import HAS_MAILERS, SmtpServer
 
@@ -24,6 +25,7 @@ class Payment(models.Model):
 COURIER = """
 OUTBOX_WEBHOOKS["INCOMING"]["courier"] = {"VERIFIER": "shop.verifiers.Courier", "SECRETS": ["s"]}
 ROOT_URLCONF, ALLOWED_HOSTS = "urls", ["testserver"]
+OUTBOX = {"CELERY": {"APP": "shop.app:app"}}
 """
 POST = """
 from django.test import Client
@@ -81,13 +83,13 @@ def test_the_page_on_mail(tmp_path):
 
 @pytest.mark.thorough
 def test_the_page_on_incoming_webhooks_without_aiohttp(tmp_path, no_forks):
-    files, commands = read("receive-webhooks.md")
+    files, _ = read("receive-webhooks.md")
     with small_project(tmp_path, "sqlite") as project:
         project.env["STRIPE_WEBHOOK_SECRET"] = "whsec_example"
         start = "import sys; sys.modules['aiohttp'] = None\nINSTALLED_APPS = ['shop']\n"
         files["settings.py"] = SETTINGS + start + files["settings.py"] + COURIER
         files["urls.py"] += 'urlpatterns.append(path("courier/", webhook_view("courier")))\n'
-        for name, text in {**files, "shop/models.py": PAYMENT}.items():
+        for name, text in {**files, "shop/models.py": PAYMENT, "shop/app.py": CELERY_APP}.items():
             project.write(name, text)
-        migrate, consume = commands
-        project.run("$ makemigrations shop", migrate, POST, consume, HANDLED, PYTEST)
+        consume = "$ outbox_consume --relay --once --consumers shop.stripe-payments"
+        project.run("$ makemigrations shop", "$ migrate", POST, consume, HANDLED, PYTEST)

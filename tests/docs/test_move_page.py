@@ -48,6 +48,7 @@ import environ
 
 env = environ.Env()
 DATABASES = {"default": env.db_url("DATABASE_URL")}
+OUTBOX = {}
 INSTALLED_APPS += ["shop"]
 ```
 """
@@ -124,7 +125,7 @@ def test_calls_of_tasks_that_wait_in_django_celery_outbox_arrive_once(
             "PYTHONPATH": python_path(pypi_packages(*DJANGO_CELERY_OUTBOX)),
         },
     )
-    reader.do(PROJECT + CALLS + CALL % (1, 2))
+    reader.do(PROJECT.replace("OUTBOX = {}", 'OUTBOX = {"CELERY": {}}') + CALLS + CALL % (1, 2))
     page, _, end = section(PAGE, "From django-celery-outbox").partition(
         "When `celery_outbox_stats`"
     )

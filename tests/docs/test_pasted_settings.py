@@ -7,7 +7,7 @@ import pytest
 from tests.support.pages import DOCS
 
 BLOCK = re.compile(r"^```(?:\{code-block\} )?python\n(?::caption:.*?\n)?(.*?)^```", re.M | re.S)
-SETS_UP = re.compile(r"^ *(OUTBOX \|?=|INSTALLED_APPS \+=)", re.M)
+SETS_UP = re.compile(r"^ *(OUTBOX =|OUTBOX\[.PUBLISHERS.\] =|INSTALLED_APPS \+=)", re.M)
 #: These guides start from projects without the package.
 OTHER_PROJECTS = {"celery-project.md", "durable-tasks.md", "share-events.md"}
 

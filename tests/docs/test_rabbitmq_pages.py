@@ -29,7 +29,7 @@ ROWS = dict(re.findall(r"^\| `([A-Z_]+)` \| ([^|]+) \|", OF_PUBLISHER, re.MULTIL
 def test_the_first_screen_has_valid_settings_and_every_command(settings, monkeypatch):
     screen = "\n".join(HOWTO.splitlines()[:45])
     monkeypatch.setenv("OUTBOX_BROKER_URL", "amqp://mq.example.com/billing")
-    shown = {"INSTALLED_APPS": []}
+    shown = {"INSTALLED_APPS": [], "OUTBOX": {}}
     exec(re.findall(r"```python\n(.*?)```", screen, re.DOTALL)[0], shown)
     settings.OUTBOX = shown["OUTBOX"]
     with isolated_registry():

@@ -36,7 +36,8 @@ ScheduleTiming.objects.filter(name="sales-report").update(next_due=F("next_due")
 @pytest.mark.thorough
 def test_the_schedules_are_discovered_and_their_tests_pass(tmp_path):
     with small_project(tmp_path, "sqlite") as project:
-        files = {"shop/settings.py": SETTINGS + "INSTALLED_APPS = []\n", "shop/tests.py": TESTS}
+        settings = SETTINGS + "INSTALLED_APPS = []\nOUTBOX = {}\n"
+        files = {"shop/settings.py": settings, "shop/tests.py": TESTS}
         for path, text in FILES:
             files[path] = files.get(path, "") + text.replace("django.tasks", PACKAGE)
         files["settings.py"] = files.pop("shop/settings.py")

@@ -20,6 +20,7 @@ SETTINGS = """
 SECRET_KEY = "x"
 DEBUG = USE_TZ = True
 INSTALLED_APPS = []
+OUTBOX = {}
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "db.sqlite3"}}
 OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": "a:primary:8Yl8zn+4Wk3sQ7YxqJq1sPpF0nM3l0Jv9aB2yS5xTtA="}}
 """

@@ -18,6 +18,7 @@ $ django-admin startproject mysite .
 
 INSTALLED_APPS = ["django_outbox", "mysite"]
 ROOT_URLCONF = None
+OUTBOX = {}
 ```
 
 ```{code-block} python

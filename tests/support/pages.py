@@ -34,6 +34,15 @@ test = doctest.DocTestParser().get_doctest(sys.stdin.read(), models, "session", 
 flags = doctest.ELLIPSIS
 sys.exit(bool(doctest.DocTestRunner(optionflags=flags).run(test).failed))
 """
+#: A Celery app without workers, for a project that runs its consumer tasks with ``drain()``.
+CELERY_APP = """
+from celery import Celery
+from django_outbox.contrib.celery import add_periodic_tasks
+
+app = Celery(broker="memory://")
+app.autodiscover_tasks()
+add_periodic_tasks(app)
+"""
 #: Seconds for a command, however busy the machine is.
 _PATIENCE = 120
 

@@ -33,6 +33,14 @@ def note(text):
     Note.objects.create(text=text)
     return text
 """
+CONSUMERS = """
+from django_outbox.consumers import consumer
+from shop.models import Note
+
+@consumer("order.placed", name="notes")
+def write_note(message):
+    Note.objects.create(text=message.payload["text"])
+"""
 COMMON = """
 TASKS = {"default": {"BACKEND": "django_outbox.django_tasks.OutboxBackend", "OPTIONS": {"SEAL": True}}}
 """
@@ -49,7 +57,7 @@ def write_shop(project, settings):
     project.write("settings.py", SETTINGS + COMMON + settings)
     project.write("shop/models.py", SHOP)
     project.write("shop/jobs.py", TASKS)
-    project.write("shop/consumers.py", EXAMPLES["shop/consumers.py"])
+    project.write("shop/consumers.py", CONSUMERS)
 
 
 def scenarios(*names):

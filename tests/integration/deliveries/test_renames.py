@@ -2,18 +2,21 @@
 
 import re
 from contextlib import contextmanager
+from dataclasses import replace
 from datetime import timedelta
 from functools import partial
 from io import StringIO
 
 import pytest
+from celery import Celery
 from django.core.management import CommandError, call_command
 from django.core.management.sql import emit_post_migrate_signal
 from django.db.models import F
 from django.utils import timezone
 
 from django_outbox.consumers import consumer, once_outside, process_once
-from django_outbox.consumers.registry import isolated_registry
+from django_outbox.consumers.registry import isolated_registry, register_declared
+from django_outbox.contrib.celery import ConsumerTask
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import CallRefused, RejectMessage
@@ -107,7 +110,11 @@ def test_the_recipe_for_a_split_has_each_effect_once():
     @contextmanager
     def new_code():
         with isolated_registry():
-            exec(recipe, names := {"consumer": consumer, "__name__": "shop.consumers", **parts})
+            task = partial(Celery(set_as_current=False).task, shared=False)
+            imported = {"shared_task": task, "ConsumerTask": ConsumerTask, "__name__": "shop.tasks"}
+            exec(recipe, names := imported | parts)
+            for each in ("fulfil_order", "stock", "receipts"):  # consume() skips Celery's tasks.
+                register_declared(replace(names[each].for_deliveries, is_celery_task=False))
             names["SPLIT_AT"] = timezone.now() + timedelta(hours=1)
             store_consumers()
             yield names
