@@ -12,6 +12,10 @@ client is the slow side, or while data is still moving.
 
 Once connecting has timed out, only a background thread waits for further timeouts. Cleaning up takes
 several steps that each connect, so a process that is stopping would otherwise need minutes.
+
+This costs one query for each new connection, and a short connection every quarter of a lease during
+a slow statement. A pooler gives a session to another client after each transaction, so a session is
+ended only while the handler's transaction lasts.
 """
 
 from __future__ import annotations

@@ -3,6 +3,9 @@
 The column ``index_tag`` holds one tag. If a mail has several recipients, the column holds only a marker
 with the id of the index key, and the hashes are in a header. This is a stored format. See
 docs/decisions/mail-and-incoming-webhooks.md.
+
+``outbox_reencrypt --index`` renews only existing tags, because it would otherwise undo
+``forget_recipient()``.
 """
 
 from __future__ import annotations

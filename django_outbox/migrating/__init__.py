@@ -2,6 +2,11 @@
 
 A ``pre_migrate`` receiver adds them to the plan, so a migration does not have to ask for them. This
 package imports only Django, because the encryption app also uses it when it is installed alone.
+
+A base class for migrations could be forgotten, and could not stop a plan whose first step is in
+another app. Code that uses ``MigrationExecutor`` directly sends no signal, and gets no rule. A loss
+is allowed by an environment variable, because only one app can add options to ``migrate``, and a
+setting would stay in place for the next rollback.
 """
 
 from __future__ import annotations

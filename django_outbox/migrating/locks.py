@@ -1,7 +1,12 @@
 """Take the locks of a migration with a short timeout, and try again until they are free.
 
 While ``ALTER TABLE`` waits for a lock, for example behind a backup, every later statement on that
-table waits behind it. docs/decisions/migrations.md gives the reasons for the details.
+table waits behind it.
+
+On PostgreSQL, an atomic migration is repeated as a whole, because repeating one statement would
+keep the locks of the earlier ones. ``migrate`` never stops trying, because on MySQL a migration
+that stops between two statements cannot be run again. For the same reason, our migrations use
+Django's own schema editor under a backend such as django-pg-zero-downtime-migrations.
 """
 
 from __future__ import annotations

@@ -5,8 +5,15 @@ database transport has created deliveries for it and none of them has started.
 
 All decisions are made under row locks that last until the caller's transaction ends. Relays,
 workers and webhook senders cannot start a locked message. Locks are always taken in the same order: first the
-``MessageKey`` row, then the message, and then its deliveries. docs/decisions/message-keys.md gives the
-reasons for this design.
+``MessageKey`` row, then the message, and then its deliveries.
+
+Keys have their own table, because a unique index in the outbox table would slow down projects
+without keys, and could not span partitions. The table stores a keyed hash, because a plain hash of
+an e-mail address can be reversed by guessing.
+
+A claimed message cannot be cancelled. After an outage, a relay can release a message without
+knowing whether the broker received it, and ``CANCELLED`` must never be reported for one that was
+sent.
 """
 
 from __future__ import annotations

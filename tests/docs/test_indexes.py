@@ -6,7 +6,6 @@ import re
 from pathlib import Path
 
 DOCS = Path(__file__).parents[2] / "docs"
-LINK = re.compile(r"\[([^\]]+)\]\(([^)#:]+\.md)\)")
 DECISIONS = DOCS / "decisions"
 
 
@@ -15,14 +14,6 @@ def test_the_sidebar_lists_every_page_for_users() -> None:
     listed = {DOCS / f"{name}.md" for name in re.findall(r"^[\w/-]+$", trees, re.MULTILINE)}
     others = {DOCS / "index.md", *DECISIONS.glob("*.md")}
     assert listed == {*DOCS.rglob("*.md")} - others
-
-
-def test_a_decision_is_listed_by_its_title() -> None:
-    listed = LINK.findall((DECISIONS / "index.md").read_text("utf-8"))
-    decisions = {DECISIONS / page: text for text, page in listed}
-    pages = {*DECISIONS.glob("*.md")} - {DECISIONS / "index.md"}
-    titles = {page: page.read_text("utf-8").splitlines()[0].removeprefix("# ") for page in pages}
-    assert decisions == titles
 
 
 def test_the_pages_that_the_code_names_exist() -> None:

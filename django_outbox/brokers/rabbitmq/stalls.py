@@ -7,6 +7,9 @@ docs/decisions/rabbitmq.md.
 
 An unconfirmed trial waits in the node and arrives when the queue is back, so a long trial notices
 the recovery at once and makes few duplicates.
+
+The circuit breaker would stop healthy queues too, and sending every retry would flood them with
+duplicates.
 """
 
 from __future__ import annotations

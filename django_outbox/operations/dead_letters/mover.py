@@ -1,4 +1,10 @@
-"""Move dead letters from the brokers to the table, if ``DEAD_LETTERS_IN`` is ``"table"``."""
+"""Move dead letters from the brokers to the table, if ``DEAD_LETTERS_IN`` is ``"table"``.
+
+Consumers do not write to the table themselves, because RabbitMQ and Celery also dead-letter
+messages on their own, and the database may be down. A row keeps the broker's bytes, because many
+dead letters cannot be parsed. The copy is stored before the original is removed, and a repeated
+move finds its row by a fingerprint of the message.
+"""
 
 from __future__ import annotations
 

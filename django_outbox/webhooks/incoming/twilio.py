@@ -1,4 +1,9 @@
-"""The verifier for Twilio. This module does no I/O."""
+"""The verifier for Twilio. This module does no I/O.
+
+It tries several spellings of the URL instead of trusting ``X-Forwarded-Proto``, and each needs a
+valid signature. It identifies events by an unsigned token, because two real events can have equal
+content.
+"""
 
 from __future__ import annotations
 

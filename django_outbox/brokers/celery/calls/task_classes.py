@@ -1,6 +1,11 @@
 """Task classes that adapt ``delay_on_commit``, ``retry`` and ``replace`` to the outbox.
 
 This module can be imported before Django has its settings.
+
+Each task gets such a class as its last base when it is registered. Requiring ``OutboxTask`` would
+leave out other packages' classes, and patching ``DjangoTask`` would change apps that do not use the
+outbox. Recognising a retry by the call stack would fail silently after a rename in Celery, and
+Celery's first message protocol lacks the header ``retries``.
 """
 
 from __future__ import annotations

@@ -1,7 +1,15 @@
 """Add the queues of consumer tasks to a Celery app.
 
-See docs/decisions/celery.md for what a queue can change for the app's other tasks. This module
-can be imported before Django has its settings.
+This module can be imported before Django has its settings.
+
+A queue for events must not change how other tasks run. But if ``task_queues`` contains any queue,
+Celery no longer adds the default queue, and if it contains a quorum queue, a few tasks with a
+countdown can block any worker. ``add_consumer_queue()`` therefore keeps the default queue, and
+hides a quorum queue from all workers except those that name it with ``-Q``.
+
+The events' queue cannot be the default queue, because expired tasks would become dead letters.
+``use_topology_queues()`` cannot keep the default queue, because a worker that was set up only for
+events would take other services' tasks. Celery's delayed delivery would need topic exchanges.
 """
 
 from __future__ import annotations
