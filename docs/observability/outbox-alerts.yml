@@ -226,7 +226,7 @@ groups:
           runbook_url: https://outbox-docs.example/howto/stuck-messages.html#old-messages-are-not-pruned
           summary: Old messages are not being pruned.
           description: >-
-            Add --prune to outbox_relay or outbox_consume, or run manage.py outbox_prune daily.
+            Check that Celery beat runs. Without Celery, add --prune to outbox_relay or outbox_consume.
 
       - alert: OutboxSenderMissing
         expr: max by (job, subject) (django_outbox_problems{code="webhook_sender_missing"}) > 0

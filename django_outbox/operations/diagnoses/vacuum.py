@@ -89,9 +89,10 @@ def not_pruned(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     if stats.unpruned_for is not None:
         summary = _("Old messages are not being pruned: the retention of the oldest ended %s ago.")
         advice = _(
-            "The tables grow and keep personal data until then. Add --prune to outbox_relay or"
-            " outbox_consume, or run manage.py outbox_prune daily. If you already do, run it by hand to"
-            " see why it fails."
+            "The tables grow and keep personal data until then. With Celery, check that beat runs and"
+            " that a worker reads the queue of django_outbox.tasks.prune. Otherwise, add --prune to"
+            " outbox_relay or outbox_consume, or run manage.py outbox_prune daily. If you already do, run"
+            " it by hand to see why it fails."
         )
         yield Diagnosis(
             "not_pruned", Level.WARNING, "", summary % in_words(stats.unpruned_for), advice
