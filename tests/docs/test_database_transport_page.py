@@ -10,6 +10,8 @@ from tests.support.small_project import SETTINGS, small_project
 
 PAGE = (Path(__file__).parents[2] / "docs/howto/database-transport.md").read_text("utf-8")
 EXAMPLES = dict(re.findall(r"```python\n# ([^\n]+)\n(.*?)```", PAGE, re.DOTALL))
+BROKER_PAGE = (Path(__file__).parents[2] / "docs/howto/rabbitmq.md").read_text("utf-8")
+RABBITMQ = re.findall(r"```python\n(.*?)```", BROKER_PAGE, re.DOTALL)[0]
 MODELS = """
 from django.db import models
 
@@ -47,5 +49,5 @@ def test_the_consumer_runs_and_its_last_deliveries_survive_a_move_to_a_broker(tm
             *(ENQUEUE, "$ outbox_relay --once", notes(2)),
         )
         project.env["OUTBOX_BROKER_URL"] = f"amqp://guest:guest@127.0.0.1:{free_port()}/"
-        project.write("settings.py", settings + EXAMPLES["settings.py, while moving"])
+        project.write("settings.py", settings + RABBITMQ + EXAMPLES["settings.py, while moving"])
         project.run("$ outbox_consume --once", notes(3))
