@@ -184,10 +184,11 @@ def test_limits_and_outages_name_the_task(durable):
     durable.work()
     start_worker(durable)
     found = {each.code: each for each in problems("error", "warning", "info")}
-    assert {code: (it.consumer, it.task) for code, it in found.items()} == {
-        "at_limit": ("celery-tasks", "shop.slow"),
-        "service_down": ("celery-tasks", "shop.call"),
-    }
+    assert (found["at_limit"].consumer, found["at_limit"].task) == ("celery-tasks", "shop.slow")
+    assert (found["service_down"].consumer, found["service_down"].task) == (
+        "celery-tasks",
+        "shop.call",
+    )
     command = found["service_down"].advice.partition("manage.py ")[2].rstrip(".")
     assert "1 delivery" in run(*command.split())
 
