@@ -18,9 +18,9 @@ from django_outbox.libraries import compat
 _ROWS: Final = 1000
 # MySQL cannot name the key that it means, and has no function that raises an error. So the assignment
 # causes an overflow for any other key. That is an error in every SQL mode, and its message has the text.
-_SAME_KEY: Final = (
-    "{pk} = IF({same}, {pk}, ~0 + LENGTH(CONCAT('the row violates another unique key', {pk})))"
-)
+# The column must not be the automatic id, which MySQL refuses to assign if one statement has a row twice.
+_OVERFLOW: Final = "~0 + LENGTH(CONCAT('the row violates another unique key', {pk}))"
+_SAME_KEY: Final = f"{{column}} = IF(IF({{same}}, 1, {_OVERFLOW}), {{column}}, NULL)"
 
 
 def on_conflict(connection: Any, model: type[Model], update: Sequence[str] = ()) -> str:
@@ -34,7 +34,8 @@ def on_conflict(connection: Any, model: type[Model], update: Sequence[str] = ())
     if uses_mysql_syntax(connection):
         table = quote(meta.db_table)
         same = " AND ".join(f"{table}.{each} = VALUES({table}.{each})" for each in key)
-        guard = _SAME_KEY.format(pk=f"{table}.{quote(meta.pk.column)}", same=same)
+        pk = f"{table}.{quote(meta.pk.column)}"
+        guard = _SAME_KEY.format(column=f"{table}.{key[0]}", same=same, pk=pk)
         changes = [guard, *(f"{each} = VALUES({each})" for each in changed)]
         return f"ON DUPLICATE KEY UPDATE {', '.join(changes)}"
     changes = [f"{each} = excluded.{each}" for each in changed]

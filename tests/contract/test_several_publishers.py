@@ -106,7 +106,7 @@ def test_a_running_relay_forwards_in_order_without_further_full_surveys(brokers,
     survey = store.survey
     monkeypatch.setattr(store, "survey", lambda *given: surveys.append(given) or survey(*given))
     monkeypatch.setattr(lanes.LaneFinder, "seconds_to_survey", property(until_forgotten))
-    monkeypatch.setattr(lanes, "_LATE_COMMIT", 3600 * 10**6)
+    monkeypatch.setattr(lanes, "LATE_COMMIT", 3600 * 10**6)
     with closing(StopFlag()) as stop:
         relay = Worker(Relay().run, stop)
         try:
