@@ -148,6 +148,7 @@ class Report:
         known["unfinished"] = tuple(
             Unfinished(**_fields_of(Unfinished, each)) for each in known.get("unfinished", ())
         )
+        known["celery_queues"] = tuple(known.get("celery_queues", ()))
         if running := known.get("running_message"):
             known["running_message"] = Attempted(*running[:3])
         return cls(**known)
