@@ -1,7 +1,8 @@
 """The outbox's entries in the admin's index and sidebar.
 
 Django lists one entry for each model, in alphabetical order. The dashboard and the dead letters are
-not models, and most tables are rarely needed. See docs/decisions/admin.md.
+not models, and most tables are rarely needed. So this module wraps ``get_app_list()``. Proxy models
+would need a migration, create meaningless permissions, and be sorted by their translated names.
 """
 
 from __future__ import annotations

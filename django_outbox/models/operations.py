@@ -129,7 +129,11 @@ class AuditEntry(models.Model):
 
 
 class AuditedMessage(models.Model):
-    """A message that an operator's action has requeued or discarded."""
+    """A message that an operator's action has requeued or discarded.
+
+    The audit entry holds only a filter. A column on the delivery would keep only the last action and miss
+    a broker's dead letters, and Django's admin log has no entries for commands.
+    """
 
     id = models.BigAutoField(primary_key=True)
     # The ``key`` of the action's entry. Not a foreign key, so that pruning can delete both in small steps.

@@ -3,6 +3,9 @@
 Beat starts a series. Each call sends the next one to the end of the queue, so other tasks run in
 between. If a call is lost, beat's next call starts a new series. If two series meet in one database,
 the lock of ``prune()`` ends one of them.
+
+One long call would block a worker's process, and a fixed budget would fall behind a busy project. The cost
+is that an outbox with a large backlog delays the pruning of the outboxes after it.
 """
 
 from __future__ import annotations

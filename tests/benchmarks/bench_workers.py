@@ -8,6 +8,11 @@ The rate is that of the last 1,500 tasks. The WAL covers enqueuing and running, 
 server that does nothing else.
 
 ``by_hand`` is the least that the design allows: our relay and our statements, in a loop that does nothing else.
+The worker is slower because of many small steps, none of which stands out. Going faster than the loop would
+mean giving up the inbox row, or bypassing Django's cursors.
+
+A task is stored as a message and as a delivery, and each is leased. Those two tables write most of its WAL, as
+``--tables`` shows. Writing less would mean giving up one of them, or the inbox.
 """
 
 import argparse

@@ -2,7 +2,8 @@
 
 Imports are most of the work of a process that a test starts. So a server imports the libraries and
 some modules of this package, and then forks. The test adopts the new process, and can
-signal it and wait for it as usual. The process loads its own settings, apps and models.
+signal it and wait for it as usual. The process loads its own settings, apps and models. The fork server of
+``multiprocessing`` would not do, because it offers no pipes.
 
 Any other command is started in the usual way. So is every command if ``TEST_NO_FORKS`` is set.
 

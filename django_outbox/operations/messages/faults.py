@@ -1,7 +1,7 @@
 """Group failed deliveries by their error, with exact counts, for the admin and the commands.
 
 One SQL expression defines a delivery's fault. Groups, lists, confirmations and actions all use it, so
-their numbers agree.
+their numbers agree. That is slower than a sample, but exact.
 """
 
 from __future__ import annotations
