@@ -143,7 +143,7 @@ def tour_the_commands() -> None:
     equal(abs(datetime.fromisoformat(stats["taken_at"]) - datetime.now(UTC)) < HOUR, True)
     equal(stats["counts"]["discarded"]["number"], 1)
     equal(round(stats["oldest_due_seconds"] / 3_600, 1), 1.0)
-    expect(r"5 min.*\[too_old\]", run("outbox_stats", "--max-age", "5m"))
+    expect(r"5 min.*\s*\[too_old\]", run("outbox_stats", "--max-age", "5m"))
     expect("published 3", run("outbox_relay", "--once"))
     stored(Status.PUBLISHED, timedelta(days=31))
     stored(Status.PUBLISHED, timedelta(days=29))
