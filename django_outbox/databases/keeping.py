@@ -27,7 +27,7 @@ from django_outbox.databases.connecting import may_have_ended, refresh
 from django_outbox.databases.sessions import SESSIONS
 from django_outbox.databases.watchdog import resuming_watch, watching
 
-#: The seconds after which a connection that was set aside is closed, to free its place on the server.
+#: The seconds after which a detached connection is closed, to free its place on the server.
 _LONGEST_ASIDE: Final = 1.0
 
 
