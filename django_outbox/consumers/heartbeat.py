@@ -21,6 +21,7 @@ from django.db import connections
 import django_outbox
 from django_outbox.consumers.activity import SENDER, Activity, Report
 from django_outbox.databases import outbox_alias
+from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
@@ -148,7 +149,11 @@ class _Heartbeat:
         # Django's pool, which the handlers may have exhausted and which must not be opened before a fork.
         connection = connections[self._alias] = own_connection(self._alias)
         tenants = configured()
-        with closing(connection), tenants.activate(self._tenant) if tenants else nullcontext():
+        with (
+            closing(connection),
+            bookkeeping_in_worker(self._alias),
+            tenants.activate(self._tenant) if tenants else nullcontext(),
+        ):
             processes = ConsumerProcess.objects.using(self._alias)
             if not processes.filter(name=self._name).update(**row):
                 processes.create(name=self._name, **row)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Collection, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from enum import Enum, auto
@@ -25,7 +25,9 @@ from django_outbox.consumers.outages import SHORTEST_PAUSE, Requests
 from django_outbox.consumers.policy import UNKNOWN_CAUSES
 from django_outbox.consumers.registry import REACTION_SUFFIX
 from django_outbox.databases import compat
+from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.errors import is_transient, is_unmigrated, is_void_plan
+from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.deliveries.destinations import store_destinations
 from django_outbox.deliveries.dispatch import MOST_ROWS, Claim, Claimer
 from django_outbox.deliveries.lifecycle import STOPPED, ClaimedDelivery
@@ -33,6 +35,7 @@ from django_outbox.deliveries.limits import Limiter
 from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.table import Statement
+from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import HandlerStopped, MalformedMessage
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
@@ -42,7 +45,7 @@ from django_outbox.runtime.board import Flag
 from django_outbox.runtime.limits import Call, process, running_in
 from django_outbox.runtime.threads import start_thread
 from django_outbox.runtime.ticker import Ticker
-from django_outbox.tenants import claiming, tenant_of, unscoped
+from django_outbox.tenants import claiming, current_tenant, tenant_of, unscoped
 from django_outbox.transports import Incoming, Source, SourceMisconfigured, SourceUnavailable
 from django_outbox.transports.handling import TAKEN_OVER
 from django_outbox.transports.turns import Turns
@@ -592,10 +595,11 @@ class DatabaseSource(Source):
             self._keeper.start(partial(start_thread, after=min(0.05, self._lease / 20)))
 
     def _keep_lease_safely(self) -> None:
-        try:
-            self._keep_lease()
-        except DatabaseError:  # A failed renewal has been logged, and the rest can wait.
-            connections.close_all()
+        with hiding_event_loop():
+            try:
+                self._keep_lease()
+            except DatabaseError:  # A failed renewal has been logged, and the rest can wait.
+                connections.close_all()
 
     def _keep_lease(self) -> None:
         """Extend this worker's leases once a third of the lease time has passed.
@@ -619,41 +623,45 @@ class DatabaseSource(Source):
         may_go_on = call and (not is_overdue or process.has(Flag.KEEPS_LEASES))
         if claim and deliveries and is_due and (is_in_time or may_go_on):
             try:
-                self._store.extend(deliveries, self._lease)
+                with self._in_background():
+                    self._store.extend(deliveries, self._lease)
             except DatabaseError as error:
                 self._warn_of_lease(claim, error)
                 raise
             with self._lock:
                 self._extended_at = max(self._extended_at, now)
         if is_due and call and is_overdue:
-            self._watch_overdue(call)
-        if self._release_lost() and claim:
-            self._claimer.observer.released(claim)
+            with self._in_background():
+                self._watch_overdue(call)
+        if self._gate.has_unreleased:
+            with self._in_background():
+                if self._release_lost() and claim:
+                    self._claimer.observer.released(claim)
         if call and now > max(call.began, self._stop_checked_at) + _STOP_INTERVAL:
             self._stop_checked_at = now
-            self._watch_for_stop(call)
+            with self._in_background():
+                self._watch_for_stop(call)
         if not deliveries:
             connections.close_all()
+
+    @contextmanager
+    def _in_background(self) -> Iterator[None]:
+        """Query from the background thread. In a Celery worker, all such threads share a few connections."""
+        hook, tenant = configured(), current_tenant()
+        with (
+            bookkeeping_in_worker(self._database.alias, is_urgent=True),
+            hook.activate(tenant) if hook else nullcontext(),
+        ):
+            yield
 
     def _warn_of_lease(self, claim: Claim, error: DatabaseError) -> None:
         """Log a failed renewal. The handler's own connection may work, so nothing else would show it."""
         if self._warned_at != self._extended_at:  # Once until the next renewal or claim.
-            self._warned_at, cause = self._extended_at, class_name(error.__cause__ or error)
-            logger.warning(
-                "%s: the lease of a running handler could not be renewed in %s (%s). Unless that works"
-                " within %.0f s, another worker can start the same message. Renewing needs a second"
-                " connection, so check the database's limit of connections.",
-                claim.consumer.name,
-                self.name,
-                cause,
-                max(self._extended_at + self._lease - monotonic(), 0),
-                extra={
-                    "event": "lease_not_renewed",
-                    "consumer": claim.consumer.name,
-                    "database": self._database.alias,
-                    "error": cause,
-                },
+            self._warned_at, seconds = (
+                self._extended_at,
+                self._extended_at + self._lease - monotonic(),
             )
+            warn_of_lease(claim.consumer.name, self._database.alias, error, seconds)
 
     def _watch_for_stop(self, call: Call) -> None:
         """Interrupt a handler that an operator has asked to stop."""
@@ -718,6 +726,26 @@ class DatabaseSource(Source):
                 self._database.connection.close()
             cause = class_name(error.__cause__ or error)
             raise SourceUnavailable(f"{self.name} is unavailable ({cause})") from error
+
+
+def warn_of_lease(consumer: str, alias: str, error: Exception, seconds: float) -> None:
+    """Log that a lease which ends in this many seconds could not be renewed."""
+    cause = class_name(error.__cause__ or error)
+    logger.warning(
+        "%s: the lease of a running handler could not be renewed in the database %r (%s). Unless that works"
+        " within %.0f s, another worker can start the same message. Renewing needs a second"
+        " connection, so check the database's limit of connections.",
+        consumer,
+        alias,
+        cause,
+        max(seconds, 0),
+        extra={
+            "event": "lease_not_renewed",
+            "consumer": consumer,
+            "database": alias,
+            "error": cause,
+        },
+    )
 
 
 def _log_take_over(consumer: str, delivery: ClaimedDelivery) -> None:

@@ -23,6 +23,7 @@ from typing import Final, TypeAlias, TypeVar
 from django.db import connections
 
 from django_outbox.databases import database_for, outbox_alias, serving, set_to
+from django_outbox.databases.bookkeeping import bookkeeping_in_worker
 from django_outbox.databases.clock import read_clock
 from django_outbox.databases.connecting import own_connection
 from django_outbox.encryption.tenancy import configured
@@ -73,9 +74,11 @@ class Recorder:
     With ``measure``, it also records the backlogs in each minute in which no other process has.
     """
 
-    def __init__(self, alias: str, measure: Measure | None = None) -> None:
+    def __init__(
+        self, alias: str, measure: Measure | None = None, *, tenant: str | None = None
+    ) -> None:
         self._alias, self._measure = alias, measure
-        self._tenant = current_tenant()
+        self._tenant = tenant or current_tenant()
         self._lock = threading.Lock()
         self._counts = _by_minute_and_series(lambda: [0, 0])
         """The handled and failed attempts, by the minute of this machine's clock."""
@@ -187,6 +190,7 @@ class Recorder:
         try:
             with (
                 closing(connection),
+                bookkeeping_in_worker(self._alias),
                 tenants.activate(self._tenant) if tenants else nullcontext(),
                 serving(self._alias),
             ):
