@@ -117,6 +117,8 @@ def mark_alone(rows: QuerySet[Any], token: UUID, attempts: int) -> int:
 # Settling. These are the assignments for each outcome.
 
 PUBLISHED = "status = 'published', published_at = {now}"
+#: For a durable call whose delivery a worker has created. It is stored as a relay would have stored it.
+PUBLISHED_WITHOUT_RELAY = f"{PUBLISHED}, attempts = attempts + 1"
 RELEASED = "attempts = CASE WHEN attempts > 0 THEN attempts - 1 ELSE 0 END"
 EXPIRED_REASON = "the message expired before it was sent"
 EXPIRED = f"status = 'discarded', last_error = '{EXPIRED_REASON}'"

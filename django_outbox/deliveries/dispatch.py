@@ -8,6 +8,7 @@ import threading
 from collections.abc import Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
 from datetime import timedelta
+from functools import partial
 from time import monotonic
 from typing import Final
 
@@ -261,7 +262,9 @@ class Claimer:
         if is_limited(consumer, lane):
             rows = min(consumer.batch or 1, rows)
             may_wait = all(is_limited(self.consumers[each.name], each) for each in others)
-            claimed = limiter.claim(rows, size, lease, may_wait=may_wait)
+            claimed = limiter.claim(
+                partial(self.store.claim, lane, rows, size, lease), may_wait=may_wait
+            )
         else:
             claim = self._claim_method(consumer)
             claimed = limiter.admit(self.gate, claim(lane, rows, size, lease))

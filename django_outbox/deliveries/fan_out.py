@@ -35,6 +35,8 @@ from django_outbox.models import Destination, DestinationKind
 _TASKS: Final = (f"{DJANGO_TASKS}.", f"{DURABLE_TASKS}.")
 #: The size of the column ``Delivery.queue``.
 QUEUE_LENGTH: Final = 100
+#: The field of a durable call's payload which says that whoever stored the call sends its envelope.
+OFFERED: Final = "offered"
 
 
 class _Relayed(NamedTuple):
@@ -97,7 +99,7 @@ def fan_out(
         route = None if message.topic.startswith(_TASKS) else routes.route_for(message.topic)
         is_ordered = message.is_ordered and (route is None or route.ordering is not Ordering.NONE)
         key = ordering_key(message.aggregate_type, message.aggregate_id) if is_ordered else None
-        queue, niceness, limited = _lane_of(message, has_limits)
+        queue, niceness, limited, is_offered = _lane_of(message, has_limits)
         columns = (
             message.id,
             message.topic,
@@ -106,6 +108,7 @@ def fan_out(
             niceness,
             key,
             is_ordered and route is not None and route.on_dead is OnDead.BLOCK,
+            is_offered,
         )
         for each in destination_ids:
             row = NewDelivery(each, *columns)
@@ -142,21 +145,22 @@ def _offset_at(alias: str, destination_id: int, task: str) -> int:
     return offset_for(store_for(alias), destination_id, task) if runner.exists() else 0
 
 
-def _lane_of(message: Message, has_limits: dict[str, bool]) -> tuple[str, int, str]:
-    """Return the queue and the negated priority of a task, and its name if it has a limit.
+def _lane_of(message: Message, has_limits: dict[str, bool]) -> tuple[str, int, str, bool]:
+    """Return a task's queue, its negated priority, its name if it has a limit, and ``is_offered``.
 
-    For any other message, return empty strings and 0. ``has_limits`` is a cache, by topic.
+    For any other message, return empty values. ``has_limits`` is a cache, by topic.
     """
     if not message.topic.startswith(_TASKS):
-        return "", 0, ""
+        return "", 0, "", False
     call = json.loads(message.body)
     queue = call.get("queue_name") if isinstance(call, dict) else None
     if not isinstance(queue, str):
-        return "", niceness_of(call), ""
+        return "", niceness_of(call), "", False
     is_limited = "max_rate" in call or "max_concurrency" in call
     if message.topic.startswith(f"{DURABLE_TASKS}."):  # Only the deployed code has its limits.
         if message.topic not in has_limits:
             runner = consumer_named(DURABLE_CONSUMER) if is_registered(DURABLE_CONSUMER) else None
             has_limits[message.topic] = bool(runner and runner.options_for(message).limits)
         is_limited = has_limits[message.topic]
-    return stored_queue(queue), niceness_of(call), task_name(call) if is_limited else ""
+    limited = task_name(call) if is_limited else ""
+    return stored_queue(queue), niceness_of(call), limited, call.get(OFFERED) is True

@@ -57,7 +57,7 @@ from django.db.models import (
     Value,
     When,
 )
-from django.db.models.functions import Concat
+from django.db.models.functions import Coalesce, Concat
 from django.db.models.lookups import IsNull
 
 from django_outbox.causes import Cause
@@ -71,7 +71,7 @@ from django_outbox.logs.text import storable_text
 from django_outbox.messages import Message
 from django_outbox.messages.routing import TopicSelection, pattern_regex
 from django_outbox.models import Delivery, DeliveryStatus, Outage, OutboxMessage, Quota, Status
-from django_outbox.pauses.state import is_movable, lock_matching, locked_pauses
+from django_outbox.pauses.state import is_movable, lock_matching, locked_ids, locked_pauses
 
 # The states.
 
@@ -235,6 +235,9 @@ class ClaimedDelivery:
     """Whether its consumer, or any Django task if it is one, waits after ``PostponeConsumer``."""
     was_limited: bool = False
     """Whether an earlier claim has stored limits for its consumer."""
+    requeues: int = 0
+    queue: str = ""
+    niceness: int = 0
     may_have_run: bool = False
     """Whether the handler, publisher or endpoint may have been given the message under this lease.
 
@@ -272,7 +275,9 @@ HOLD = timedelta(minutes=10)
 #: A row that is still marked as running was left by a worker that died. This assignment must come
 #: before that of ``is_running``, because MySQL lets later assignments see earlier ones.
 _NOTE_INTERRUPTION: Final = "was_interrupted = (was_interrupted OR is_running)"
-_NEW_LEASE: Final = "lease_token = %s, lease_expires_at = {later}, leased_by = %s"
+_NEW_LEASE: Final = (
+    "lease_token = %s, lease_expires_at = {later}, leased_by = %s, offered_at = NULL"
+)
 #: The SQL assignments that lease a delivery.
 TAKE: Final = f"{_NOTE_INTERRUPTION}, is_running = FALSE, {_NEW_LEASE}"
 #: ``TAKE``, and also the assignments of ``START`` for a batch if the condition ``starts`` holds.
@@ -357,6 +362,7 @@ WHERE {may_unblock} AND {flagged_from}
 ORDER BY {flagged_order} LIMIT {rows} {skip_locked}
 """
 _CLEAR: Final = "UPDATE {table} {primary} SET may_unblock = FALSE WHERE {ids}"
+_NEW_ROW: Final = f"({'%s, ' * (len(NewDelivery._fields) - 1)}CASE WHEN %s THEN {{now}} END, %s)"
 _INSERT: Final = "INSERT INTO {table} ({new_columns}, status) VALUES {values} {on_conflict}"
 
 # The changes that applications and operators make.
@@ -368,7 +374,12 @@ _TAKEN_AWAY: Final[dict[str, Any]] = {
     "may_unblock": Case(When(ordering_key=None, then=False), default=True),
 }
 _ENDED: Final = {**_TAKEN_AWAY, "was_interrupted": False, "finished_at": DatabaseNow()}
-_DUE_NOW: Final = {**_TAKEN_AWAY, "available_at": DatabaseNow(), "unroutable_since": None}
+_DUE_NOW: Final = {
+    **_TAKEN_AWAY,
+    "available_at": DatabaseNow(),
+    "unroutable_since": None,
+    "offered_at": None,
+}
 _REOPENED: Final = {
     **_DUE_NOW,
     "status": Case(
@@ -380,6 +391,7 @@ _REOPENED: Final = {
     "finished_at": None,
     "stop_requested_at": None,
     "outage_failure": None,
+    "requeues": Coalesce("requeues", 0) + 1,
 }
 
 
@@ -417,10 +429,12 @@ class Lifecycle(DeliveryTable):
 
     def add(self, row: NewDelivery) -> None:
         """Insert one unordered delivery without locking its destination, for a project's transaction."""
-        self._rows.create(**row._replace(ordering_key=None)._asdict())
+        columns = row._replace(ordering_key=None)._asdict()
+        del columns["is_offered"]
+        self._rows.create(**columns)
 
     def _insert_chunk(self, cursor: CursorWrapper, rows: Sequence[NewDelivery]) -> None:
-        places = f"({', '.join(['%s'] * (len(NewDelivery._fields) + 1))})"
+        places = self._sql(_NEW_ROW)
         params: list[Any] = []
         for row in rows:
             status = "pending" if row.ordering_key is None else "blocked"
@@ -586,13 +600,16 @@ class Lifecycle(DeliveryTable):
             return is_held, False
         return True, bool(self._mark_started([then_start], then_start.failures + 1))
 
-    def finish_late(self, delivery: ClaimedDelivery) -> None:
+    def finish_late(self, delivery: ClaimedDelivery) -> bool:
         """Mark a delivery as done whose handler has succeeded after the loss of its lease.
 
         Another worker may have taken it for interrupted, and an operator could then requeue it.
+        Return whether it was changed.
         """
         values = {**_ENDED, "status": DeliveryStatus.DONE, "last_error": "", "last_cause": ""}
-        self._update(self._rows.filter(pk=delivery.id), _OPEN | State.DEAD.condition, values)
+        return bool(
+            self._update(self._rows.filter(pk=delivery.id), _OPEN | State.DEAD.condition, values)
+        )
 
     def change_lane(self, delivery: ClaimedDelivery, queue: str, niceness: int) -> None:
         """Give a leased delivery another queue and priority for its next attempt."""
@@ -710,6 +727,39 @@ class Lifecycle(DeliveryTable):
     def extend(self, deliveries: Sequence[ClaimedDelivery], seconds: float) -> None:
         """Make the lease of the deliveries end this many seconds from now, unless they are locked."""
         self._change_unlocked(_EXTEND, deliveries, seconds)
+
+    def renew(
+        self, deliveries: QuerySet[Delivery], tokens: Collection[UUID], lease: timedelta
+    ) -> None:
+        """Extend the leases with these tokens, for another process. Locked deliveries are skipped."""
+        self.update_unlocked(
+            deliveries, Q(lease_token__in=tokens), lease_expires_at=DatabaseNow() + lease
+        )
+
+    def undo_claim(self, message_id: UUID, token: UUID) -> None:
+        """Release a delivery whose claim may have committed, although its handler was never called."""
+        rows = self._rows.filter(message_id=message_id, lease_token=token)
+        rows.filter(is_running=True).update(**_UNCLAIMED, attempts=F("attempts") - 1)
+        rows.update(**_UNCLAIMED)
+
+    def take_over(self, deliveries: QuerySet[Delivery]) -> int:
+        """Take started deliveries whose lease has ended from their workers, and mark them as interrupted."""
+        values = {**_UNCLAIMED, "was_interrupted": True, "offered_at": None}
+        return len(self.update_unlocked(deliveries, Q(_FREE, is_running=True), **values))
+
+    def update_unlocked(
+        self, deliveries: QuerySet[Delivery], applies: Q, **values: Any
+    ) -> list[int]:
+        """Update those of the deliveries that match ``applies`` and are not locked. Return their ids."""
+
+        def update(ids: Collection[int]) -> list[int]:
+            with self._transaction():
+                if locked := locked_ids(self._rows, ids, applies):
+                    self._rows.filter(id__in=locked).update(**values)
+                return locked
+
+        found = list(deliveries.using(self.database.alias).values_list("id", flat=True))
+        return [pk for ids in chunks(found) for pk in self.database.retrying(partial(update, ids))]
 
     def note_overdue(self, delivery: ClaimedDelivery) -> None:
         """Store why the lease of a running delivery is about to end, so that nobody suspects a crash."""
@@ -939,7 +989,7 @@ class Lifecycle(DeliveryTable):
 
         A loop that has claimed one of them loses its lease, and with it the earlier message.
         """
-        return self._update(deliveries, _NOT_RUNNING, _DUE_NOW)
+        return self._update(deliveries, _NOT_RUNNING & ~State.DUE.condition, _DUE_NOW)
 
     # What operators do.
 

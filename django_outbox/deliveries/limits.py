@@ -26,7 +26,6 @@ from django.db.models import Q, QuerySet
 
 from django_outbox.consumers.limits import NO_LIMITS, SharedLimits
 from django_outbox.consumers.registry import Consumer
-from django_outbox.databases.claims import Lease
 from django_outbox.databases.clock import DatabaseNow, as_moment, as_parameter, read_clock
 from django_outbox.databases.errors import is_void_plan
 from django_outbox.deliveries.gate import DeliveryGate
@@ -135,8 +134,10 @@ class Limiter:
         self.has_diverted = False
         """Whether ``admit()`` has moved deliveries to other lanes, which only a full survey finds."""
 
-    def claim(self, rows: int, size: int, lease: Lease, *, may_wait: bool) -> list[ClaimedDelivery]:
-        """Lease the deliveries for one call of the handler, or none if a limit has been reached.
+    def claim(
+        self, lease: Callable[[], list[ClaimedDelivery]], *, may_wait: bool
+    ) -> list[ClaimedDelivery]:
+        """Return what ``lease()`` has claimed for one call of the handler, or nothing if a limit has been reached.
 
         Unless the worker ``may_wait``, nothing is claimed ahead of its start.
         """
@@ -152,7 +153,7 @@ class Limiter:
                 return []
             quota.places = taken_places(quota)
             # Only its message tells the limits of a task, so the claim comes before the decision.
-            if not (claimed := self._store.claim(self._lane, rows, size, lease)):
+            if not (claimed := lease()):
                 return []
             message, before = claimed[0].message, limits_of(quota)
             self._adopt_limits(quota, message)

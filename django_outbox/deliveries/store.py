@@ -21,10 +21,11 @@ from django.db.models import Q
 
 from django_outbox.databases.claims import Lease, claimed_rows
 from django_outbox.databases.clock import as_microseconds, as_moment
+from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.deliveries.lifecycle import ClaimedDelivery, Lifecycle
 from django_outbox.deliveries.table import FREE
 from django_outbox.messages.batches import first_within
-from django_outbox.messages.routing import subscribes
+from django_outbox.messages.routing import DURABLE_CONSUMER, Kind, subscribes
 from django_outbox.models import Delivery
 
 #: The destination id, the task queue and the niceness of a lane.
@@ -93,7 +94,8 @@ anchor.ordering_key IS NOT NULL AND {first_blocked} IS NOT NULL, anchor.is_runni
 anchor.stop_requested_at IS NOT NULL,
 (SELECT max(held_until) FROM {quotas} WHERE destination_id = anchor.destination_id) > {now},
 (SELECT max_rate <> '' OR max_concurrency IS NOT NULL FROM {quotas}
-    WHERE destination_id = anchor.destination_id AND lane_offset = 0)
+    WHERE destination_id = anchor.destination_id AND lane_offset = 0),
+anchor.requeues, anchor.queue, anchor.niceness
 """
 _PATTERNS: Final = "SELECT id, name, patterns FROM {destinations} WHERE kind = %s"
 _DESTINATIONS: Final = """
@@ -145,6 +147,28 @@ SELECT * FROM (
 _BLOCKERS: Final = "SELECT anchor.ordering_key, {first_dead} FROM {keys}"
 _LOCK_FREE: Final = f"""
 SELECT id FROM {{table}} {{primary}} WHERE {{ids}} AND {{still_blocked}} AND {FREE} {{skip_locked}}
+"""
+CALLS: Final = (
+    f"(SELECT id FROM {{destinations}} WHERE kind = 'consumer' AND name = '{DURABLE_CONSUMER}')"
+)
+#: The conditions are in the result, so that no database prefers another index to that of the message's id.
+UNPUBLISHED_CALL: Final = f"""
+SELECT id, {CALLS} AS destination_id, message_id, topic, size, available_at,
+    status = 'pending' AND aggregate_id = '' AND kind = '{Kind.DURABLE_TASK}' AS is_unpublished,
+    lease_token IS NULL AS is_unleased
+FROM {{outbox}} WHERE message_id = %s
+"""
+CALL_COLUMNS: Final = "destination_id, message_id, topic, size, available_at, queue, niceness"
+_ADD_CALL: Final = (
+    f"INSERT INTO {{table}} ({CALL_COLUMNS}) VALUES (%s, %s, %s, %s, %s, %s, %s) {{on_conflict}}"
+)
+_PUBLISH_CALL: Final = f"UPDATE {{outbox}} SET {PUBLISHED_WITHOUT_RELAY} WHERE id = %s"
+#: A call that is marked as running is never free, because only a keeper decides that its worker has died.
+OFFERED_CALL: Final = f"""
+SELECT id, started_at IS NULL AND stop_requested_at IS NULL AND niceness BETWEEN -100 AND 100 AS is_new,
+    destination_id = {CALLS} AND status = 'pending'
+        AND (lease_token = %s OR available_at <= {{now}} AND {FREE} AND NOT is_running) AS is_free
+FROM {{table}} WHERE message_id = %s {{skip_locked}}
 """
 #: The maximum number of SELECT statements in one UNION. SQLite allows 500.
 _UNION_PARTS: Final = 200
@@ -293,6 +317,40 @@ class DeliveryStore(Lifecycle):
         """
         return self.claim(lane, rows, size, lease)
 
+    def claim_call(
+        self, message_id: UUID, queue: str, niceness: int, lease: Lease, *, starts: bool
+    ) -> tuple[ClaimedDelivery | None, bool]:
+        """Lease the delivery of a durable call, if it is due and free or already has this lease.
+
+        A call that no relay has published yet gets its delivery here, in the given lane. With
+        ``starts``, a first attempt outside a limited lane is marked as started, as in ``claim_and_start()``.
+        Return the delivery or None, and whether this method has published the call.
+        """
+
+        def claim() -> tuple[ClaimedDelivery | None, bool]:
+            with self._transaction() as cursor:
+                is_published = self._publish_call(cursor, message_id, queue, niceness)
+                cursor.execute(self._sql(OFFERED_CALL), [lease.token.hex, message_id.hex])
+                for pk, is_new, is_free in cursor.fetchall():
+                    if is_free:
+                        [claimed] = self._lease(cursor, [pk], lease)
+                        if starts and is_new:
+                            self._start_taken(claimed)
+                        return claimed, is_published
+                return None, is_published
+
+        return self.database.retrying(claim)
+
+    def _publish_call(self, cursor: CursorWrapper, message_id: UUID, *lane: Any) -> bool:
+        cursor.execute(self._sql(UNPUBLISHED_CALL + "{skip_locked}"), [message_id.hex])
+        for pk, destination_id, *columns, is_unpublished, is_unleased in cursor.fetchall():
+            if is_unpublished and destination_id:
+                cursor.execute(self._sql(_ADD_CALL), [destination_id, *columns, *lane])
+                if is_unleased:  # Otherwise a relay is about to do that.
+                    cursor.execute(self._sql(_PUBLISH_CALL), [pk])
+                return bool(is_unleased)
+        return False
+
     def claim_successors(
         self, lane: Lane, heads: Sequence[ClaimedDelivery], rows: int, size: int, lease: Lease
     ) -> list[ClaimedDelivery]:
@@ -349,7 +407,7 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
     # Two partitions of the outbox can hold the same message id.
     by_id = {row[0]: row for row in rows}
     message_rows = [
-        (row[0], row[2] + 1, 0, None, "", *row[13:]) for row in by_id.values() if row[13]
+        (row[0], row[2] + 1, 0, None, "", *row[16:]) for row in by_id.values() if row[16]
     ]
     messages = {each.row_id: each.message for each in claimed_rows(message_rows)}
     deliveries = []
@@ -373,6 +431,9 @@ def claimed_deliveries(rows: Sequence[Sequence[Any]], token: UUID) -> list[Claim
             is_stopped=bool(row[10]),
             may_be_held=bool(row[11]),
             was_limited=bool(row[12]),
+            requeues=row[13] or 0,
+            queue=row[14],
+            niceness=row[15],
         )
         deliveries.append(delivery)
     return deliveries

@@ -22,7 +22,7 @@ from django_outbox.models import Delivery, Destination, Quota
 
 
 class NewDelivery(NamedTuple):
-    """A delivery to be inserted. The fields are named like its columns."""
+    """A delivery to be inserted. The fields are named like its columns, except for the last."""
 
     destination_id: int
     message_id: UUID
@@ -32,6 +32,8 @@ class NewDelivery(NamedTuple):
     niceness: int
     ordering_key: int | None
     blocks_when_dead: bool
+    is_offered: bool = False
+    """Whether it is a durable call whose caller has sent its envelope."""
 
 
 class Statement(NamedTuple):
@@ -142,7 +144,7 @@ class DeliveryTable(ABC):
             "quotas": quote(Quota._meta.db_table),
             "outbox": self.database.table,
             "on_conflict": on_conflict(self.database.connection, Delivery),
-            "new_columns": ", ".join(NewDelivery._fields),
+            "new_columns": ", ".join([*NewDelivery._fields[:-1], "offered_at"]),
             "message_columns": ", ".join(f"message.{column}" for column in MESSAGE_COLUMNS),
             "until_not_before": self._seconds_until("not_before"),
             "until_available": self._seconds_until("available_at"),

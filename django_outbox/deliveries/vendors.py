@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import cached_property, lru_cache
 from typing import Any, Final
+from uuid import UUID
 
 from django.db import Error as DatabaseError
 from django.db.backends.base.base import BaseDatabaseWrapper
@@ -21,6 +22,7 @@ from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.databases.clock import MICROSECONDS
 from django_outbox.databases.errors import is_void_plan
+from django_outbox.databases.lifecycle import PUBLISHED_WITHOUT_RELAY
 from django_outbox.databases.listening import PostgreSQLListener, channel_of
 from django_outbox.databases.round_trip import PreparedStatements, run_together
 from django_outbox.deliveries.lifecycle import (
@@ -38,8 +40,11 @@ from django_outbox.deliveries.lifecycle import (
     ordering_keys,
 )
 from django_outbox.deliveries.store import (
+    CALL_COLUMNS,
     CLAIMED,
     DUE,
+    OFFERED_CALL,
+    UNPUBLISHED_CALL,
     DeliveryStore,
     Lane,
     Survey,
@@ -239,13 +244,35 @@ _CLAIM, _CLAIM_BATCH, _CLAIM_AND_START = (
 ){_READ_CLAIMED}"""
     for take in (TAKE, TAKE_AND_START, TAKE_AND_COUNT)
 )
+_EARLIER_ATTEMPTS: Final = "anchor.attempts - anchor.is_running::integer"
 _IS_FIRST_AND_NEW: Final = """id IS NOT DISTINCT FROM (
     SELECT min(id) FROM taken HAVING min(id) = min(id) FILTER (WHERE is_new)
 )"""
+_PUBLISH_CALL: Final = f"""
+WITH message AS MATERIALIZED ({UNPUBLISHED_CALL} AND status || '' = 'pending' {{skip_locked}}), added AS (
+    INSERT INTO {{table}} ({CALL_COLUMNS})
+    SELECT destination_id, message_id, topic, size, available_at, %s, %s::smallint FROM message
+    WHERE is_unpublished AND destination_id IS NOT NULL {{on_conflict}}
+), published AS (
+    UPDATE {{outbox}} SET {PUBLISHED_WITHOUT_RELAY} WHERE id = (
+        SELECT min(id) FROM message WHERE is_unpublished AND destination_id IS NOT NULL AND is_unleased
+    ) RETURNING 1
+)
+SELECT set_config('django_outbox.published', count(*)::text, TRUE) FROM published
+"""
+_CLAIM_CALL: Final = f"""
+WITH offered AS MATERIALIZED ({OFFERED_CALL}), taken AS MATERIALIZED (
+    SELECT id, is_new AND %s::boolean AS starts FROM offered WHERE is_free
+), anchor AS (
+    UPDATE {{table}} SET {TAKE_AND_COUNT} WHERE id = (SELECT id FROM taken) RETURNING *
+)
+SELECT *, current_setting('django_outbox.published') FROM ({_READ_CLAIMED}) AS claimed
+"""
 _INSERT: Final = """
 INSERT INTO {table} ({new_columns}, status)
 SELECT (value->>0)::bigint, (value->>1)::uuid, value->>2, (value->>3)::integer, value->>4,
     (value->>5)::smallint, (value->>6)::bigint, (value->>7)::boolean,
+    CASE WHEN (value->>8)::boolean THEN {now} END,
     CASE WHEN value->>6 IS NULL THEN 'pending' ELSE 'blocked' END
 FROM jsonb_array_elements(%s::jsonb)
 WHERE (value->>0)::bigint = ANY(ARRAY(SELECT id FROM {destinations} WHERE id = ANY(%s::bigint[])))
@@ -410,8 +437,22 @@ class PostgreSQLStore(DeliveryStore):
 
     @cached_property
     def _claiming_and_starting(self) -> str:
-        failures = "anchor.attempts - anchor.is_running::integer"
-        return self._sql(_CLAIM_AND_START, starts=_IS_FIRST_AND_NEW, failures=failures)
+        return self._sql(_CLAIM_AND_START, starts=_IS_FIRST_AND_NEW, failures=_EARLIER_ATTEMPTS)
+
+    def claim_call(
+        self, message_id: UUID, queue: str, niceness: int, lease: Lease, *, starts: bool
+    ) -> tuple[ClaimedDelivery | None, bool]:
+        key, token = message_id.hex, lease.token.hex
+        params = [key, queue, niceness, token, key, starts, token, lease.seconds, lease.leased_by]
+        settings = _SETTINGS if starts else _REPEATABLE
+        for row in self.database.retrying(lambda: self._run(self._claiming_call, params, settings)):
+            return claimed_deliveries([row[:-1]], lease.token)[0], row[-1] != "0"
+        return None, False
+
+    @cached_property
+    def _claiming_call(self) -> list[str]:
+        words = {"starts": "(SELECT starts FROM taken)", "failures": _EARLIER_ATTEMPTS}
+        return [self._sql(_PUBLISH_CALL), self._sql(_CLAIM_CALL, **words)]
 
     def _claim(
         self, sql: str, lane: Lane, rows: int, size: int, lease: Lease, settings: str

@@ -180,6 +180,11 @@ class Delivery(models.Model):
     # For the delivery of an ``on_give_up`` function: an id and a cause for each call that is owed.
     give_ups = models.JSONField(null=True, blank=True, editable=False)
 
+    # For a durable call: until when its envelope is known to exist, or NULL if it needs one.
+    offered_at = models.DateTimeField(null=True, blank=True, editable=False)
+    # How often an operator has requeued or replayed it, or NULL for never.
+    requeues = models.IntegerField(null=True, blank=True, editable=False)
+
     objects = DeliveryQuerySet.as_manager()
 
     class Meta:

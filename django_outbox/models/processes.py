@@ -147,7 +147,7 @@ class ConsumerProcess(models.Model):
 
 
 class WakeUpCount(models.Model):
-    """When a job was last woken for housekeeping, and release 0.4's counts. See passes/counting.py."""
+    """When a periodic job last had its turn, and release 0.4's counts. See wakeups/turns.py."""
 
     job = ExactCharField(max_length=255, primary_key=True)
     sent = models.BigIntegerField(default=0)

@@ -109,14 +109,17 @@ def lock_matching(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> Qu
     Rows that other transactions have locked are left out. On a database without SKIP LOCKED, such
     as SQLite, the rows are only filtered.
     """
+    return rows.filter(id__in=locked_ids(rows, ids, condition))
+
+
+def locked_ids(rows: QuerySet[Any], ids: Collection[int], condition: Q) -> list[int]:
+    """Lock the rows as ``lock_matching()`` does, and return the ids of the matching ones."""
     # The condition is only a column here. In a WHERE clause, it could make the planner scan the whole backlog.
     matches = Case(When(condition, then=True), default=False, output_field=BooleanField())
     found = rows.filter(id__in=ids).annotate(matches=matches).order_by()
     if connections[rows.db].features.has_select_for_update_skip_locked:
         found = found.select_for_update(skip_locked=True)
-    return rows.filter(
-        id__in=[pk for pk, is_match in found.values_list("id", "matches") if is_match]
-    )
+    return [pk for pk, is_match in found.values_list("id", "matches") if is_match]
 
 
 def is_movable(*, parks: bool) -> Q:
