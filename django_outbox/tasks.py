@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING, Any
 
 #: The minute in which this process last had the backlogs measured for the charts.
 _measured_in = 0
+_STRATEGIES = "django_outbox.brokers.celery.wakeups.strategies"
 
 
 def _plain_function(**options: Any) -> Callable[[Any], Any]:
@@ -39,11 +40,15 @@ else:
     from django_outbox.brokers.celery.wakeups.own_task import OwnTask
 
 
-@shared_task(name="django_outbox.tasks.relay", base=OwnTask)
+_PERIODIC: dict[str, Any] = {"base": OwnTask, "Strategy": f"{_STRATEGIES}:periodic_strategy"}
+
+
+@shared_task(name="django_outbox.tasks.relay", **_PERIODIC)
 def relay(max_seconds: float = 50.0) -> dict[str, Any]:
     """Publish the messages that are due, including queued mail.
 
     With ``OUTBOX["CELERY"]["APP"]``, publish briefly, and wake the workers for all other due work.
+    A worker does that in its main process, without calling this function.
 
     :param max_seconds: The longest time to keep claiming messages. After that, the task only waits
         for the messages that it is already publishing. It ends earlier if it has nothing left that
@@ -77,8 +82,7 @@ def relay(max_seconds: float = 50.0) -> dict[str, Any]:
 _WAKE_UP_OPTIONS: dict[str, Any] = {
     "bind": True,
     "base": OwnTask,
-    "Request": "django_outbox.brokers.celery.durable.worker:WakeUpRequest",
-    "Strategy": "django_outbox.brokers.celery.wakeups.rate_limits:wake_up_strategy",
+    "Strategy": f"{_STRATEGIES}:wake_up_strategy",
 }
 
 
@@ -90,7 +94,7 @@ def wake_up(self: Any, **wake_up: Any) -> None:
     receive(self, wake_up)
 
 
-@shared_task(name="django_outbox.tasks.prune", base=OwnTask)
+@shared_task(name="django_outbox.tasks.prune", **_PERIODIC)
 def prune(max_seconds: float = 300.0) -> dict[str, Any]:
     """Delete the rows that are older than ``OUTBOX["RETENTION"]`` allows.
 

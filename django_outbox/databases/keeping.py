@@ -17,7 +17,6 @@ from time import monotonic, sleep
 from typing import Any, Final
 from weakref import WeakSet
 
-from django.db import Error as DatabaseError
 from django.db import connections
 from django.db.backends.base.base import BaseDatabaseWrapper
 
@@ -25,10 +24,7 @@ from django_outbox.context import start_detached
 from django_outbox.databases import compat
 from django_outbox.databases.connecting import may_have_ended, refresh
 from django_outbox.databases.sessions import SESSIONS
-from django_outbox.databases.watchdog import resuming_watch, watching
-
-#: The seconds after which a detached connection is closed, to free its place on the server.
-_LONGEST_ASIDE: Final = 1.0
+from django_outbox.databases.watchdog import watching
 
 
 @contextmanager
@@ -63,29 +59,6 @@ def borrowed_connection(alias: str, keep_for: float = 0.0) -> Iterator[None]:
         _kept.take(connection, max(kept_until, monotonic() + keep_for))
 
 
-@contextmanager
-def connection_set_aside(alias: str) -> Iterator[None]:
-    """Make the block open its own connection if it needs one, and close that one afterwards.
-
-    The thread's present connection is then used again, unless the block has taken a while. Nothing
-    changes for a connection that is in a transaction, that belongs to Django's pool, or that is
-    not in a ``borrowed_connection()`` block.
-    """
-    connection = connections[alias]
-    is_pooled = connection.settings_dict["OPTIONS"].get("pool")
-    if connection not in _borrowed or is_pooled or not _is_reusable(connection):
-        yield
-        return
-    _set_aside.take(connection, monotonic() + _LONGEST_ASIDE)
-    try:
-        with resuming_watch(connection):
-            yield
-    finally:
-        with suppress(DatabaseError):
-            connection.close()
-        _set_aside.give_back(connection)
-
-
 def close_kept_connections() -> None:
     """Close the kept connections, because the process is ending."""
     _kept.close_until(float("inf"))
@@ -99,9 +72,7 @@ def _is_reusable(connection: BaseDatabaseWrapper) -> bool:
 class _Kept:
     """The driver's connections that this process keeps, and the thread that closes idle ones."""
 
-    def __init__(self, *, is_only: bool) -> None:
-        """With ``is_only``, a kept connection is closed before Django opens another one."""
-        self._is_only = is_only
+    def __init__(self) -> None:
         self._drivers: dict[BaseDatabaseWrapper, tuple[Any, float]] = {}
         self._inherited: list[object] = []
         self._prepared: WeakSet[BaseDatabaseWrapper] = WeakSet()
@@ -113,7 +84,7 @@ class _Kept:
         self._drivers, self._lock, self._has_thread = {}, threading.Lock(), False
 
     def take(self, connection: BaseDatabaseWrapper, until: float) -> None:
-        if self._is_only and connection not in self._prepared:
+        if connection not in self._prepared:
             self._prepared.add(connection)
             compat.wrap_method(connection, "connect", partial(self._replace, connection))
         with self._lock:
@@ -163,8 +134,6 @@ def _close(driver: Any) -> None:
 
 
 _borrowed: Final[WeakSet[BaseDatabaseWrapper]] = WeakSet()
-_kept: Final = _Kept(is_only=True)
-_set_aside: Final = _Kept(is_only=False)
+_kept: Final = _Kept()
 if hasattr(os, "register_at_fork"):  # Windows cannot fork.
     os.register_at_fork(after_in_child=_kept.forget)
-    os.register_at_fork(after_in_child=_set_aside.forget)

@@ -27,7 +27,7 @@ import struct
 import sys
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import AbstractContextManager, closing, contextmanager, suppress
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from math import ceil, inf
@@ -87,11 +87,6 @@ def watching(connection: BaseDatabaseWrapper) -> Iterator[None]:
         yield
     finally:
         watched.is_in_block = False
-
-
-def resuming_watch(connection: BaseDatabaseWrapper) -> AbstractContextManager[None]:
-    """Return a block after which the driver's present connection is watched again, although it opens another."""
-    return _watch_of(connection).resuming()
 
 
 def _watch_of(connection: BaseDatabaseWrapper) -> _Watch:
@@ -285,14 +280,6 @@ class _Watch:
             with suppress(self._error):  # If it is broken, the next statement says so.
                 self._link = _Link(driver, compat.socket_of(driver))
                 self._identify()
-
-    @contextmanager
-    def resuming(self) -> Iterator[None]:
-        link = self._link
-        try:
-            yield
-        finally:
-            self._link = link
 
     def _initialize(self, initialize: Callable[[], None]) -> None:
         if self._link:

@@ -157,25 +157,17 @@ DURABLE_RUNS: Final = Feature(
     "durable tasks cannot run",
     {
         "celery.app.base:Celery": "control_cls",
-        "celery.app.trace": "build_tracer task_has_custom",
-        "celery.worker.request:Request": "_context request_dict store_errors maybe_expire revoked",
-        "celery.worker.state": "revoked revoked_stamps",
-        "celery.worker.strategy": "proto1_to_proto2",
+        "celery.app.trace": "build_tracer task_has_custom trace_task_ret",
+        "celery.worker.request:Request": (
+            "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
+        ),
+        "celery.worker.state": "revoked requests reserved_requests active_requests task_ready",
+        "celery.worker.strategy": "default hybrid_to_proto2",
+        _CONSUMER: "pool hub timer disable_rate_limits event_dispatcher",
     },
     is_essential=True,
 )
-OWN_TIME_LIMITS: Final = Feature(
-    "a durable task may be ended at the worker's time limit instead of its own",
-    {
-        "billiard.pool:ApplyResult": "_on_timeout_cancel _timeout _soft_timeout",
-        "celery.worker.request:Request": "_apply_result",
-    },
-)
-TASK_EVENTS: Final = Feature(
-    "durable tasks send no monitoring events",
-    {_CONSUMER: "event_dispatcher", "celery.events.dispatcher:EventDispatcher": "groups enabled"},
-)
-DURABLE_CALLS: Final = (*CELERY_CALLS, DURABLE_RUNS, OWN_TIME_LIMITS, TASK_EVENTS)
+DURABLE_CALLS: Final = (*CELERY_CALLS, DURABLE_RUNS)
 
 # Django and its database drivers.
 

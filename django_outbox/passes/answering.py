@@ -15,7 +15,15 @@ from math import inf
 from time import monotonic, time
 from typing import Any, Final
 
-from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, NO_HINTS, Hints, Job, WakeUp, Work
+from django_outbox.brokers.celery.wakeups.jobs import (
+    LONG_SLICE,
+    NO_HINTS,
+    SCHEDULES,
+    Hints,
+    Job,
+    WakeUp,
+    Work,
+)
 from django_outbox.brokers.celery.wakeups.sender import continue_in_background, wake_in_background
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.consumers.registry import Consumer
@@ -59,6 +67,8 @@ class Passes:
         """Do the wake-up's work within the budget, and wake other workers for what is left."""
         if wake_up.job.work is Work.MAIL:
             self._publish(self._mail, wake_up, budget.seconds)
+        elif wake_up.job.work is Work.TICK:
+            self.sweep(budget.seconds, runs_schedules=wake_up.job.name == SCHEDULES)
         elif wake_up.job.work is Work.RUNNER:
             self._call_runner(wake_up)
         else:
@@ -78,7 +88,7 @@ class Passes:
                 unfinished = worker.handle(share, wake_up, budget)
             self._continue_lanes(unfinished, wake_up.route)
 
-    def sweep(self, seconds: float, *, is_tick: bool) -> Totals:
+    def sweep(self, seconds: float, *, runs_schedules: bool) -> Totals:
         """Publish for about ``seconds``, and wake the workers for all due work.
 
         If searching for that work is slow, as it is beside an old snapshot, some calls leave it out.
@@ -86,7 +96,9 @@ class Passes:
         publishing, searches = self._publishing[self._relay], monotonic() >= self._searches_at
         if searches:
             publishing.note(Hints(since=0))
-        with self._borrowed_relays(self._relay, is_tick=is_tick) as relays:
+        with self._borrowed_relays(
+            self._relay, is_tick=True, runs_schedules=runs_schedules
+        ) as relays:
             published = publishing.publish_due(relays, seconds)
         if publishing.is_behind:
             wake_in_background(self._relay, hints=Hints(publishing.position))
@@ -195,7 +207,7 @@ class Passes:
         return 0 <= time() - self._continued_at.get(work, -inf) < brief
 
     def _borrowed_relays(
-        self, job: Job, *, is_tick: bool = False
+        self, job: Job, *, is_tick: bool = False, runs_schedules: bool = False
     ) -> AbstractContextManager[list[Relay]]:
         def create() -> list[Relay]:
             if job.work is Work.MAIL:
@@ -203,13 +215,13 @@ class Passes:
             relay = Relay(
                 self._database,
                 without_mail(with_durable_route(self.settings)),
-                runs_schedules=is_tick,
+                runs_schedules=runs_schedules,
                 task_heartbeat=TaskHeartbeat if is_tick else WakeUpHeartbeat,
                 pauses=self.waker.pauses,
             )
             return [relay]
 
-        return self._borrowed((job, is_tick), create)
+        return self._borrowed((job, is_tick, runs_schedules), create)
 
     def _borrowed_worker(
         self, wake_up: WakeUp, consumers: Mapping[str, Consumer]

@@ -14,7 +14,11 @@ from django.db import connections
 
 from django_outbox.brokers.celery.state import is_from_pool
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, has_rate_limit
-from django_outbox.brokers.celery.wakeups.presence import report_attempts, report_running
+from django_outbox.brokers.celery.wakeups.presence import (
+    report_attempts,
+    report_lease,
+    report_running,
+)
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.consumers.registry import Consumer
 from django_outbox.databases.keeping import borrowed_connection
@@ -179,6 +183,13 @@ class RouteWorker(ClaimObserver):
         """Wake another process if work is left that this one will not reach soon."""
         current, following = self._slice, self._claimer.next_lanes
         current.served[claim.lane.key] = claim.lane
+        outbox, ids = (
+            Outbox(self._job.database, self._job.tenant),
+            [it.id for it in claim.deliveries],
+        )
+        report_lease(
+            current.call_id, outbox, claim.consumer.name, claim.deliveries[0].token.hex, ids
+        )
         if current.slow_claim:
             current.slow_claim = None
             report_running(current.call_id, "", 0.0)

@@ -11,10 +11,13 @@ from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import serving
+from django_outbox.databases.clock import as_microseconds, read_clock
 from django_outbox.databases.errors import is_transient
 from django_outbox.databases.features import uses_sql
-from django_outbox.deliveries.lanes import LaneFinder
+from django_outbox.deliveries.lanes import LATE_COMMIT, LaneFinder
+from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import OutboxMessage
 from django_outbox.passes.waking import Waker
 from django_outbox.runtime.stop import StopFlag
@@ -69,7 +72,15 @@ class ConsumerWaker:
     def _wake_consumers(self, finder: LaneFinder) -> None:
         self._waker.store_consumers()
         with claiming():
-            self._waker.wake(finder.lanes(self._waker.unpaused()))
+            lanes = finder.lanes(self._waker.unpaused())
+            self._waker.wake(map(self._recent_part, lanes))
+
+    def _recent_part(self, lane: Lane) -> Lane:
+        """Skip a backlog of durable calls, which have their envelopes or get them at a tick."""
+        if lane.name != DURABLE_CONSUMER:
+            return lane
+        since = as_microseconds(read_clock(self._alias)) - 2 * LATE_COMMIT
+        return lane._replace(due_since=max(lane.due_since, since))
 
 
 def consumer_wakers(alias: str) -> list[ConsumerWaker]:

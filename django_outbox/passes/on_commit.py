@@ -40,7 +40,7 @@ def wake_on_commit(messages: Sequence[OutboxMessage], **kwargs: Any) -> None:
         if first.kind == Kind.DURABLE_TASK:  # It is always enqueued alone.
             due_at = as_moment(first.available_at, connections[alias])
             is_later = first.available_at > first.created_at
-            send = partial(wake_for_call, job, first.payload, hints, due_at if is_later else None)
+            send = partial(wake_for_call, job, first, hints, due_at if is_later else None)
         on_commit(partial(_wake, job, (first.pk, messages[-1].pk), send), using=alias)
 
 

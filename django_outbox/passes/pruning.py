@@ -18,6 +18,7 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
+from django_outbox.brokers.celery.names import PRUNE_SECONDS
 from django_outbox.databases.errors import is_transient, is_unmigrated
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.encryption.tenancy import UnknownTenant
@@ -73,14 +74,14 @@ def prune_and_continue(task: Any, max_seconds: float) -> dict[str, Any]:
 
     _continued_at = -inf
     if position < len(outboxes):
-        _send_next(task, max_seconds, position)
+        send_prune_task(task, max_seconds, position)
         _continued_at = monotonic()
     if errors:
         raise errors[0]
     return asdict(report)
 
 
-def _send_next(task: Any, max_seconds: float, position: int) -> None:
+def send_prune_task(task: Any, max_seconds: float = PRUNE_SECONDS, position: int = 0) -> None:
     """Send the next call on a new connection, because one of Celery's pool may have gone silent."""
     with connection_with_timeout(task.app, _SEND_TIMEOUT) as connection:
         limit_amqp_waits(connection, _SEND_TIMEOUT)

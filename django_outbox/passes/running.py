@@ -16,6 +16,7 @@ from typing import Any, Final
 from django.db import Error as DatabaseError
 from django.db import connections
 
+from django_outbox.brokers.celery.keeper import log_unavailable
 from django_outbox.brokers.celery.state import (
     count_repeats,
     is_from_broker,
@@ -24,19 +25,18 @@ from django_outbox.brokers.celery.state import (
 )
 from django_outbox.brokers.celery.wakeups.jobs import LONG_SLICE, Job, WakeUp, Work
 from django_outbox.brokers.celery.wakeups.sender import flush_wake_ups
+from django_outbox.brokers.celery.wakeups.turns import note_arrival
 from django_outbox.conf import celery_app_path, outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
 from django_outbox.databases.outboxes import Outbox, all_outboxes, listed_aliases
 from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.history.recorder import recording, recording_in
-from django_outbox.logs import class_name
-from django_outbox.logs.safety import get_logger
 from django_outbox.observers import untraced
 from django_outbox.operations.monitoring.measuring import measure
 from django_outbox.operations.prune import prune
-from django_outbox.passes import counting
 from django_outbox.passes.answering import Passes
 from django_outbox.passes.consuming import Budget
 from django_outbox.relay.settle import Totals
@@ -44,8 +44,6 @@ from django_outbox.runtime.ticker import Ticker
 from django_outbox.runtime.visiting import take_turns
 from django_outbox.tenants import claiming, current_tenant
 from django_outbox.transports import SourceUnavailable
-
-logger = get_logger("django_outbox.contrib.celery")
 
 #: The seconds after which a task starts no further handler.
 SLICE: Final = 0.5
@@ -58,15 +56,11 @@ _HISTORY_INTERVAL: Final = 10.0
 
 #: The seconds after which a tick goes on to the next database, and leaves the slow one to its thread.
 _PATIENCE: Final = 2.0
-#: The seconds for which a worker that has connected looks for work. The next tick finds the rest.
-_LONGEST_START: Final = 60.0
 
 #: The monotonic time until which this process ignores the wake-ups for a database that was unavailable.
 _down_until: dict[str, float] = {}
 #: The monotonic time at which this process last finished a tick.
 _ticked_at = -inf
-#: When this process last began to search all outboxes for a ``Work.START``, on the wall clock.
-_searched_at = -inf
 
 
 def slice_for(waited: float, time_limit: float | None) -> float:
@@ -90,35 +84,27 @@ def patience_for(waited: float, time_limit: float | None) -> float:
 def receive(task: Any, kwargs: Mapping[str, Any]) -> None:
     """Make a pass for the wake-up that ``task`` has received. Ignore a kind of job that is unknown."""
     wake_up = WakeUp.read(kwargs, task.request.id)
-    if not celery_app_path() or wake_up is None:
+    if not celery_app_path() or wake_up is None or wake_up.job.work is Work.START:
         return
     if is_from_broker(task.request):
         _prepare_process()
-    if wake_up.job.work is Work.START:
-        _search(wake_up)
-        return
     limits = (*(task.request.timelimit or ()), task.soft_time_limit, task.time_limit)
     limits += (task.app.conf.task_soft_time_limit, task.app.conf.task_time_limit)
     waited, limit = time() - wake_up.sent_at, min(filter(None, limits), default=None)
     keep_for = _KEEP_CONNECTION if outbox_settings().celery.keep_connections else 0.0
-    with untraced(), _serving(wake_up.job, keep_for=keep_for) as outbox:
+    with (
+        untraced(),
+        hiding_event_loop() if uses_greenlets() else nullcontext(),
+        _serving(wake_up.job, keep_for=keep_for) as outbox,
+    ):
         if outbox:
             if wake_up.number:
                 with claiming():
-                    counting.note_arrival(wake_up.job, wake_up.number)
+                    note_arrival(wake_up.job, wake_up.number)
             with recording_in(outbox.recorder):
                 outbox.answer(
                     wake_up, Budget(slice_for(waited, limit), patience_for(waited, limit))
                 )
-
-
-def _search(wake_up: WakeUp) -> None:
-    """Wake the workers for all due work, unless this process has done so since the wake-up was sent."""
-    global _searched_at
-    if wake_up.sent_at < _searched_at <= time() < _searched_at + LONG_SLICE:
-        return
-    _searched_at = time()
-    _visit_each("start", lambda outbox: outbox.sweep(SLICE, is_tick=False), _LONGEST_START)
 
 
 def tick(max_seconds: float, *, measures: bool = False) -> Totals:
@@ -139,7 +125,7 @@ def tick(max_seconds: float, *, measures: bool = False) -> Totals:
             recording(measure=measure, at_once=True) if is_measured else nullcontext(),
             recording_in(outbox.recorder),
         ):
-            totals.add(outbox.sweep(min(SLICE, max_seconds), is_tick=True))
+            totals.add(outbox.sweep(min(SLICE, max_seconds), runs_schedules=True))
 
     _visit_each("tick", relay, max_seconds)
     _ticked_at = monotonic()
@@ -218,14 +204,7 @@ def _serving(job: Job, *, is_probe: bool = False, keep_for: float = 0.0) -> Iter
         connections[job.database].close()
         if outbox_settings().databases:
             _down_until[job.database] = monotonic() + _SKIP_DOWN
-        advice = "Run migrate." if is_unmigrated(error) else "The work continues when it is back."
-        logger.warning(
-            "The outbox in the database %r is unavailable (%s). %s",
-            job.database,
-            class_name(error.__cause__ or error),
-            advice,
-            extra={"event": "database_away", "database": job.database},
-        )
+        log_unavailable(job.database, error)
     if not is_entered:
         yield None
 

@@ -3,31 +3,31 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from datetime import timedelta
 from typing import Any, Final, NamedTuple
 
 from django.db import connections
 
 from django_outbox.brokers.celery.durable import consumer as durable
+from django_outbox.brokers.celery.durable.offering import Offering
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, WakeUp, Work, has_rate_limit
 from django_outbox.brokers.celery.wakeups.routes import WakeUpRoute, route_of
 from django_outbox.brokers.celery.wakeups.sender import wake_in_background
+from django_outbox.brokers.celery.wakeups.turns import take_turn
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.registry import Consumer, all_consumers, with_reactions
 from django_outbox.databases.features import uses_sql
+from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.destinations import store_consumers
 from django_outbox.deliveries.gate import DeliveryGate
 from django_outbox.deliveries.lanes import full_survey
-from django_outbox.deliveries.limits import offset_of
 from django_outbox.deliveries.runners import needed_runners
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.messages.routing import DURABLE_CONSUMER, TASK_CONSUMERS, Kind
 from django_outbox.models import DestinationKind, OutboxMessage
-from django_outbox.passes import counting
 from django_outbox.pauses.state import PauseWatch
 from django_outbox.tenants import claiming
 
@@ -60,9 +60,9 @@ class Waker:
     A failure of the broker is logged and not raised, because the next tick finds the work again.
     """
 
-    def __init__(self, relay: Job) -> None:
-        """``relay`` is the job of the outbox's relay."""
-        self._relay = relay
+    def __init__(self, relay: Job, offer: Callable[[Sequence[Lane]], None] | None = None) -> None:
+        """``relay`` is the job of the outbox's relay. ``offer`` replaces the sending of envelopes."""
+        self._relay, self._offer = relay, offer or self._offer_due
         self.pauses = PauseWatch(relay.database)
         self._has_deliveries = uses_sql(connections[relay.database])
         self._are_stored = False
@@ -110,15 +110,18 @@ class Waker:
                 if each.name not in TASK_CONSUMERS
                 and self._route(Work.CONSUMER, each.name) == wake_up.route
             }
-        return own | {name: by_name[name]} if name in by_name and name not in own else own
+        is_named = name in by_name and name not in own and name != DURABLE_CONSUMER
+        return own | {name: by_name[name]} if is_named else own
 
     def wake(self, lanes: Iterable[Lane], unblock_from: int | None = None) -> bool:
         """Wake the route of each lane when it is due, unless the next tick comes first.
 
-        Return whether any lane is due now.
+        Durable calls get their envelopes instead. Return whether any lane is due now.
         """
         by_route, soon = defaultdict[WakeUpRoute, list[Lane]](list), self.soon_due(lanes)
-        for lane in soon:
+        if calls := [each for each in soon if each.name == DURABLE_CONSUMER]:
+            self._offer(calls)
+        for lane in (each for each in soon if each not in calls):
             by_route[self._route(Work.CONSUMER, lane.name, lane.queue)].append(lane)
         for same in by_route.values():
             job, hints = self.job_of(same[0]), hints_for(same, unblock_from)
@@ -127,6 +130,14 @@ class Waker:
             else:
                 self.set_timer(job, same[0].due_in, hints)
         return bool(soon) and soon[0].due_in <= 0
+
+    def _offer_due(self, lanes: Sequence[Lane]) -> None:
+        """Send the envelopes that are due now. A keeper sends the rest."""
+        offering = Offering(Outbox(self._relay.database, self._relay.tenant), self.pauses)
+        for lane in lanes:
+            again: Lane | None = lane
+            while again and again.due_in <= 0:
+                again = offering.offer(again)
 
     def set_timer(self, job: Job, seconds: float, hints: Hints) -> None:
         """Wake the job later. Several processes may do so, which must not use up Celery's rate limit."""
@@ -147,11 +158,13 @@ class Waker:
             asked = [each for each in lanes if each.name in names]
             return bool(asked) and self.wake(self._store.survey_from(asked)[0])
 
-    def wake_consumers(self, but: Collection[str] = ()) -> None:
-        """Survey all consumers ``but`` the named ones, and wake those that have due deliveries."""
+    def wake_consumers(self, but: Collection[str] = ()) -> list[Lane]:
+        """Survey all consumers ``but`` the named ones, wake those with due deliveries, and return all lanes."""
         with claiming():
-            if names := self.unpaused().difference(but):
-                self.wake(full_survey(self._store, DestinationKind.CONSUMER.value, names))
+            names = self.unpaused().difference(but)
+            lanes = full_survey(self._store, DestinationKind.CONSUMER.value, names) if names else []
+            self.wake(lanes)
+        return lanes
 
     def unpaused(self) -> set[str]:
         """Return the names of the consumers that are not paused."""
@@ -160,31 +173,29 @@ class Waker:
 
     def job_of(self, lane: Lane) -> Job:
         """Return the job that handles the lane's deliveries."""
-        job = self._relay.on_same_outbox(Work.CONSUMER, lane.name, lane.queue)
-        if lane.name == DURABLE_CONSUMER:
-            return replace(job, priority=abs(lane.niceness - offset_of(lane)))
-        return job
+        return self._relay.on_same_outbox(Work.CONSUMER, lane.name, lane.queue)
 
     def wake_runners(self, *, is_tick: bool = False) -> None:
         """Wake the runners that have due work. In a tick, also wake those that have long been idle."""
         for name, is_due in needed_runners().items():
             job = self._relay.on_same_outbox(Work.RUNNER, name)
             with claiming():
-                has_turn = is_tick and counting.take_turn(job, _RUNNER_INTERVAL)
+                has_turn = is_tick and take_turn(job.database, job.own_route, _RUNNER_INTERVAL)
             if has_turn or is_due(job.database):
                 wake_in_background(job)
 
-    def search(self) -> None:
-        """Wake the consumers and the mail relay for all due work, whether or not anybody has named it."""
+    def search(self) -> list[Lane]:
+        """Wake the consumers and the mail relay for all due work, and return the lanes that have any."""
         if self._has_deliveries:
             with claiming():
                 self.pauses.current()
                 self._gate.catch_up()
-        self.wake_consumers()
+        lanes = self.wake_consumers()
         if outbox_settings().routes.of_kind(Kind.MAIL).routes:
             mail = OutboxMessage.objects.using(self._relay.database).due().filter(kind=Kind.MAIL)
             if mail.exists():
                 wake_in_background(self._relay.on_same_outbox(Work.MAIL))
+        return lanes
 
     def _route(self, work: Work, name: str, queue: str = "") -> WakeUpRoute:
         if (key := (work, name, queue)) not in self._routes:

@@ -22,7 +22,7 @@ from django_outbox.logs.text import printable, shortened
 from django_outbox.models import Schedule, ScheduleTiming
 from django_outbox.runtime.liveness import forget_queries
 from django_outbox.schedules.registry import DeclaredSchedule
-from django_outbox.schedules.store import Store, store_for
+from django_outbox.schedules.store import Store, has_schedules, store_for
 from django_outbox.schedules.timing import as_datetime
 from django_outbox.tenants import claiming
 
@@ -175,6 +175,20 @@ class Scheduler:
             main.filter(handled_until__lt=second).update(handled_until=second)
         main.exclude(failed_at=None).update(failed_at=None, last_error="")
         return None
+
+
+def has_due_schedules(alias: str) -> bool:
+    """Return whether ``Scheduler.run_due()`` has anything to do. This calls no code of the project."""
+    if not has_schedules(alias):
+        return False
+    with store_for(alias) as store, claiming():
+        now, rows = store.now(), {each.name: each for each in store.rows.filter(tenant="")}
+        timings = {(each.name, each.timing): each for each in store.timings}
+        for each in store.schedules():
+            row, timing = rows.get(each.name), timings.get((each.name, each.timing_key))
+            if row is None or timing is None or next_due(each, row, timing) <= now:
+                return True
+    return False
 
 
 def next_due(declared: DeclaredSchedule, row: Schedule, timing: ScheduleTiming) -> int:

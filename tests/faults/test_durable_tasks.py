@@ -95,14 +95,13 @@ def test_each_call_has_its_own_time_limits_and_may_outlast_those_of_consumers(pr
     project.tasks["plain"].apply_async(["long", str(project.go)], soft_time_limit=99, time_limit=99)
     project.diary.wait_for("began")
     project.tasks["atomic"].delay("soft", never)
-    hard = project.tasks["late"].apply_async(["hard", never], soft_time_limit=99)
-    project.tasks["stuck"].apply_async(soft_time_limit=9999)
-    settle(project, 3)
+    hard = project.tasks["stuck"].delay()
+    settle(project, 2)
     project.go.touch()
-    settle(project, 4)
-    timed_out = dict.fromkeys(["atomic", "late", "stuck"], ("dead", "timed_out"))
+    settle(project, 3)
+    timed_out = dict.fromkeys(["atomic", "stuck"], ("dead", "timed_out"))
     assert outcomes() == {"plain": ("done", ""), **timed_out}
-    assert (names(project, "soft"), len(names(project, "began"))) == (["soft"], 4)
+    assert (names(project, "soft"), len(names(project, "began"))) == (["soft"], 3)
     with pytest.raises(TimeLimitExceeded):
         hard.get(timeout=60)
 

@@ -7,9 +7,14 @@ from celery.backends.cache import _DUMMY_CLIENT_CACHE
 from celery.worker import state
 
 from django_outbox.brokers.celery.calls import bypass
-from django_outbox.brokers.celery.durable import matching, storing
+from django_outbox.brokers.celery.durable import claiming, matching, storing
+from django_outbox.conf import outbox_settings, with_durable_route
+from django_outbox.databases.bookkeeping import share_connections
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.deliveries.vendors import store_for
 from django_outbox.models import Delivery, OutboxMessage
+from django_outbox.relay.loop import Relay
+from tests.support.inline_worker import InlineWorker
 from tests.testapp.models import LedgerEntry
 
 
@@ -22,6 +27,8 @@ class Durable:
         self.shop, self.app, self._settings = shop, shop.app, settings
         self.app.conf.update(result_backend="cache+memory://")
         self.configure(DURABLE=["#"])
+        self.worker, answer = InlineWorker(self.app), shop.answer
+        shop.answer = lambda message: self.worker.receive(message) or answer(message)
 
     def configure(self, **keys):
         """Replace ``OUTBOX["CELERY"]``, except for its ``APP``."""
@@ -49,11 +56,14 @@ class Durable:
         return others
 
     def later(self, queue=""):
-        """Let all countdowns, delays and leases end, and work."""
+        """Let all countdowns, delays and leases end, lose all envelopes, and work."""
         past = DatabaseNow() - timedelta(milliseconds=10)
         OutboxMessage.objects.pending().update(available_at=past)
         Delivery.objects.open().update(available_at=past)
         Delivery.objects.exclude(lease_expires_at=None).update(lease_expires_at=past)
+        Relay(settings=with_durable_route(outbox_settings())).drain()
+        store_for().take_over(Delivery.objects.all())
+        Delivery.objects.update(offered_at=None)
         self.app.tasks["django_outbox.tasks.relay"].apply(throw=True)
         return self.work(queue)
 
@@ -77,5 +87,8 @@ def durable(shop, settings, monkeypatch):
         monkeypatch.setattr(module, name, {})
     monkeypatch.setattr(storing, "_called_late", set())
     _DUMMY_CLIENT_CACHE.clear()
+    monkeypatch.setattr("celery._state._tls.current_app", shop.app, raising=False)
+    claiming.pauses_of.cache_clear()
     yield Durable(shop, settings)
-    state.revoked.clear()
+    share_connections(0)
+    state.reset_state()

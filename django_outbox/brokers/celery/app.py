@@ -172,6 +172,17 @@ def _extended(amqp_cls: Any, mixin: type) -> Any:
 def _send_task_message(
     app: Any, send: Any, producer: Any, name: str, message: Any, **options: Any
 ) -> Any:
+    __traceback_hide__ = True
+    route = partial(_store_or_send, app, send, producer, name, message, options)
+    if apps.models_ready and app in durable_apps:
+        return on_use("brokers.celery.durable.run.sending")(name, message, route)
+    return route()
+
+
+def _store_or_send(
+    app: Any, send: Any, producer: Any, name: str, message: Any, options: Any
+) -> Any:
+    __traceback_hide__ = True
     # If Django is not set up, as in `celery call`, there is no outbox and no transaction.
     if apps.models_ready and name != WAKE_UP_TASK:
         store_if_durable = on_use("brokers.celery.durable.storing.store_if_durable")

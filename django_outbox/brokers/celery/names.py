@@ -8,3 +8,9 @@ WAKE_UP_TASK: Final = "django_outbox.tasks.wake_up"
 
 #: The seconds between two runs of the prune task.
 PRUNE_INTERVAL: Final = 600.0
+#: The longest time for one call of the prune task, in seconds.
+PRUNE_SECONDS: Final = 20.0
+PURGE_ADVICE: Final = (
+    "A purge does not remove the calls of durable tasks. They are stored in the outbox, and will be sent"
+    " again. To remove them, run: manage.py outbox_discard --task NAME --status pending --reason REASON"
+)

@@ -1,9 +1,6 @@
 """Canaries for the undocumented parts of Celery that durable tasks use."""
 
 import inspect
-from math import inf
-from types import SimpleNamespace
-from weakref import ref
 
 from billiard import pool
 from celery import Celery, Task
@@ -28,12 +25,26 @@ def test_a_request_has_the_chain_and_runs_in_the_tracer():
 
     headers = {"id": "1", "task": "steps"}
     message = Message('[[], {}, {"errbacks": []}]', None, "application/json", headers=headers)
-    request = compat.request_for(task, message, "worker", None)
-    result, info, _, shown = compat.trace(task, request.request_dict)
-    assert (result, info, shown) == ([], None, "[]")
-    compat.add_revoked(["1"], {})
-    assert request.revoked()
-    state.revoked.clear()
+    request = compat.request_for(task, message)
+    assert request.request_dict["errbacks"] == []
+    assert compat.trace(request)[:2] == (0, "[]")
+
+
+def test_an_expired_id_is_not_remembered_and_a_revoke_is_announced_once():
+    app = Celery(set_as_current=False, fixups=[], backend="cache+memory://")
+    task = app.task(name="late", shared=False, lazy=False)(do_nothing)
+    headers = {"id": "2", "task": "late", "expires": "2020-01-01T00:00:00+00:00"}
+    request = compat.request_for(
+        task, Message("[[], {}, {}]", None, "application/json", headers=headers)
+    )
+    assert (compat.has_expired(request), "2" in state.revoked) == (True, False)
+    for terminated in (False, True):
+        compat.announce_revoked(request, terminated=terminated, expired=not terminated)
+    assert str(app.AsyncResult("2").result) == "expired"
+
+
+def do_nothing():
+    pass
 
 
 def test_only_an_overridden_call_is_the_tasks_own():
@@ -41,20 +52,14 @@ def test_only_an_overridden_call_is_the_tasks_own():
     assert (compat.has_own_call(own()), compat.has_own_call(Task())) == (True, False)
 
 
-def test_the_pools_limits_can_be_lifted_from_a_job():
-    cancelled = []
-    job = pool.ApplyResult({}, None, soft_timeout=1, timeout=2, on_timeout_cancel=cancelled.append)
-    compat.lift_time_limits(SimpleNamespace(_apply_result=ref(job)))
-    assert (cancelled, job._timeout, job._soft_timeout) == ([job], inf, inf)
-
-
 def test_the_pool_raises_the_soft_limit_at_sigusr1():
     assert pool.SIG_SOFT_TIMEOUT.name == "SIGUSR1"
 
 
 def test_the_command_revoke_has_the_known_arguments():
-    assert list(inspect.signature(control.revoke).parameters)[:3] == [
+    assert list(inspect.signature(control.revoke).parameters)[:4] == [
         "state",
         "task_id",
         "terminate",
+        "signal",
     ]

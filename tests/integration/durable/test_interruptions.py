@@ -9,10 +9,7 @@ from celery.signals import task_postrun
 from django.core.management import call_command
 from django.db import OperationalError, connection, transaction
 
-from django_outbox.brokers.celery.durable import attempt
-from django_outbox.brokers.celery.durable.attempt import DurableAttempt
-from django_outbox.databases.keeping import borrowed_connection
-from django_outbox.deliveries.source import DatabaseSource
+from django_outbox.brokers.celery.durable import attempt, settling
 from django_outbox.models import Delivery, OutboxMessage
 from tests.support.databases import on_every_database, on_postgresql, on_postgresql_and_mysql
 from tests.support.durable_shop import book, booked, outcomes
@@ -80,7 +77,7 @@ def test_the_repetitions_after_crashes_are_bounded(durable, outbox_settings):
     assert (booked(), outcomes()) == ([1, 1, 1], [INTERRUPTED])
 
 
-def test_the_calls_that_were_claimed_with_a_crashing_one_are_not_interrupted(durable):
+def test_the_calls_behind_a_crashing_one_are_not_interrupted(durable):
     task, crash = durable.task("shop.book")(lambda n: book(n) or (n == 6 and crash())), once()
     with transaction.atomic():
         for number in range(10):
@@ -94,7 +91,7 @@ def test_the_calls_that_were_claimed_with_a_crashing_one_are_not_interrupted(dur
 def test_a_failure_that_could_not_be_stored_does_not_repeat_the_task(durable, monkeypatch):
     durable.task("shop.pay")(lambda: book(1) or 1 / 0).delay()
     with monkeypatch.context() as patched:
-        patched.setattr(DatabaseSource, "dead_letter", once())
+        patched.setattr(attempt, "store_outcome", once())
         die(durable)
     durable.later()
     assert (booked(), outcomes()) == ([1], [INTERRUPTED])
@@ -102,14 +99,15 @@ def test_a_failure_that_could_not_be_stored_does_not_repeat_the_task(durable, mo
 
 @on_postgresql_and_mysql
 def test_a_task_that_has_returned_is_settled_on_a_new_connection(durable, monkeypatch):
-    store = DurableAttempt._store_success
+    store, tries = attempt.store_outcome, []
 
     def lose_connection(*args):
-        connection.ensure_connection()
-        connection.connection.close()
-        store(*args)
+        tries.append(connection.connection)
+        if len(tries) == 1:
+            connection.connection.close()
+        return store(*args)
 
-    monkeypatch.setattr(DurableAttempt, "_store_success", lose_connection)
+    monkeypatch.setattr(attempt, "store_outcome", lose_connection)
     durable.task("shop.book")(book).delay(1)
     durable.work()
     assert (booked(), outcomes()) == ([1], [DONE])
@@ -267,7 +265,7 @@ def test_an_outcome_that_can_never_be_stored_is_an_interruption(durable, monkeyp
         raise OperationalError("the connection is closed")
 
     monkeypatch.setattr(attempt, "PATIENCE", 0)
-    monkeypatch.setattr(DurableAttempt, "_record", fail)
+    monkeypatch.setattr(settling, "record", fail)
     durable.task("shop.book")(book).delay(1)
     durable.work(), durable.later()
     assert (booked(), outcomes()) == ([1], [INTERRUPTED])
@@ -294,8 +292,7 @@ def test_a_task_that_leaves_autocommit_off_spoils_neither_its_callbacks_nor_the_
     load.apply_async(link=other.si(3), link_error=other.si(4))
     task_postrun.connect(close)
     try:
-        with borrowed_connection("default"):  # The task then gets a session of its own.
-            durable.work()
+        durable.work()
     finally:
         task_postrun.disconnect(close)
     assert booked() == [1, 4 if fails else 3]

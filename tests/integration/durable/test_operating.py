@@ -454,8 +454,8 @@ def test_a_limited_task_has_its_own_lane_and_follows_the_deployed_code(durable, 
     sms = deploy(max_rate="1/h")
     for amount in (1, 2, 3):
         sms.delay(amount)
-    pay.delay(10)
     durable.shop.take()
+    pay.delay(10)
     durable.app.tasks[RELAY].apply(throw=True)
     lanes = Delivery.objects.order_by("id").values_list("niceness", flat=True)
     assert [each > 0 for each in lanes] == [True, True, True, False]

@@ -108,7 +108,7 @@ def test_an_eager_call_beside_an_event_is_not_stored(durable, pay):
 
 def test_the_relay_command_wakes_the_workers_and_the_consume_command_leaves_calls(durable, pay):
     consumer("order.*", name="orders")(lambda message: None)
-    pay.delay(1)
+    pay.apply_async([1], headers={"outbox-order-key": "invoice 7"})
     durable.shop.take()
     call_command("outbox_relay", "--once", stdout=StringIO())
     call_command("outbox_consume", "--once", stdout=StringIO())

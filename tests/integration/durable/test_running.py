@@ -39,7 +39,7 @@ def heard():
     for name in names:
 
         def receiver(sender, request=None, name=name, **kwargs):
-            if (sender or request).name.startswith("shop."):
+            if (request if name == "received" else sender).name.startswith("shop."):
                 found.append(name)
 
         receivers[name] = getattr(signals, f"task_{name}").connect(receiver, weak=False)

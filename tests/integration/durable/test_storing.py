@@ -148,7 +148,8 @@ def test_a_higher_priority_goes_first(durable, task):
     with transaction.atomic():
         for priority in (1, 9, 5):
             task.apply_async([priority], priority=priority)
-    durable.work()
+    assert [each.properties["priority"] for each in durable.shop.take()] == [1, 9, 5]
+    durable.later()
     assert booked() == [9, 5, 1]
 
 

@@ -5,22 +5,24 @@ Each has a canary test in test_durable_compat.py, and ``libraries/names.py`` lis
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
-from math import inf
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from typing import Any, Final
-from weakref import WeakKeyDictionary
+from weakref import WeakSet
 
 from celery.app import trace as celery_trace
 from celery.worker import state, strategy
+from celery.worker.request import Request
 from kombu.utils.imports import symbol_by_name
 
-from django_outbox.libraries.guards import needs, skip
-from django_outbox.libraries.names import OWN_TIME_LIMITS, TASK_EVENTS, WORKER_REPORTS
+from django_outbox.libraries.guards import needs
+from django_outbox.libraries.names import WORKER_REPORTS
 
 _trace: Final[Any] = celery_trace
 _state: Final[Any] = state
 _strategy: Final[Any] = strategy
-_tracers: Final = WeakKeyDictionary[Any, Any]()
+_request: Final[Any] = Request
+_has_new_tracer: Final = WeakSet[Any]()
 
 
 def has_own_call(task: Any) -> bool:
@@ -28,69 +30,124 @@ def has_own_call(task: Any) -> bool:
     return bool(_trace.task_has_custom(task, "__call__"))
 
 
-def request_for(task: Any, message: Any, hostname: str, events: Any) -> Any:
-    """Return the task's ``Request`` for a message. Its ``request_dict`` is ready for the tracer."""
+def renew_tracer(task: Any, hostname: str) -> None:
+    """Build the task's tracer again, once, because ``surround()`` has changed the task's class."""
+    if task not in _has_new_tracer:
+        # Sentry replaces this function in its module.
+        task.__trace__ = _trace.build_tracer(task.name, task, hostname=hostname, app=task.app)
+        _has_new_tracer.add(task)
+
+
+def request_for(task: Any, message: Any) -> Any:
+    """Return the task's ``Request`` for a message, without a worker."""
     __traceback_hide__ = True
     parts = {}
     if isinstance(message.payload, dict):
         names = "body", "headers", "decoded", "utc"
-        parts = dict(zip(names, _strategy.proto1_to_proto2(message, message.payload), strict=True))
-    request = symbol_by_name(task.Request)(
-        message, app=task.app, task=task, hostname=hostname, eventer=events, **parts
-    )
+        parts = dict(zip(names, _strategy.hybrid_to_proto2(message, message.payload), strict=True))
+    request = symbol_by_name(task.Request)(message, app=task.app, task=task, **parts)
     request._context  # noqa: B018 - it adds the chain and the callbacks to request_dict
-    request.request_dict["is_eager"] = False
     return request
 
 
-def trace(task: Any, request: dict[str, Any]) -> tuple[Any, Any, float, str]:
-    """Run the task in a tracer of its own, which is built after ``surround()`` has changed its class.
-
-    Return the result or its ``ExceptionInfo``, a ``TraceInfo`` unless the task has succeeded, the
-    seconds that it took, and the result as text.
-    """
+def trace(request: Any) -> Any:
+    """Run the request as a pool does, and return what a pool would return."""
     __traceback_hide__ = True
-    if task not in _tracers:
-        # Sentry replaces this function in its module.
-        build = _trace.build_tracer
-        _tracers[task] = build(task.name, task, hostname=request["hostname"], app=task.app)
-    result, info, runtime, shown = _tracers[task](
-        request["id"], request["args"], request["kwargs"], request
-    )
-    return result, info, runtime, shown
+    message = request.request_dict, request.body, request.content_type, request.content_encoding
+    return _trace.trace_task_ret(request.type, request.id, *message, app=request.app)
 
 
-def add_revoked(task_ids: Iterable[str], stamps: Mapping[str, Any]) -> None:
-    """Make ``Request.revoked()`` know these revoked ids and stamps in this process."""
-    for each in task_ids:
-        _state.revoked.add(each)
-    _state.revoked_stamps.update(stamps)
+def has_expired(request: Any) -> bool:
+    """Return whether the request has expired. Unlike Celery, do not remember its id as revoked."""
+    was_revoked = request.id in _state.revoked
+    has_expired = bool(_request.maybe_expire(request))
+    if not was_revoked:
+        _state.revoked.discard(request.id)
+    return has_expired
 
 
-def revoked_stamps() -> Mapping[str, Any]:
-    """Return the stamps by which this worker has been told to revoke."""
-    stamps: Mapping[str, Any] = _state.revoked_stamps
-    return stamps
+def announce_revoked(request: Any, *, terminated: bool, expired: bool) -> None:
+    """Store the result ``REVOKED``, and send its signal and its event, unless that has been done."""
+    if not request._already_revoked:
+        reason = "expired" if expired else "terminated" if terminated else "revoked"
+        _request._announce_revoked(request, reason, terminated, None, expired)
+
+
+def forget(request: Any) -> None:
+    """Remove a request from those that the worker lists as reserved or running."""
+    _state.task_ready(request)
+
+
+def keep_reachable(requests: Iterable[Any]) -> None:
+    """Let ``revoke()`` find these requests, after another one with the same id has come or gone."""
+    for each in sorted(requests, key=_state.active_requests.__contains__):
+        if each in _state.reserved_requests:
+            _state.requests[each.id] = each
+
+
+def strategy_for(task: Any, consumer: Any, pool: Any) -> Callable[..., Any]:
+    """Return Celery's own receiver of the task's messages, for this pool and without a rate limit.
+
+    Celery reads the replaced attributes only while it builds the receiver.
+    """
+    request_class = type("Request", (_OfStoredCall, symbol_by_name(task.Request)), {})
+    with (
+        replaced(task, Request=request_class),
+        replaced(consumer, pool=pool, disable_rate_limits=True),
+    ):
+        receive: Callable[..., Any] = _strategy.default(task, task.app, consumer)
+    return receive
+
+
+class _OfStoredCall:
+    """A mixin for the task's ``Request``, which leaves to the row what Celery would decide alone."""
+
+    message: Any
+
+    def __init__(self, message: Any, *args: Any, **kwargs: Any) -> None:
+        __traceback_hide__ = True
+        parent: Any = super()
+        message.held.request = self
+        parent.__init__(message, *args, **kwargs)
+        parent._context  # noqa: B018 - it adds the chain and the callbacks to request_dict
+        if not message.held.envelope.eta:
+            self._eta = None
+
+    def maybe_expire(self) -> bool:
+        return has_expired(self)
+
+    def revoked(self) -> bool:
+        parent: Any = super()
+        if self.message.is_wanted and not has_expired(self):
+            return False
+        return bool(parent.revoked())
+
+    def _announce_revoked(self, reason: str, terminated: bool, signum: Any, expired: bool) -> None:
+        parent: Any = super()
+        if terminated:
+            parent._announce_revoked(reason, terminated, signum, expired)
+        else:
+            self.message.held.on_revoked(has_expired=bool(expired))
+
+    def terminate(self, pool: Any, signal: Any = None) -> None:
+        parent: Any = super()
+        self.message.held.on_terminate(lambda: parent.terminate(pool, signal))
+
+
+@contextmanager
+def replaced(owner: Any, **attributes: Any) -> Iterator[None]:
+    """Give the object these attributes during the block."""
+    own = {name: vars(owner)[name] for name in attributes if name in vars(owner)}
+    vars(owner).update(attributes)
+    try:
+        yield
+    finally:
+        vars(owner).update(own)
+        for name in attributes.keys() - own.keys():
+            vars(owner).pop(name, None)
 
 
 @needs(WORKER_REPORTS, otherwise=lambda _: "")
 def pool_name(worker: Any) -> str:
     """Return the kind of the worker's pool, such as ``prefork``."""
     return str(worker.pool_cls.__module__.rpartition(".")[2])
-
-
-@needs(TASK_EVENTS, otherwise=lambda _: False)
-def sends_task_events(consumer: Any) -> bool:
-    """Return whether the worker sends events about tasks now. Flower turns that on while it runs."""
-    events = consumer.event_dispatcher
-    return bool(events and events.enabled and (not events.groups or "task" in events.groups))
-
-
-@needs(OWN_TIME_LIMITS, otherwise=skip)
-def lift_time_limits(request: Any) -> None:
-    """Keep the prefork pool from applying any time limit to a request that it has just started."""
-    job = request._apply_result and request._apply_result()
-    if job is not None:
-        job._timeout = job._soft_timeout = inf  # Without an event loop, a thread reads these.
-        if job._on_timeout_cancel:
-            job._on_timeout_cancel(job)

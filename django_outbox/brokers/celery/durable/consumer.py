@@ -48,12 +48,17 @@ def read_options(task: Any) -> AttemptOptions:
     )
 
 
+def options_of_task(task: Any) -> AttemptOptions:
+    """Return the result of ``read_options()``, or the defaults if the task is None or invalid."""
+    if task is not None and task not in _options:
+        with suppress(ValueError, ImproperlyConfiguredOutbox):  # The system checks report it.
+            _options[task] = read_options(task)
+    return _ONCE if task is None else _options.get(task, _ONCE)
+
+
 def _options_of(message: Message) -> AttemptOptions:
-    with suppress(ValueError, ImproperlyConfiguredOutbox):  # The system checks report it.
-        if (task := task_named_in(message)) is not None:
-            if task not in _options:
-                _options[task] = read_options(task)
-            return _options[task]
+    with suppress(ValueError, ImproperlyConfiguredOutbox):
+        return options_of_task(task_named_in(message))
     return _ONCE
 
 

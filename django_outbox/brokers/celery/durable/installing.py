@@ -15,9 +15,13 @@ from django.apps import apps
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.app import intercept_sending
+from django_outbox.brokers.celery.names import PURGE_ADVICE
 from django_outbox.brokers.celery.state import durable_apps, periodic_apps
 from django_outbox.conf import celery_app_path, has_durable_setting
+from django_outbox.logs.safety import get_logger
 from django_outbox.startup.lazy import on_use
+
+logger = get_logger("django_outbox.contrib.celery")
 
 
 def follow_setting(**kwargs: Any) -> None:
@@ -55,13 +59,22 @@ class _RevokesStoredCalls:
         task_id: Any,
         destination: Any = None,
         terminate: bool = False,
-        *args: Any,
+        signal: Any = None,
         **kwargs: Any,
     ) -> Any:
         """Revoke the calls in the database, and tell the workers as Celery does."""
-        on_use("brokers.celery.durable.revoking.revoke_stored")(task_id, terminate=terminate)
+        stops = terminate and not signal
+        on_use("brokers.celery.durable.revoking.revoke_stored")(task_id, terminate=stops)
         parent: Any = super()
-        return parent.revoke(task_id, destination, terminate, *args, **kwargs)
+        return parent.revoke(task_id, destination, terminate, signal, **kwargs)
+
+    def purge(self, *args: Any, **kwargs: Any) -> Any:
+        """Empty the queues as Celery does, and log that the stored calls remain."""
+        logger.warning(PURGE_ADVICE, extra={"event": "calls_not_purged"})
+        parent: Any = super()
+        return parent.purge(*args, **kwargs)
+
+    discard_all = purge
 
 
 class DurableControl(_RevokesStoredCalls, Control):

@@ -1,195 +1,105 @@
-"""Do for a stored call what the main process of Celery's worker does for a message.
-
-That process decodes the message, skips it if it is revoked or has expired, sends the monitoring events,
-and reports a task that could not report its own failure. Most of that is in Celery's ``Request``.
-"""
+"""Turn a stored call back into Celery's message, and tell Celery of an ending that its tracer has not seen."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from typing import Any
 
-from celery import signals, states
-from celery.app.task import Context
-from celery.backends.base import DisabledBackend
-from celery.exceptions import TimeLimitExceeded, WorkerLostError
-from celery.utils.nodenames import gethostname
+from celery import signals
+from celery.exceptions import WorkerLostError
 from kombu import Message as KombuMessage
 from kombu.serialization import prepare_accept_content
 
-from django_outbox.brokers.celery.calls.storing import StoredCall
-from django_outbox.brokers.celery.compat import as_current
-from django_outbox.brokers.celery.durable import compat
-from django_outbox.brokers.celery.durable.worker import WorkerState
+from django_outbox.brokers.celery.calls.storing import stored_call
+from django_outbox.brokers.celery.durable import compat, rows
 from django_outbox.brokers.celery.hooks import exception_info
+from django_outbox.causes import Cause
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages import Message
 
 logger = get_logger("django_outbox.contrib.celery")
 
 
-class StoredRequest:
-    """Celery's ``Request`` for a stored call."""
+class CallMessage(KombuMessage):
+    """The message that Celery would have got from the broker."""
 
-    def __init__(self, task: Any, call: StoredCall, worker: WorkerState, *, is_repeated: bool):
-        """Decode the call. ``is_repeated`` says that it has been started before.
+    held: Any = None
+    """In a worker, what it knows about the call's envelope."""
 
-        :raises kombu.exceptions.KombuError: ``accept_content`` forbids its format, or it is damaged.
+    def __init__(self, app: Any, message: Message, attempts: int, requeues: int) -> None:
+        """Decrypt the call, and apply what its delivery says.
+
+        :raises EncryptionError: The call cannot be decrypted.
         """
         __traceback_hide__ = True
-        self._task, self._call, self._worker = task, call, worker
-        address = {"exchange": call.exchange, "routing_key": call.routing_key}
+        call, payload = stored_call(message), message.payload
+        headers, self.sent_event = call.headers, call.sent_event
+        if has_old_retries := rows.has_old_retries(payload, attempts):
+            headers |= {"retries": 0, "eta": None}
+        self.is_wanted = bool(requeues or payload.get(rows.HAS_RETURNED))
+        """Whether the call must run although a worker remembers an earlier revoke."""
+        is_just_requeued = requeues and (has_old_retries or not payload.get(rows.RETRIED_AT))
+        if is_just_requeued or payload.get(rows.HAS_RETURNED):
+            headers |= {"expires": None}
         body: Any = call.body
-        message = KombuMessage(
+        super().__init__(
             body,
             content_type=call.properties.get("content_type"),
             content_encoding=call.properties.get("content_encoding"),
-            delivery_info={**address, "redelivered": is_repeated},
+            delivery_info={"exchange": call.exchange, "routing_key": call.routing_key},
             properties=call.properties,
-            headers=call.headers,
-            accept=prepare_accept_content(task.app.conf.accept_content),
+            headers=headers,
+            accept=prepare_accept_content(app.conf.accept_content),
         )
-        self._events = _Events(task.app, worker)
-        hostname = worker.hostname or gethostname()
-        self._request = compat.request_for(task, message, hostname, self._events)
-        self.fields: dict[str, Any] = self._request.request_dict
-        """The attributes of the task's ``self.request``."""
 
-    @property
-    def has_next_steps(self) -> bool:
-        """Whether a chain, a callback or a chord waits for the task's return value."""
-        return any(self.fields.get(each) for each in ("chain", "callbacks", "chord"))
 
-    @property
-    def is_value_read(self) -> bool:
-        """Whether the result backend or a next step gets the task's return value."""
-        fields = self.fields
-        has_backend = not isinstance(self._task.backend, DisabledBackend)
-        if fields.get("chord") or (has_backend and not fields.get("ignore_result")):
-            return True
-        # Celery keeps the rest of a chain in reverse order.
-        steps = [*(fields.get("callbacks") or ()), *(fields.get("chain") or ())[-1:]]
-        return not all(each.get("immutable") for each in steps)
+def outside_worker(task: Any, message: Message, delivery: ClaimedDelivery) -> Any:
+    """Return the task's ``Request`` for a claimed call, in a process that is no Celery worker."""
+    __traceback_hide__ = True
+    request = compat.request_for(
+        task, CallMessage(task.app, message, delivery.failures, delivery.requeues)
+    )
+    signals.task_received.send(sender=None, request=request)
+    return request
 
-    @property
-    def has_expired(self) -> bool:
-        """Whether the call's ``expires`` has passed."""
-        return bool(self._request.maybe_expire())
 
-    @property
-    def time_limits(self) -> tuple[float | None, float | None]:
-        """The hard and the soft limit, from the call, the task or the worker."""
-        hard, soft = self._request.time_limits
-        task, worker = self._task, self._worker
-        hard = hard or task.time_limit or worker.time_limit
-        return hard, soft or task.soft_time_limit or worker.soft_time_limit
+def error_in(einfo: Any) -> BaseException:
+    """Return the exception that Celery's ``ExceptionInfo`` describes."""
+    error = einfo.exception
+    found: BaseException = error.exc if class_name(error).endswith("WithTraceback") else error
+    return found
 
-    def receive(self, *, is_revoked: bool) -> bool:
-        """Announce the call, and return True. Return False if it is revoked or has expired."""
-        request, worker = self._request, self._worker
-        if self._call.sent_event:
-            self._events.send("task-sent", **self._call.sent_event)
-        revoked = [request.id] if is_revoked or request.id in worker.revoked else []
-        compat.add_revoked(revoked, worker.revoked_stamps)
-        if request.revoked():
-            return False
-        signals.task_received.send(sender=None, request=request)
-        request.send_event(
-            "task-received",
-            name=request.name,
-            args=request.argsrepr,
-            kwargs=request.kwargsrepr,
-            root_id=request.root_id,
-            parent_id=request.parent_id,
-            retries=self.fields.get("retries", 0),
-            eta=request.eta and request.eta.isoformat(),
-            expires=request.expires and request.expires.isoformat(),
-        )
-        return True
 
-    def trace(self) -> Any:
-        """Run the task in Celery's tracer, and return the exception with which it has failed, or None."""
-        __traceback_hide__ = True
-        request = self._request
-        request.send_event("task-started")
-        result, info, runtime, shown = compat.trace(self._task, self.fields)
-        with self._reporting():
-            request.on_success((1, result, runtime) if info else (0, shown, runtime))
-        return info.retval if info else None
+def announce(request: Any, cause: Cause | None, *, has_run: bool, einfo: Any = None) -> None:
+    """Let Celery store and signal that the call was revoked, has expired, or has ended with its process.
 
-    def report_time_limit(self) -> None:
-        """Store and announce that the task has exceeded its hard time limit."""
-        with self._reporting():
-            error, request = TimeLimitExceeded(self.time_limits[0]), self._request
-            info = self._report_failure(error)
-            call = request.id, request.args, request.kwargs
-            self._task.on_failure(error, *call, info)
-            self._task.after_return(states.FAILURE, error, *call, None)
-
-    def report_lost(self) -> None:
-        """Store and announce that the task has ended with its process."""
-        with self._reporting():
-            self._report_failure(WorkerLostError("The task's process ended while it was running."))
-
-    def report_terminated(self) -> None:
-        """Store and announce that the task was stopped while it ran."""
-        request, context = self._request, Context(self.fields)
-        details = {"terminated": True, "signum": None, "expired": False}
-        with self._reporting():
-            request.send_event("task-revoked", **details)
-            self._task.backend.mark_as_revoked(
-                request.id, "terminated", request=context, store_result=request.store_errors
+    ``einfo`` is the pool's report of a lost process, if there is one.
+    """
+    if cause in (Cause.STOPPED, Cause.EXPIRED):
+        compat.announce_revoked(request, terminated=has_run, expired=cause is Cause.EXPIRED)
+    elif cause is Cause.CRASHED:
+        if einfo is None or not isinstance(error_in(einfo), WorkerLostError):
+            einfo = exception_info(
+                WorkerLostError("The task's process ended while it was running.")
             )
-            signals.task_revoked.send(self._task, request=context, **details)
+        # The row has decided that the call is not repeated.
+        with compat.replaced(request.task, reject_on_worker_lost=False, retry_on_worker_lost=False):
+            request.on_failure(einfo)
 
-    def _report_failure(self, error: Exception) -> Any:
-        """Store the failure, call its error callbacks, send its signal and event, and return its ``einfo``."""
-        request, task, info = self._request, self._task, exception_info(error)
+
+@contextmanager
+def reporting(request: Any) -> Iterator[None]:
+    """Only log an error of a hook or of the result backend, because the call's outcome is stored."""
+    try:
+        yield
+    except Exception as error:
         logger.error(
-            "Task %s[%s] failed: %r",
-            task.name,
-            request.id,
-            error,
-            extra={"event": "task_cut_short", "task": task.name},
+            "%s: reporting the outcome of a call to Celery raised %s.\n%s",
+            request.task.name,
+            class_name(error),
+            Traceback(error),
+            extra={"event": "task_hook_failed", "error": class_name(error)},
         )
-        request.send_event("task-failed", exception=repr(error), traceback=info.traceback)
-        context = Context(self.fields, called_directly=False)
-        with as_current(task, context):
-            task.backend.mark_as_failure(
-                request.id, error, request=context, store_result=request.store_errors
-            )
-            call = {"task_id": request.id, "args": request.args, "kwargs": request.kwargs}
-            signals.task_failure.send(
-                sender=task, **call, exception=error, traceback=error.__traceback__, einfo=info
-            )
-        return info
-
-    @contextmanager
-    def _reporting(self) -> Iterator[None]:
-        """Only log an error of a hook or of the result backend, because the call's outcome is known."""
-        try:
-            yield
-        except Exception as error:
-            logger.error(
-                "%s: reporting the outcome of a call to Celery raised %s.\n%s",
-                self._task.name,
-                class_name(error),
-                Traceback(error),
-                extra={"event": "task_hook_failed", "error": class_name(error)},
-            )
-
-
-class _Events:
-    """Sends monitoring events from a pool process, under the name of its worker."""
-
-    def __init__(self, app: Any, worker: WorkerState) -> None:
-        self._app, self._hostname, self.enabled = app, worker.hostname, worker.sends_events
-
-    def send(self, kind: str, **fields: Any) -> None:
-        """Send the event, unless the broker is down."""
-        with (
-            suppress(Exception),
-            self._app.events.default_dispatcher(hostname=self._hostname) as dispatcher,
-        ):
-            dispatcher.send(kind, **fields)

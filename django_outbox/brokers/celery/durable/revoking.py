@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Collection
 from contextlib import nullcontext
+from contextvars import ContextVar
 from functools import partial
 from typing import Any
 
@@ -16,16 +17,19 @@ from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.durable.rows import CallRow
 from django_outbox.brokers.celery.durable.storing import outside_event_loop
-from django_outbox.brokers.celery.durable.worker import recently_revoked
-from django_outbox.databases import database_for, lifecycle, outbox_alias
+from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.outboxes import Outbox
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.logs import class_name
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import Kind
 from django_outbox.models import Delivery, OutboxMessage, Status
-from django_outbox.runtime.threads import start_thread
 
 logger = get_logger("django_outbox.contrib.celery")
+
+#: Whether the worker is handling a revoke that names no signal. A stored call then gets an exception.
+is_without_signal: ContextVar[bool] = ContextVar("django_outbox_without_signal", default=False)
 
 
 def revoke_stored(task_ids: Any, *, terminate: bool) -> None:
@@ -59,8 +63,10 @@ def _revoke(task_ids: list[str], *, terminate: bool) -> None:
     for message_id in sorted({*pending, *unfinished.values_list("message_id", flat=True)}):
         own = deliveries.filter(message_id=message_id)
         with nullcontext() if database.is_in_transaction else database.atomic():
-            CallRow(database, message_id).revoke()
-            lifecycle.make_due(messages.filter(message_id=message_id, status=Status.PENDING))
+            row, requeues = CallRow(database, message_id), own.values_list("requeues", flat=True)
+            later = messages.filter(message_id=message_id, available_at__gt=DatabaseNow())
+            was_later = lifecycle.make_due(later.filter(status=Status.PENDING)) > 0
+            row.revoke(next(iter(requeues), None) or 0, needs_envelope=was_later)
             store.hurry(own)
             if terminate:
                 store.request_stop(own.running())
@@ -71,10 +77,14 @@ def hear_revokes(**kwargs: Any) -> None:
     untyped: Any = control
     known = untyped.Panel.meta["revoke"]
 
-    def revoke(state: Any, task_id: Any, terminate: bool = False, **kwargs: Any) -> Any:
-        recently_revoked.extend(_as_list(task_id))
-        start_thread(partial(revoke_stored, task_id, terminate=terminate), "outbox revoke")
-        return untyped.revoke(state, task_id, terminate=terminate, **kwargs)
+    def revoke(
+        state: Any, task_id: Any, terminate: bool = False, signal: Any = None, **kwargs: Any
+    ) -> Any:
+        if main := getattr(state.consumer.controller, "outbox_main", None):
+            job = partial(_revoke, _as_list(task_id), terminate=terminate and not signal)
+            main.keeper.do(Outbox(outbox_alias()), job)
+        with set_to(is_without_signal, not signal):
+            return untyped.revoke(state, task_id, terminate=terminate, signal=signal, **kwargs)
 
     untyped.control_command(variadic=known.variadic, signature=known.signature, help=known.help)(
         revoke

@@ -7,7 +7,7 @@ same order header, and the call has one story and at most one dead letter.
 from __future__ import annotations
 
 import base64
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 from uuid import UUID
 
@@ -17,15 +17,19 @@ from kombu.utils import json
 from django_outbox.brokers.celery.calls.storing import call_text, encrypted_call
 from django_outbox.brokers.celery.durable.run import NextCall
 from django_outbox.databases import Database
+from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.jwe import is_wrapper
 from django_outbox.models import OutboxMessage
 
-#: The field of the payload which says that the call is revoked.
+#: The field of the payload which says that the call is revoked. It is one more than
+#: ``Delivery.requeues`` was at that time, so that a requeue cancels it.
 REVOKED: Final = "revoked"
 #: The field of the payload with the delivery's number of attempts at the last ``self.retry()``.
 RETRIED_AT: Final = "retried_at"
 #: The field of the payload which says that ``StoredCall.returned`` is set.
 HAS_RETURNED: Final = "has_returned"
+#: The field of the payload with the task of each next step that an unfinished run has started.
+STEPS: Final = "started_steps"
 
 
 class CallRow:
@@ -37,9 +41,9 @@ class CallRow:
         locked = self._rows.select_for_update().values_list("topic", "payload")
         self._topic, self.payload = locked[0]
 
-    def revoke(self) -> None:
+    def revoke(self, requeues: int, *, needs_envelope: bool) -> None:
         """Make the next worker that gets the call announce that it is revoked, and discard it."""
-        self._save({REVOKED: True})
+        self._save({REVOKED: requeues + 1} | ({OFFERED: False} if needs_envelope else {}))
 
     def replace(self, retry: NextCall, attempts: int) -> None:
         """Store the message of a retry, which the attempt with this number has asked for."""
@@ -53,22 +57,20 @@ class CallRow:
         """Make the task see no earlier retries, because the call has been requeued."""
         self._edit(lambda call: call["headers"].update(retries=0, eta=None), {RETRIED_AT: 0})
 
-    def keep_returned(self, value: Any, serializer: str) -> None:
-        """Store the task's return value, with which another worker can start the next steps.
-
-        :raises kombu.exceptions.EncodeError: The serializer cannot encode the value.
-        """
+    def keep_returned(self, returned: list[str]) -> None:
+        """Store the task's encoded return value, with which another run can start the next steps."""
         __traceback_hide__ = True
-        content_type, encoding, data = serialization.dumps(value, serializer)
-        raw = data.encode(encoding) if isinstance(data, str) else data
-        returned = [content_type, encoding, base64.b64encode(raw).decode()]
         self._edit(lambda call: call.update(returned=returned), {HAS_RETURNED: True})
 
-    def forget_returned(self) -> bool:
-        """Delete the stored return value, and return whether there was one."""
-        if has_returned := bool(self.payload.get(HAS_RETURNED)):
-            self._edit(lambda call: call.pop("returned"), {HAS_RETURNED: False})
-        return has_returned
+    def keep_steps(self, tasks: Sequence[str]) -> None:
+        """Store which next steps another run must skip."""
+        self._save({STEPS: list(tasks)})
+
+    def forget_progress(self) -> bool:
+        """Delete the stored return value and steps, and return whether there were any."""
+        if has_progress := bool(self.payload.get(HAS_RETURNED) or self.payload.get(STEPS)):
+            self._edit(lambda call: call.pop("returned", None), {HAS_RETURNED: False, STEPS: []})
+        return has_progress
 
     def _edit(self, change: Callable[[dict[str, Any]], object], fields: dict[str, Any]) -> None:
         __traceback_hide__ = True
@@ -82,6 +84,27 @@ class CallRow:
     def _save(self, fields: dict[str, Any]) -> None:
         self.payload = {**self.payload, **fields}
         self._rows.update(payload=self.payload, size=len(json.dumps(self.payload)))
+
+
+def is_revoked(payload: Mapping[str, Any], requeues: int) -> bool:
+    """Return whether the call has been revoked since it was last requeued."""
+    return int(payload.get(REVOKED, 0)) > requeues
+
+
+def has_old_retries(payload: Mapping[str, Any], attempts: int) -> bool:
+    """Return whether the call's message counts the retries from before a requeue."""
+    return int(payload.get(RETRIED_AT, 0)) > attempts
+
+
+def encoded_value(value: Any, serializer: str) -> list[str]:
+    """Return a value in the form of ``StoredCall.returned``.
+
+    :raises kombu.exceptions.EncodeError: The serializer cannot encode the value.
+    """
+    __traceback_hide__ = True
+    content_type, encoding, data = serialization.dumps(value, serializer)
+    raw = data.encode(encoding) if isinstance(data, str) else data
+    return [content_type, encoding, base64.b64encode(raw).decode()]
 
 
 def returned_value(returned: list[str], accepted: Any) -> Any:

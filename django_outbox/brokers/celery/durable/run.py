@@ -1,26 +1,27 @@
-"""One run of a task's function, as seen from inside Celery's tracer.
+"""What happens inside Celery's tracer while it runs one stored call.
 
 The tracer calls the task, sends the calls that follow it, and stores its result, all in one function.
-``surround()`` puts a ``__call__`` method between the tracer and the task's own classes. There, ``atomic=True``
-opens its transaction, and a ``Run`` notes how the function has ended.
+A ``Run`` notes how far it has got. ``surround()`` shows it the task's function, ``follow_backend()`` shows
+it the result, and ``sending()`` shows it each further call.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext
+import threading
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
-from celery.exceptions import Ignore
+from celery.exceptions import Ignore, Retry
 
 from django_outbox.brokers.celery.calls.task_classes import rebase
 from django_outbox.brokers.celery.durable import compat
 from django_outbox.brokers.celery.durable.session import only_wrappers
 from django_outbox.brokers.celery.state import is_resending
-from django_outbox.databases import database_for, outbox_alias
+from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.databases.compat import execute_wrappers
 from django_outbox.startup.lazy import on_use
 
@@ -35,29 +36,54 @@ class NextCall(NamedTuple):
     new: NewCall
 
 
+class Unfinished(BaseException):
+    """Ends the tracer before it reports the failure of a call that will run again."""
+
+
 @dataclass(slots=True, eq=False)
 class Run:
-    """What happens while the tracer runs one stored call."""
+    """What has happened while the tracer runs one stored call."""
 
     task: Any
     request: dict[str, Any] = field(repr=False)
-    invoke: Callable[[Callable[[], Any]], Any]
+    invoke: Callable[[Run, Callable[[], Any]], Any]
     """Is given the task's function with its arguments, and returns or raises in its place."""
+    runs_again: Callable[[Run], bool]
+    earlier_steps: list[str]
+    """The tasks of the next steps that an earlier run has started, and that this one has yet to skip."""
     has_begun: bool = False
     has_returned: bool = False
+    returned: Any = field(default=None, repr=False)
     error: BaseException | None = None
-    """What the function has raised."""
+    """What the function or ``before_start()`` has raised."""
+    fault: BaseException | None = None
+    """The first error of Celery's own work."""
+    has_used_up_retries: bool = False
+    has_successor: bool = False
+    """Whether the function has made another call in place of this one."""
     has_left_transaction: bool = False
     """Whether the function has ended with autocommit off or a transaction open, which nobody commits."""
     wrappers: tuple[Any, ...] = ()
     """The wrappers of the connection's statements before the function has added any."""
     retry: NextCall | None = None
     held: list[NextCall] = field(default_factory=list)
+    steps: list[str] = field(default_factory=list)
+    """The tasks of the next steps that start whatever the outcome is."""
+    owed: set[str] = field(init=False)
+    """Which of the chain, the callbacks and the chord have not got the return value yet."""
+
+    def __post_init__(self) -> None:
+        self.owed = {each for each in ("chain", "callbacks", "chord") if self.request.get(each)}
 
     @property
     def has_ended(self) -> bool:
         """Whether the function has returned or raised, so that Celery is making the further calls."""
         return self.has_returned or self.error is not None
+
+    @property
+    def is_making_steps(self) -> bool:
+        """Whether Celery is now sending the chain's next step or the callbacks."""
+        return self.has_returned and self.fault is None and bool(self.owed - {"chord"})
 
     @property
     def holds_calls(self) -> bool:
@@ -71,11 +97,11 @@ class Run:
         if not self.has_returned:
             return is_resending()
         is_free = not database_for(outbox_alias()).is_in_transaction
-        return is_free and not self.request.get("chord")
+        return is_free and (self.is_making_steps or not self.request.get("chord"))
 
     def is_retried_by(self, name: str, message: Any) -> bool:
         """Return whether this task message is the first ``self.retry()`` of the running call."""
-        details = message.headers if "id" in message.headers else message.body
+        details = _details_of(message)
         own = self.task.name, self.request["id"], (self.request.get("retries") or 0) + 1
         return self.retry is None and (name, details["id"], details.get("retries")) == own
 
@@ -86,11 +112,30 @@ class Run:
         else:
             self.held.append(call)
 
+    def take_calls(self) -> list[NextCall]:
+        """Return the calls that were held back. A retry that did not end the task is an ordinary call."""
+        calls = [*filter(None, [self.retry]), *self.held]
+        self.retry, self.held = None, []
+        return calls
+
     def unguarded(self) -> AbstractContextManager[None]:
         """Return the block in which to store a call, even if the running function forbids queries."""
         if not self.has_begun or self.has_ended:
             return nullcontext()
         return only_wrappers(database_for(outbox_alias()), self.wrappers)
+
+    @contextmanager
+    def tracing(self) -> Iterator[None]:
+        """Make this the thread's run during the block."""
+        thread = threading.get_ident()
+        outer, _by_thread[thread] = _by_thread.get(thread), self
+        try:
+            with set_to(current_run, self):
+                yield
+        finally:
+            del _by_thread[thread]
+            if outer:
+                _by_thread[thread] = outer
 
     def call(self, function: Callable[[], Any]) -> Any:
         """Call the task's function, and note how it ends."""
@@ -99,18 +144,86 @@ class Run:
         self.has_begun, was_in_transaction = True, database.is_in_transaction
         self.wrappers = tuple(execute_wrappers(database.connection))
         try:
-            returned = self.invoke(function)
+            self.returned = self.invoke(self, function)
         except BaseException as error:
             self.error = error
+            if not isinstance(error, Ignore | Retry):
+                self.held.clear()  # They may be half of a replacement.
             raise
         finally:
             self.has_left_transaction = database.is_in_transaction and not was_in_transaction
         self.has_returned = True
-        return returned
+        return self.returned
+
+    def note_fault(self, error: BaseException) -> None:
+        """Note an error of Celery's own work. Of steps that were partly made, the held ones are dropped."""
+        if self.is_making_steps:
+            self.held.clear()
+        self.fault = self.fault or error
 
 
 #: The stored call that this thread is running.
 current_run: ContextVar[Run | None] = ContextVar("django_outbox_run", default=None)
+#: The same by thread. A copy of the context can outlive its run, as that of an ``asyncio.Runner`` does.
+_by_thread: Final[dict[int, Run]] = {}
+
+
+def sending(name: str, message: Any, send: Callable[[], Any]) -> Any:
+    """Return ``send()``, which sends or stores a task message, and tell the thread's run of it."""
+    __traceback_hide__ = True
+    run = _by_thread.get(threading.get_ident())
+    with set_to(current_run, run):
+        if run is None:
+            return send()
+        sent, held = None, len(run.held)
+        if run.is_making_steps and name in run.earlier_steps:
+            run.earlier_steps.remove(name)
+        else:
+            sent = send()
+    if run.is_making_steps and len(run.held) == held:
+        run.steps.append(name)
+    has_same_id = _details_of(message)["id"] == run.request["id"] and not is_atomic(run.task)
+    run.has_successor |= not run.has_ended and (is_resending() or has_same_id)
+    return sent
+
+
+def _details_of(message: Any) -> Any:
+    return message.headers if "id" in message.headers else message.body
+
+
+def follow_backend(backend: Any) -> None:
+    """Make a result backend tell the thread's run when the tracer stores its result or its failure."""
+    if getattr(backend.mark_as_done, "func", None) is not _mark_as_done:
+        backend.mark_as_done = partial(_mark_as_done, backend.mark_as_done)
+        backend.mark_as_failure = partial(_mark_as_failure, backend.mark_as_failure)
+
+
+def _outside_function(task_id: str) -> Run | None:
+    run = _by_thread.get(threading.get_ident())
+    is_own = run and run.request["id"] == task_id and (run.has_ended or not run.has_begun)
+    return run if is_own else None
+
+
+def _mark_as_done(method: Callable[..., Any], task_id: str, *args: Any, **kwargs: Any) -> Any:
+    __traceback_hide__ = True
+    if run := _outside_function(task_id):
+        run.steps += [each.call.task for each in run.held] if run.is_making_steps else []
+        run.owed &= {"chord"}
+    stored = method(task_id, *args, **kwargs)
+    if run:
+        run.owed.clear()
+    return stored
+
+
+def _mark_as_failure(
+    method: Callable[..., Any], task_id: str, exc: Any, *args: Any, **kwargs: Any
+) -> Any:
+    __traceback_hide__ = True
+    if run := _outside_function(task_id):
+        run.note_fault(exc)
+        if run.runs_again(run):
+            raise Unfinished
+    return method(task_id, exc, *args, **kwargs)
 
 
 def is_atomic(task: Any) -> bool:
@@ -125,6 +238,11 @@ def surround(task: Any) -> None:
         rebase(task, _Surrounded, type(task))
 
 
+def _run_of(task: Any) -> Run | None:
+    run = _by_thread.get(threading.get_ident())
+    return run if run and run.task is task else None
+
+
 class _Surrounded:
     app: Any
     name: str
@@ -134,8 +252,8 @@ class _Surrounded:
     def __call__(self, /, *args: Any, **kwargs: Any) -> Any:
         __traceback_hide__ = True
         parent: Any = super()
-        function, run = partial(parent.__call__, *args, **kwargs), current_run.get()
-        if run is not None and run.task is self and not run.has_begun:
+        function, run = partial(parent.__call__, *args, **kwargs), _run_of(self)
+        if run is not None and not run.has_begun:
             # Like the tracer, skip Celery's own __call__, which would hide the request.
             own = function if self.outbox_has_own_call else partial(self.run, *args, **kwargs)
             return run.call(own)
@@ -143,6 +261,26 @@ class _Surrounded:
         if is_atomic(self) and is_durable(self.app, self.name):
             return in_transaction(database_for(outbox_alias()).atomic(), function)
         return function()
+
+    def before_start(self, *args: Any, **kwargs: Any) -> Any:
+        __traceback_hide__ = True
+        parent: Any = super()
+        try:
+            return parent.before_start(*args, **kwargs)
+        except Exception as error:
+            if (run := _run_of(self)) and not run.has_begun:
+                run.error = error
+            raise
+
+    def retry(self, *args: Any, **kwargs: Any) -> Any:
+        __traceback_hide__ = True
+        parent: Any = super()
+        try:
+            return parent.retry(*args, **kwargs)
+        except Exception as error:
+            if (run := _run_of(self)) and not isinstance(error, Retry):
+                run.has_used_up_retries = True
+            raise
 
 
 def in_transaction(transaction: Any, function: Callable[[], Any]) -> Any:

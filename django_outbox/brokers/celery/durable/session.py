@@ -3,22 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager, nullcontext, suppress
+from contextlib import contextmanager, suppress
 from typing import Any
 
 from django.db import Error as DatabaseError
 
 from django_outbox.databases import Database, compat
-from django_outbox.databases.keeping import connection_set_aside
 
 
 @contextmanager
-def own_session(database: Database, *, is_shared: bool) -> Iterator[None]:
-    """Run a task in a session of its own, unless Celery's settings say that it ``is_shared``."""
+def ending_transactions(database: Database) -> Iterator[None]:
+    """Close the connection after the block if a task has left it unusable for the next one."""
     was_in_transaction = database.is_in_transaction
     try:
-        with nullcontext() if is_shared else connection_set_aside(database.alias):
-            yield
+        yield
     finally:
         # If the task's session was closed with autocommit off, Django believes that of the next one,
         # until it opens a connection itself.

@@ -24,10 +24,12 @@ from django_outbox.brokers.celery.durable.matching import is_durable, is_selecte
 from django_outbox.brokers.celery.durable.queues import queue_of_call, urgency_of
 from django_outbox.brokers.celery.durable.results import note_uncommitted
 from django_outbox.brokers.celery.durable.run import NextCall, current_run
+from django_outbox.brokers.celery.durable.waking import is_offered_at_once
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import Database, database_for, outbox_alias
 from django_outbox.databases.errors import lost_connection
+from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.tenancy import configured
 from django_outbox.exceptions import MessageTooLarge
 from django_outbox.logs.safety import get_logger
@@ -112,6 +114,7 @@ def _row_of(outgoing: Outgoing, call: Captured, *, is_sequel: bool) -> NewCall |
         return Bypass.NO_SINGLE_QUEUE
     priority = urgency_of(call, outgoing.producer.connection)
     fields = {"task": call.task, "queue_name": queue, "priority": priority}
+    fields[OFFERED] = is_offered_at_once(outgoing.app, call, has_key=KEY_OPTION in outgoing.options)
     keyed, is_encrypted = outgoing.options.get(KEY_OPTION), settings.celery.seal or has_keyring()
     new = new_call(call, Kind.DURABLE_TASK, fields, keyed, is_encrypted=is_encrypted)
     if new.row.size <= settings.max_message_bytes:

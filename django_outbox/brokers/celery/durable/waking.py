@@ -1,4 +1,8 @@
-"""Wake the workers of a call's own queue, at the time when the call is due."""
+"""Tell the workers of a call that has just been stored.
+
+Most calls get their envelope at once. If a call may have to wait for its order or a limit, its queue gets
+a plain wake-up instead, and the keeper that receives it sends the envelope when the call may start.
+"""
 
 from __future__ import annotations
 
@@ -9,14 +13,19 @@ from math import ceil
 from time import time
 from typing import Any, Final
 
+from django_outbox.brokers.celery.calls.storing import ORDER_KEY, Captured
+from django_outbox.brokers.celery.durable.consumer import options_of_task
+from django_outbox.brokers.celery.durable.envelopes import Envelope, outbox_in
+from django_outbox.brokers.celery.durable.rows import RETRIED_AT
+from django_outbox.brokers.celery.durable.sending import send_envelope
 from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.jobs import Hints, Job, Work
+from django_outbox.brokers.celery.wakeups.jobs import Hints, Job
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit, wake_in_background
-from django_outbox.databases.clock import as_microseconds
-from django_outbox.deliveries.lanes import LATE_COMMIT
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.fan_out import OFFERED
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.messages.routing import DURABLE_CONSUMER, niceness_of
 from django_outbox.models import OutboxMessage
-from django_outbox.tenants import current_tenant, sharing_tenant
 
 #: Calls that are due within the same part of a second share a wake-up. It comes at least one part
 #: late, in case the database's clock is behind.
@@ -25,13 +34,27 @@ _STEP: Final = 0.2
 _LONGEST_TIMER: Final = 900.0
 
 
-def wake_for_call(
-    job: Job, payload: Mapping[str, Any], hints: Hints, due_at: datetime | None
-) -> None:
-    """Send ``job`` to the queue of the call with this payload. ``due_at`` is None if it is due now.
+def is_offered_at_once(app: Any, call: Captured, *, has_key: bool) -> bool:
+    """Return whether whoever stores this call sends its envelope. Celery then waits for its countdown."""
+    if call.message["headers"].get(ORDER_KEY) is not None:
+        return False
+    if options_of_task(app.tasks.get(call.task)).limits:
+        return False
+    if (due_at := call.due_at) is None:
+        return True
+    return due_at.timestamp() < time() + _LONGEST_TIMER and not (has_key or _has_quorum_queues())
 
-    The wake-up for a countdown has Celery's ``eta``, so that it does not depend on this process.
+
+def wake_for_call(job: Job, row: OutboxMessage, hints: Hints, due_at: datetime | None) -> None:
+    """Send the envelope or the wake-up of a committed call. ``due_at`` is None if it is due now.
+
+    The message for a countdown has Celery's ``eta``, so that it does not depend on this process.
     """
+    payload = row.payload
+    if payload.get(OFFERED):
+        envelope = _envelope(row.message_id.hex, row, payload, due_at)
+        send_envelope(Outbox(job.database, job.tenant), envelope, row.size, hints.since)
+        return
     priority = abs(payload["priority"])
     job = replace(job, name=DURABLE_CONSUMER, queue=payload["queue_name"], priority=priority)
     if due_at is None:
@@ -42,14 +65,19 @@ def wake_for_call(
         wake_in_background(replace(job, eta=eta), seconds if _has_quorum_queues() else 0.0, hints)
 
 
-def wake_for_retry(
-    alias: str, destination_id: int, payload: Mapping[str, Any], due_at: datetime
+def offer_retry(
+    alias: str, delivery: ClaimedDelivery, payload: Mapping[str, Any], due_at: datetime | None
 ) -> None:
-    """Wake the queue of the retry with this payload, when its delivery is due again."""
-    owner = None if sharing_tenant(OutboxMessage) else current_tenant()
-    since = as_microseconds(due_at) - LATE_COMMIT
-    lane = destination_id, DURABLE_CONSUMER, payload["queue_name"], niceness_of(payload), since
-    wake_for_call(Job(Work.CONSUMER, alias, owner), payload, Hints(lanes=[lane]), due_at)
+    """Send the envelope of a call whose row has just got this payload."""
+    if message := delivery.message:
+        envelope = _envelope(message.id.hex, message, payload, due_at)
+        envelope = envelope._replace(attempts=payload[RETRIED_AT], requeues=delivery.requeues)
+        send_envelope(outbox_in(alias), envelope, len(str(payload["call"])))
+
+
+def _envelope(key: str, row: Any, payload: Mapping[str, Any], due_at: datetime | None) -> Envelope:
+    lane, eta = (payload["queue_name"], niceness_of(payload)), due_at.timestamp() if due_at else 0.0
+    return Envelope(key, row.topic, *lane, payload, dict(row.headers), eta=eta)
 
 
 def _has_quorum_queues() -> bool:

@@ -1,7 +1,7 @@
 """The jobs for which Celery's workers are woken, and the message that wakes them.
 
 A wake-up only says where there is work, and has no payload and no result. If one is lost, the work
-waits until beat next runs the relay task. If one is repeated, a claim finds nothing.
+waits for the next tick. If one is repeated, a claim finds nothing.
 
 All wake-ups call the task ``django_outbox.tasks.wake_up``, but each is routed under the name of its
 job. See docs/decisions/celery.md.
@@ -27,6 +27,8 @@ LONG_SLICE: Final = 5.0
 #: The most row ids and lanes that one wake-up names.
 MOST_IDS: Final = 50
 _MOST_LANES: Final = 500
+#: The name of a ``Work.TICK`` that also enqueues the due schedules.
+SCHEDULES: Final = "schedules"
 
 #: The destination id, consumer name, task queue and niceness of a lane, and a due time as in ``Hints.since``.
 NamedLane: TypeAlias = tuple[int, str, str, int, int]
@@ -41,7 +43,9 @@ class Work(StrEnum):
     """A loop that was passed to ``register_runner``, such as the webhook sender."""
     CONSUMER = auto()
     START = auto()
-    """A search for all due work, because a worker has connected or a tick is held up."""
+    """A search for all due work. Workers of earlier releases ask for it when they connect."""
+    TICK = auto()
+    """The part of a tick that runs the project's code: other publishers, and perhaps the schedules."""
 
 
 @dataclass(frozen=True, slots=True)

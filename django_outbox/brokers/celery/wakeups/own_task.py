@@ -1,4 +1,4 @@
-"""The base class of this package's Celery tasks.
+"""The base class of this package's Celery tasks, and the bootsteps that their workers need.
 
 This module can be imported before Django has its settings.
 """
@@ -7,11 +7,15 @@ from __future__ import annotations
 
 from typing import Any, Final
 
-from celery import Task
+from celery import Task, signals
+from django.apps import apps
 
 from django_outbox.brokers.celery import compat
 from django_outbox.brokers.celery.names import WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups.other_apps import warn_of_other_project
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.other_apps import (
+    warn_of_second_app,
+)
 from django_outbox.conf import celery_app_path
 from django_outbox.observers import untraced
 
@@ -73,6 +77,15 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
         with untraced():
             return super().apply_async(*args, **options)
 
-    def before_start(self, task_id: str, args: Any, kwargs: Any) -> None:
-        """Warn if another project has sent this call."""
-        warn_of_other_project(self.request.headers or {})
+
+@signals.worker_init.connect
+def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
+    if not (apps.ready and apps.is_installed("django_outbox") and celery_app_path()):
+        return
+    signals.worker_ready.connect(warn_of_second_app)
+    # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
+    if sender.app.conf.broker_url == project_app().conf.broker_url:
+        steps = sender.app.steps
+        steps["worker"].add("django_outbox.brokers.celery.wakeups.presence:ReportsJobs")
+        steps["worker"].add("django_outbox.passes.main_process:KeepsWork")
+        steps["consumer"].add("django_outbox.passes.main_process:FindsWork")

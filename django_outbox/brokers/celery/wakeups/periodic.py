@@ -11,19 +11,22 @@ from importlib import import_module
 from time import monotonic
 from typing import Any
 
+import click
 from celery import Celery, signals
 from django.apps import apps
 from django.core import checks
+from django.core.exceptions import ImproperlyConfigured
 
 from django_outbox.brokers.celery import compat, state
 from django_outbox.brokers.celery.names import (
     PRUNE_INTERVAL,
+    PRUNE_SECONDS,
     PRUNE_TASK,
+    PURGE_ADVICE,
     RELAY_TASK,
     WAKE_UP_TASK,
 )
-from django_outbox.brokers.celery.project import project_app
-from django_outbox.brokers.celery.wakeups.other_apps import name_project, warn_of_second_app
+from django_outbox.brokers.celery.wakeups.other_apps import name_project
 from django_outbox.brokers.celery.wakeups.pacing import Pacing
 from django_outbox.conf import (
     OutboxSettings,
@@ -55,7 +58,7 @@ def add_periodic_tasks(app: Celery) -> None:
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.
     signals.import_modules.connect(add, sender=app, weak=False, dispatch_uid=__name__)
     signals.beat_init.connect(_slow_down_behind_long_queues)
-    signals.worker_init.connect(_add_worker_steps)
+    signals.user_preload_options.connect(_warn_of_purge)
     for task in (RELAY_TASK, WAKE_UP_TASK):
         signals.before_task_publish.connect(name_project, sender=task)
     checks.register(_check_app_is_installed, "django_outbox")
@@ -66,24 +69,21 @@ def _add_entries(app: Any, **kwargs: Any) -> None:
     # celery.py may run before the settings exist. Beat calls this again after it has set Django up.
     settings = outbox_settings() if apps.ready and not settings_problems() else OutboxSettings()
     tick = settings.celery.tick.total_seconds()
-    entries = [(RELAY_TASK, tick, min(0.8 * tick, 50.0)), (PRUNE_TASK, PRUNE_INTERVAL, 20.0)]
+    entries = [
+        (RELAY_TASK, tick, min(0.8 * tick, 50.0)),
+        (PRUNE_TASK, PRUNE_INTERVAL, PRUNE_SECONDS),
+    ]
     for task, interval, max_seconds in entries:
         call = app.signature(task, kwargs={"max_seconds": max_seconds})
         app.add_periodic_task(interval, call, name=task)
 
 
-def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
-    if not (apps.ready and apps.is_installed("django_outbox") and celery_app_path()):
-        return
-    signals.worker_ready.connect(warn_of_second_app)
-    # A second app with another broker gets no wake-ups, so its worker must not be listed for any job.
-    if sender.app.conf.broker_url == project_app().conf.broker_url:
-        sender.app.steps["worker"].add("django_outbox.brokers.celery.wakeups.presence:ReportsJobs")
-        sender.app.steps["consumer"].add(
-            "django_outbox.brokers.celery.wakeups.presence:ResumesJobs"
-        )
-        # Otherwise each new process of the pool imports it, which takes as long as ten passes.
-        import_module("django_outbox.passes.running")
+def _warn_of_purge(**kwargs: Any) -> None:
+    """Make ``celery purge`` say how to remove stored calls. That command does not set Django up."""
+    command = click.get_current_context(silent=True)
+    with suppress(ImproperlyConfigured):
+        if command and command.info_name == "purge" and has_durable_setting():
+            click.echo(PURGE_ADVICE, err=True)
 
 
 def _slow_down_behind_long_queues(sender: Any, **kwargs: Any) -> None:

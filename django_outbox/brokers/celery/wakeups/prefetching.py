@@ -1,4 +1,4 @@
-"""Keep a busy worker from holding back the wake-ups and ticks that it has prefetched.
+"""Keep a busy worker from holding back the wake-ups that it has prefetched.
 
 Celery's workers take messages before they have a free process. Such a message has left the queue, so an
 idle worker would never hear of it. The busy worker therefore sends one replacement for it. That ends
@@ -10,10 +10,9 @@ from __future__ import annotations
 from typing import Any, Final
 
 from django_outbox.brokers.celery import compat
-from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups.jobs import NO_HINTS, Job, WakeUp, Work
+from django_outbox.brokers.celery.names import WAKE_UP_TASK
+from django_outbox.brokers.celery.wakeups.jobs import WakeUp
 from django_outbox.brokers.celery.wakeups.sender import wake_for_commit
-from django_outbox.databases import outbox_alias
 from django_outbox.runtime.ticker import Ticker
 
 #: The seconds between two looks. A worker is busy if it has started none of its messages in between.
@@ -38,10 +37,7 @@ def passing_on_prefetched() -> Ticker:
 
 
 def _replace(request: Any) -> bool:
-    if request.type == RELAY_TASK:
-        wake_for_commit(Job(Work.START, outbox_alias()), NO_HINTS)
-    elif request.type == WAKE_UP_TASK and (wake_up := WakeUp.read(request.kwargs)):
+    wake_up = WakeUp.read(request.kwargs) if request.type == WAKE_UP_TASK else None
+    if wake_up:
         wake_for_commit(wake_up.job, wake_up.hints)
-    else:
-        return False
-    return True
+    return wake_up is not None

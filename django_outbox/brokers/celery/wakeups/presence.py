@@ -26,12 +26,10 @@ from django_outbox.brokers.celery.names import RELAY_TASK, WAKE_UP_TASK
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work, jobs_of
 from django_outbox.brokers.celery.wakeups.prefetching import passing_on_prefetched
 from django_outbox.brokers.celery.wakeups.routes import queue_of, route_of
-from django_outbox.brokers.celery.wakeups.sender import wake_in_background
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.activity import RELAY_READER, SENDER, Activity, Report
 from django_outbox.consumers.heartbeat import heartbeat
 from django_outbox.consumers.registry import all_consumers, with_reactions
-from django_outbox.databases import outbox_alias
 from django_outbox.databases.connecting import without_pools
 from django_outbox.databases.outboxes import Outbox, all_outboxes
 from django_outbox.deliveries.runners import needed_runners
@@ -39,11 +37,14 @@ from django_outbox.encryption.tenancy import UnknownTenant
 from django_outbox.libraries.guards import needs, skip
 from django_outbox.libraries.names import WORKER_REPORTS
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.runtime.ticker import Ticker
 
 logger = get_logger("django_outbox.contrib.celery")
 
 _ERROR_LENGTH: Final = 200
+#: The key of a datagram about a lease, and the most deliveries that fit into it.
+_LEASE, _MOST_IDS = "lease", 400
 #: The seconds between two searches for the outboxes of new tenants, and after a failed one.
 _SEARCH_INTERVAL: Final = 60.0
 _SEARCH_AGAIN: Final = 5.0
@@ -70,6 +71,12 @@ def report_attempts(outbox: Outbox, before: Sequence[Report], after: Sequence[Re
 def report_running(call_id: str, consumer: str, seconds: float) -> None:
     """Tell the worker's heartbeat that a call has been in this consumer's handler for ``seconds``."""
     _send({call_id: [consumer, time() - seconds]})
+
+
+def report_lease(call_id: str, outbox: Outbox, consumer: str, token: str, ids: list[int]) -> None:
+    """Ask the keeper to renew a lease. The handler's own process cannot while compiled code blocks it."""
+    if compat.is_pool_process() and len(ids) <= _MOST_IDS:
+        _send({_LEASE: [call_id, outbox, consumer, token, ids]})
 
 
 def _send(counts: list[Any] | dict[str, Any] | None) -> None:
@@ -114,6 +121,8 @@ class _JobActivity(Activity):
         for name in consumers:
             self.subscribe("", name)
         reports, handlers = [], [_running.get(each.id, ("", 0.0)) for each in running]
+        calls = (each for each in running if hasattr(each.message, "held"))
+        handlers += [(DURABLE_CONSUMER, each.time_start or time()) for each in calls]
         for each in super().reports():
             if each.consumer in consumers:
                 starts = [since for name, since in handlers if name == each.consumer]
@@ -208,7 +217,9 @@ class ReportsJobs(bootsteps.StartStopStep):
             Ticker("outbox heartbeats", self._heartbeats.follow_outboxes, 0, timeout=1)
         )
         self._running.enter_context(passing_on_prefetched())
-        counting = threading.Thread(target=self._count, name="outbox attempts", daemon=True)
+        counting = threading.Thread(
+            target=self._count, args=[worker], name="outbox attempts", daemon=True
+        )
         counting.start()
         self._running.callback(counting.join, 1)
         self._running.callback(_send, None)
@@ -219,9 +230,12 @@ class ReportsJobs(bootsteps.StartStopStep):
     def terminate(self, worker: Any) -> None:
         self._running.close()
 
-    def _count(self) -> None:
+    def _count(self, worker: Any) -> None:
         with self._reading:
             while counts := json.loads(self._reading.recv(DATAGRAM_BYTES)):
+                if isinstance(counts, dict) and _LEASE in counts:
+                    worker.outbox_main.keep_lease(*counts[_LEASE])
+                    continue
                 if isinstance(counts, dict):
                     _note_running(counts)
                     continue
@@ -229,19 +243,6 @@ class ReportsJobs(bootsteps.StartStopStep):
                     if activity := self._heartbeats.activities.get(Outbox(*outbox)):
                         for outcome in [cause] * earlier + [None] * handled + [cause] * streak:
                             activity.count("", consumer, outcome, error)
-
-
-class ResumesJobs(bootsteps.StartStopStep):
-    """A Celery bootstep that looks for waiting work whenever the worker has connected to its broker."""
-
-    requires = ("celery.worker.consumer.tasks:Tasks",)
-
-    def start(self, consumer: Any) -> None:
-        consumer.controller.outbox_jobs.set_connected(True)
-        wake_in_background(Job(Work.START, outbox_alias()))
-
-    def stop(self, consumer: Any) -> None:
-        consumer.controller.outbox_jobs.set_connected(False)
 
 
 @needs(WORKER_REPORTS, otherwise=skip)

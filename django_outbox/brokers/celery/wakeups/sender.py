@@ -157,7 +157,7 @@ class _Sender:
             if due:
                 return due
             connection, self._connection = self._connection, None
-        _close(connection)
+        close_quietly(connection)
         return {}
 
     def _try_to_send(self, job: Job, pending: _Pending) -> bool:
@@ -168,7 +168,7 @@ class _Sender:
             app = project_app()
             routing = self._routing(app, untimed)
             if self._connection is None or app is not self._app:  # A test may replace the app.
-                _close(self._connection)
+                close_quietly(self._connection)
                 self._app, self._connection = app, _connection_to(app)
             limit_amqp_waits(self._connection, _TIMEOUT)
             pacing = self._pacings[routing.route.queue, routing.route.priority]
@@ -177,12 +177,12 @@ class _Sender:
                 return False
             send_wake_up(app, job, pending.hints, self._connection, routing)
         except Exception as error:  # Each kombu transport raises its own errors.
-            _close(self._connection)
+            close_quietly(self._connection)
             self._connection = None
             # If an open connection fails at once, the broker has probably closed it for being idle.
             if not was_connected or monotonic() > began + _TIMEOUT / 2:
                 if untimed not in self._failing:
-                    _log_failure(error)
+                    log_failure(error)
                 self._failing.add(untimed)
             return was_connected and self._try_to_send(job, pending)
         self._failing.discard(untimed)
@@ -214,16 +214,18 @@ def _connection_to(app: Any) -> Any:
     return connection_with_timeout(app, _TIMEOUT, confirm_publish=True)
 
 
-def _close(connection: Any) -> None:
+def close_quietly(connection: Any) -> None:
+    """Close a connection to the broker, if there is one, without waiting for an answer."""
     if connection is not None:
         with suppress(Exception):
             connection.collect()
 
 
-def _log_failure(error: Exception) -> None:
+def log_failure(error: Exception) -> None:
+    """Log that the broker has not taken a message for the workers."""
     logger.warning(
         "Celery's workers could not be woken (%s). No message is lost: they find the work at the next"
-        " run of the relay task.",
+        " tick.",
         class_name(error.__cause__ or error),
         extra={"event": "wake_up_failed", "error": class_name(error)},
     )

@@ -1,4 +1,4 @@
-"""The two uses of the table ``WakeUpCount``. Neither is needed to find due work."""
+"""The two uses of the table ``WakeUpCount``."""
 
 from __future__ import annotations
 
@@ -12,25 +12,22 @@ from django_outbox.databases.clock import DatabaseNow
 from django_outbox.models import WakeUpCount
 
 
-def take_turn(job: Job, interval: timedelta) -> bool:
-    """Return True to only one of the processes that ask about this job during each ``interval``."""
-    row = _row_of(job)
+def take_turn(alias: str, name: str, interval: timedelta) -> bool:
+    """Return True to only one of the processes that ask about this name during each ``interval``."""
+    row = _row_of(alias, name)
     if row.filter(sent_at__lte=DatabaseNow() - interval).update(sent_at=DatabaseNow()):
         return True
     if is_new := not row.exists():
-        database_for(job.database).insert_missing([WakeUpCount(job=_key(job))])
+        database_for(alias).insert_missing([WakeUpCount(job=fitted(name, 255))])
     return is_new
 
 
 def note_arrival(job: Job, number: int) -> None:
     """Record the number of a wake-up from release 0.4, whose workers send no more while two are missing."""
     # A higher number than was sent comes from before a restore, or from another database.
-    _row_of(job).filter(arrived__lt=number, sent__gte=number).update(arrived=number)
+    row = _row_of(job.database, job.own_route)
+    row.filter(arrived__lt=number, sent__gte=number).update(arrived=number)
 
 
-def _row_of(job: Job) -> Any:
-    return WakeUpCount.objects.using(job.database).filter(job=_key(job))
-
-
-def _key(job: Job) -> str:
-    return fitted(job.own_route, 255)
+def _row_of(alias: str, name: str) -> Any:
+    return WakeUpCount.objects.using(alias).filter(job=fitted(name, 255))

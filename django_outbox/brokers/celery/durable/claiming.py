@@ -1,0 +1,190 @@
+"""Let the row decide whether an offered call may start."""
+
+from __future__ import annotations
+
+import os
+import socket
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from datetime import timedelta
+from functools import lru_cache
+from typing import Final, NamedTuple
+from uuid import UUID
+
+from django.db import Error as DatabaseError
+from django.db.models import Q
+
+from django_outbox.brokers.celery.durable.attempt import DurableAttempt
+from django_outbox.brokers.celery.durable.consumer import CONSUMER
+from django_outbox.brokers.celery.durable.envelopes import digest_of
+from django_outbox.brokers.celery.durable.outcomes import Outcome
+from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.options import AttemptOptions
+from django_outbox.consumers.policy import Failed
+from django_outbox.databases.bookkeeping import bookkeeping
+from django_outbox.databases.claims import LEASED_BY_LENGTH, Lease
+from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.deliveries.gate import DeliveryGate
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
+from django_outbox.deliveries.limits import Limiter, offset_of
+from django_outbox.deliveries.outages import Services
+from django_outbox.deliveries.source import LeasedDelivery
+from django_outbox.deliveries.store import Lane
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
+from django_outbox.models.deliveries import DeliveryQuerySet
+from django_outbox.pauses.state import PauseWatch
+from django_outbox.signals import send_message_published
+from django_outbox.tenants import claiming
+from django_outbox.transports.handling import log_dead_letter
+
+#: A claim waits for this long for a row that is locked, or not quite due by the database's clock.
+BRIEFLY: Final = timedelta(seconds=0.5)
+
+
+class Offer(NamedTuple):
+    """An envelope that a worker has received."""
+
+    outbox: Outbox
+    message_id: UUID
+    queue: str
+    niceness: int
+    digest: str
+    """It is empty if the envelope is valid for any message of the call."""
+    requeues: int
+    token: UUID
+    """The token of the claim's lease. A duplicate has another one, and so cannot disturb the run."""
+
+    @contextmanager
+    def bookkeeping(self) -> Iterator[None]:
+        """Serve the outbox on one of the process's own connections during the block."""
+        with bookkeeping(self.outbox.database), self.outbox.served():
+            yield
+
+    @property
+    def deliveries(self) -> DeliveryQuerySet:
+        """The call's delivery, if it has one."""
+        return Delivery.objects.using(self.outbox.database).filter(message_id=self.message_id)
+
+
+class NotYet(Exception):
+    """The call's row is locked or almost due, so another claim may soon succeed."""
+
+
+@lru_cache(maxsize=1024)
+def pauses_of(outbox: Outbox) -> PauseWatch:
+    """Return this process's cache of the outbox's pauses."""
+    return PauseWatch(outbox.database)
+
+
+def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | None:
+    """Lease the call and return its attempt, or return None if the offer is no longer valid.
+
+    :raises NotYet: The claim should be repeated in a moment.
+    """
+    store, seconds = store_for(offer.outbox.database), outbox_settings().lease.total_seconds()
+    lease = Lease(offer.token, seconds, f"{socket.gethostname()}:{os.getpid()}"[:LEASED_BY_LENGTH])
+    with claiming():
+        delivery, is_published = store.claim_call(
+            offer.message_id, offer.queue, offer.niceness, lease, starts=starts
+        )
+        if delivery is None:
+            if _is_almost_free(offer):
+                raise NotYet
+            withdraw(offer)
+            return None
+    if (message := delivery.message) is None:
+        reason = "the message is no longer in the outbox"
+        store.end(delivery, DeliveryStatus.DEAD, delivery.failures, reason, Cause.MALFORMED)
+        return None
+    if is_published:
+        send_message_published([message])
+    # Only a retry changes the message. Re-encryption does too, but the envelope's copy stays valid.
+    is_replaced = delivery.was_attempted and offer.digest != digest_of(message.payload)
+    if offer.digest and (is_replaced or offer.requeues != delivery.requeues):
+        store.release([delivery])
+        return None
+    services = Services(store, CONSUMER, delivery.destination_id)
+    leased = LeasedDelivery(delivery, store, services, Limiter(store, CONSUMER, _lane_of(delivery)))
+    attempt = DurableAttempt(CONSUMER, message, leased)
+    attempt.bookkeeping = offer.bookkeeping
+    return attempt
+
+
+def withdraw(offer: Offer) -> None:
+    """Note that the envelope is gone, so that a call which is still waiting gets another one."""
+    offered = offer.deliveries.exclude(offered_at=None)
+    store_for(offer.outbox.database).update_unlocked(offered, Q(is_running=False), offered_at=None)
+
+
+def may_start_with_claim(offer: Offer, options: AttemptOptions) -> bool:
+    """Return whether nothing is known that could keep the call waiting, so that one commit is enough."""
+    paused = pauses_of(offer.outbox).current()
+    is_paused = DURABLE_CONSUMER in paused.consumers or not paused.topics.is_nothing
+    return not (is_paused or options.limits or options.outage_on)
+
+
+def start(offer: Offer, attempt: DurableAttempt) -> bool:
+    """Start the claimed call, unless a pause, a limit or an outage forbids that. Otherwise release it."""
+    leased, pauses, topic = attempt.lease, pauses_of(offer.outbox), attempt.message.topic
+    store, delivery, limiter = leased.store, leased.delivery, leased.limiter
+    if delivery.is_started and not delivery.may_be_held:
+        return True
+    if DURABLE_CONSUMER in pauses.paused.consumers or topic in pauses.paused.topics:
+        pauses.forget()  # The keeper may have sent the envelope because the pause has just ended.
+        pauses.current()
+    gate, lane = DeliveryGate(store, pauses), _lane_of(delivery)
+    own = [] if DURABLE_CONSUMER in pauses.paused.consumers else gate.admit(lane, [delivery])
+    if own:
+        own = (
+            limiter.claim(own.copy, may_wait=True) if offset_of(lane) else limiter.admit(gate, own)
+        )
+    if leased.services.admit(gate, own) and (delivery.is_started or store.start(own)):
+        return True
+    store.release([delivery])
+    leased.services.give_back([delivery])
+    limiter.give_back()
+    return False
+
+
+def settle(attempt: DurableAttempt, ended: Ended) -> bool:
+    """Store the outcome, free the call's place under its limit, and return whether the outcome applies."""
+    __traceback_hide__ = True
+    leased, result = attempt.lease, ended.result
+
+    def free() -> None:
+        with suppress(DatabaseError):  # Places and probes are counted again anyway.
+            leased.services.settled(leased.delivery, has_failed=isinstance(result, Failed))
+            leased.limiter.finish()
+
+    applies = attempt.settle(ended, free)
+    is_dead = applies and ended.outcome is Outcome.FAILED and ended.cause not in DISCARDING
+    if is_dead and isinstance(result, Failed):
+        log_dead_letter(str(attempt.message.id), DURABLE_CONSUMER, result.reason)
+    return applies
+
+
+def _lane_of(delivery: ClaimedDelivery) -> Lane:
+    return Lane(delivery.destination_id, DURABLE_CONSUMER, delivery.queue, delivery.niceness, 0.0)
+
+
+def _is_almost_free(offer: Offer) -> bool:
+    # The status is not in the filter, or the database might read the index of the whole backlog.
+    is_soon = Q(available_at__lte=DatabaseNow() + BRIEFLY, is_running=False) | Q(
+        lease_token=offer.token
+    )
+    messages = OutboxMessage.objects.using(offer.outbox.database).filter(
+        message_id=offer.message_id
+    )
+    is_unpublished = Status.PENDING in messages.values_list("status", flat=True)
+    if DeliveryStatus.PENDING in offer.deliveries.filter(is_soon).values_list("status", flat=True):
+        return True
+    if is_missing := is_unpublished and not offer.deliveries.exists():
+        # A web process may have got the setting before migrate and the workers.
+        store_consumers([CONSUMER], using=offer.outbox.database)
+    return is_missing

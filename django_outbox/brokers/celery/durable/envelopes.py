@@ -1,0 +1,65 @@
+"""The envelope: the broker's message that offers one stored call to a worker.
+
+It is a wake-up with one further argument. A worker of release 0.6 ignores that argument, and finds the
+call in the database. Under the task's own name, it would run the call without a claim.
+"""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from hashlib import blake2b
+from typing import Any, Final, NamedTuple
+from uuid import UUID
+
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.messages import Message
+from django_outbox.models import OutboxMessage
+from django_outbox.tenants import current_tenant, sharing_tenant
+
+#: The wake-up's arguments for an envelope, and for a marker (see recovery.py).
+ENVELOPE, MARKER = "envelope", "marker"
+#: A larger call is not copied into its envelope, so that every broker accepts that.
+LARGEST_COPY: Final = 100_000
+
+
+class Envelope(NamedTuple):
+    """Names a call, and usually has a copy of its row. The row decides whether the call may start."""
+
+    id: str
+    """The id of the outbox message."""
+    topic: str
+    queue: str
+    niceness: int
+    """The negated priority, without the offset of a limited lane."""
+    payload: Mapping[str, Any] | None
+    """The row's payload, which is encrypted as it is there, or None if the worker must read it."""
+    headers: Mapping[str, Any]
+    attempts: int = 0
+    requeues: int = 0
+    eta: float = 0.0
+    """The Unix time at which the call's countdown ends, or 0 if the call is due."""
+
+    @classmethod
+    def read(cls, fields: Mapping[str, Any]) -> Envelope:
+        """Return the envelope in a wake-up. Fields of later releases are ignored."""
+        return cls(**{name: fields[name] for name in cls._fields})
+
+    @property
+    def message(self) -> Message:
+        """The copy of the outbox message."""
+        body = json.dumps(self.payload)
+        return Message(id=UUID(self.id), topic=self.topic, body=body, headers=dict(self.headers))
+
+    def __repr__(self) -> str:
+        return f"<envelope of {self.topic} {self.id}>"
+
+
+def digest_of(payload: Mapping[str, Any]) -> str:
+    """Return a text that changes when a retry replaces the call's message."""
+    return blake2b(str(payload.get("call")).encode(), digest_size=12).hexdigest()
+
+
+def outbox_in(alias: str) -> Outbox:
+    """Return the outbox that the current tenant has in this database."""
+    return Outbox(alias, None if sharing_tenant(OutboxMessage) else current_tenant())

@@ -1,0 +1,154 @@
+"""What a worker's pool does for an offered call: claim it, run Celery's tracer, and store the outcome."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
+from time import monotonic, sleep
+from typing import Any, Final, NamedTuple
+
+from django.db import Error as DatabaseError
+
+from django_outbox.brokers.celery.compat import is_pool_process
+from django_outbox.brokers.celery.durable import claiming
+from django_outbox.brokers.celery.durable.attempt import DurableAttempt
+from django_outbox.brokers.celery.durable.claiming import BRIEFLY, NotYet, Offer
+from django_outbox.brokers.celery.durable.consumer import options_of_task
+from django_outbox.brokers.celery.durable.outcomes import Outcome
+from django_outbox.brokers.celery.durable.settling import Ended
+from django_outbox.brokers.celery.durable.stopping import watched
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat
+from django_outbox.causes import Cause
+from django_outbox.consumers.policy import Failed
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.logs import Traceback, class_name
+from django_outbox.logs.safety import get_logger
+from django_outbox.observers import untraced
+from django_outbox.runtime.isolation import own_context
+
+logger = get_logger("django_outbox.contrib.celery")
+
+_SOFT_LIMIT: Final = getattr(signal, "SIGUSR1", None)
+
+
+class Report(NamedTuple):
+    """What the pool tells the worker's main process."""
+
+    outcome: Outcome | None = None
+    """The outcome that was stored, or None if the offer was refused or nothing could be stored."""
+    cause: Cause | None = None
+    reason: str = ""
+    seconds: float | None = None
+    """For how long the task has run, or None if it was not called."""
+    traced: Any = None
+    """What Celery's tracer has returned for the main process, if anything."""
+    may_be_leased: bool = False
+    """Whether the database has failed, so that the keeper must give the call back or settle it."""
+    concerns_others: bool = True
+    """Whether this call or another one may now need an envelope."""
+
+    @classmethod
+    def of(cls, ended: Ended) -> Report:
+        """Return the report of a stored outcome."""
+        reason = ended.result.reason if isinstance(ended.result, Failed) else ""
+        return cls(ended.outcome, ended.cause, reason)
+
+
+def run_offer(offer: Offer, trace: Callable[..., Any], *arguments: Any) -> Report:
+    """Call ``trace`` with the arguments that Celery has given to its pool, if the row allows that.
+
+    An exception that ends the process is not caught. Only the main process knows its reason.
+    """
+    __traceback_hide__ = True
+    name, _, fields = arguments[:3]
+    if is_worker_or_beat():
+        count_repeats()
+    try:
+        with untraced(), _without_soft_limit() as alarms:
+            attempt = _claim_patiently(offer, name)
+    except Exception as error:
+        _log_error("claimed", name, error)
+        return Report(may_be_leased=True)
+    if isinstance(attempt, Report) or alarms:  # The task would otherwise have no soft limit.
+        return attempt if isinstance(attempt, Report) else Report(may_be_leased=True)
+    began = monotonic()
+    try:
+        with watched(offer):
+            return own_context().run(_run, offer, attempt, fields, partial(trace, *arguments))
+    except Exception as error:
+        _log_error("settled", name, error)
+        has_run = attempt.lease.delivery.must_not_repeat
+        return Report(seconds=monotonic() - began if has_run else None, may_be_leased=True)
+
+
+def _claim_patiently(offer: Offer, name: str) -> DurableAttempt | Report:
+    """Return the started attempt, or why there is none. The time limits are running, so wait only briefly."""
+    began, is_in_doubt = monotonic(), False
+    while True:
+        is_last = monotonic() > began + BRIEFLY.total_seconds()
+        try:
+            with offer.bookkeeping():
+                if is_in_doubt:
+                    store_for(offer.outbox.database).undo_claim(offer.message_id, offer.token)
+                with suppress(NotYet):
+                    return _claim(offer, name)
+        except DatabaseError:
+            if is_last:
+                raise
+            is_in_doubt = True
+        if is_last:
+            return Report(may_be_leased=True)
+        sleep(min(max(monotonic() - began, 0.01), 0.2))
+
+
+def _claim(offer: Offer, name: str) -> DurableAttempt | Report:
+    options = options_of_task(project_app().tasks.get(name))
+    attempt = claiming.claim(offer, starts=claiming.may_start_with_claim(offer, options))
+    if attempt is None:
+        return Report()
+    if ended := attempt.review():
+        return Report.of(ended) if claiming.settle(attempt, ended) else Report()
+    return attempt if claiming.start(offer, attempt) else Report()
+
+
+def _run(offer: Offer, attempt: DurableAttempt, fields: Any, trace: Callable[[], Any]) -> Report:
+    __traceback_hide__ = True
+    attempt.lease.limiter.wait()
+    began, delivery = monotonic(), attempt.lease.delivery
+    with offer.outbox.served():
+        ended = attempt.run(fields, trace)
+        seconds = monotonic() - began
+        with untraced(), _without_soft_limit():
+            report = Report.of(ended) if claiming.settle(attempt, ended) else Report()
+    options = options_of_task(attempt.task)
+    is_tied = delivery.ordering_key is not None or bool(options.limits or options.outage_on)
+    concerns_others = is_tied or ended.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
+    return report._replace(seconds=seconds, traced=attempt.traced, concerns_others=concerns_others)
+
+
+@contextmanager
+def _without_soft_limit() -> Iterator[list[int]]:
+    """Keep the pool from raising ``SoftTimeLimitExceeded`` in the block. Yield the signals that came."""
+    alarms: list[int] = []
+    if not (_SOFT_LIMIT and is_pool_process()):
+        yield alarms
+        return
+    handler = signal.signal(_SOFT_LIMIT, lambda number, frame: alarms.append(number))
+    try:
+        yield alarms
+    finally:
+        signal.signal(_SOFT_LIMIT, handler)
+
+
+def _log_error(step: str, name: str, error: Exception) -> None:
+    logger.warning(
+        "A call of %s could not be %s (%s). It stays in the database.%s",
+        name,
+        step,
+        class_name(error.__cause__ or error),
+        "" if isinstance(error, DatabaseError) else Traceback(error),
+        extra={"event": "call_not_handled", "task": name, "error": class_name(error)},
+    )

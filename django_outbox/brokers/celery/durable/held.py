@@ -1,0 +1,244 @@
+"""One call in a worker's main process, between Celery's ``Request`` and the pool.
+
+Celery would report a revoke, an expiry or a lost process at once. Here the keeper first stores it, and
+Celery reports it only if that has ended the call. So a duplicate changes no result.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from time import monotonic, time
+from typing import TYPE_CHECKING, Any, Final
+from uuid import UUID, uuid4
+
+from billiard.einfo import ExceptionInfo
+from celery.exceptions import TimeLimitExceeded
+
+from django_outbox.brokers.celery.durable import claiming, compat, failures
+from django_outbox.brokers.celery.durable.attempt import DurableAttempt
+from django_outbox.brokers.celery.durable.claiming import NotYet, Offer
+from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of
+from django_outbox.brokers.celery.durable.executing import Report, run_offer
+from django_outbox.brokers.celery.durable.outcomes import Outcome
+from django_outbox.brokers.celery.durable.request import announce, error_in, reporting
+from django_outbox.brokers.celery.durable.revoking import is_without_signal
+from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended
+from django_outbox.causes import Cause
+from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.store import DeliveryStore
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.logs.safety import get_logger
+from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
+
+if TYPE_CHECKING:
+    from django_outbox.brokers.celery.durable.reception import Reception
+
+logger = get_logger("django_outbox.contrib.celery")
+
+#: The seconds after which the keeper tries a locked row again.
+_AGAIN: Final = 0.5
+
+
+class HeldCall:
+    """An envelope that this worker has received, and Celery's request for its call."""
+
+    task: Any = None
+    request: Any = None
+    is_in_pool = is_accepted = False
+    _is_acknowledged = _is_terminated = _has_ended = False
+
+    def __init__(
+        self, reception: Reception, outbox: Outbox, envelope: Envelope, ack: Callable[[], Any]
+    ) -> None:
+        self._reception, self._keeper, self._ack = reception, reception.keeper, ack
+        self.envelope, lane = envelope, (envelope.queue, envelope.niceness)
+        digest = digest_of(envelope.payload) if envelope.payload else ""
+        self.offer = Offer(outbox, UUID(envelope.id), *lane, digest, envelope.requeues, uuid4())
+        self.due_since = monotonic() + max(envelope.eta - time(), 0.0)
+        self.vouched_until = self.due_since + 0.1
+        self._einfo: Any = None
+        self._timeout: float | None = None
+
+    def renew(self, **fields: Any) -> None:
+        """Replace the envelope's copy of the call with what the row says."""
+        self.envelope = envelope = self.envelope._replace(**fields)
+        self.offer = self.offer._replace(
+            digest=digest_of(envelope.payload or {}), requeues=envelope.requeues
+        )
+
+    def covers(self, other: Envelope) -> bool:
+        """Return whether another envelope for the same call is a duplicate. A retry or a requeue is not."""
+        own = self.envelope
+        is_newer = (other.requeues, other.attempts) > (own.requeues, own.attempts)
+        return not is_newer and own.eta <= max(other.eta, time())
+
+    def acknowledge(self, *args: object) -> None:
+        """Acknowledge the envelope, unless that has been done."""
+        if not self._is_acknowledged:
+            self._is_acknowledged = True
+            self._ack()
+
+    # What Celery's request reports.
+
+    def apply(self, pool: Any, trace: Any, args: Any, options: dict[str, Any]) -> Any:
+        """Give the call to the pool, which claims it before it calls Celery's ``trace``."""
+        __traceback_hide__ = True
+        self.is_in_pool = True
+        options |= {"accept_callback": self._on_accepted, "callback": self._on_result}
+        options |= {"error_callback": self._on_error, "timeout_callback": self._on_timeout}
+        return pool.apply_async(run_offer, args=(self.offer, trace, *args), **options)
+
+    def on_revoked(self, *, has_expired: bool) -> None:
+        """Discard a call that Celery refuses to start."""
+        ended = Ended(Outcome.FAILED, failures.EXPIRED if has_expired else failures.REVOKED)
+        self._end_in_keeper(lambda attempt: attempt.review() or ended)
+
+    def refuse(self, error: Exception) -> None:
+        """Store that this worker cannot make a request of the call."""
+        self._end_in_keeper(lambda it: (None if it.task else it.review()) or it.refuse(error))
+
+    def on_terminate(self, send_signal: Callable[[], object]) -> None:
+        """Let Celery send its signal. If there is none or the pool cannot, raise an exception in the task."""
+        self._is_terminated = True
+        if self._keeper.pool in ("thread", "solo") or is_without_signal.get():
+            self._do(lambda: self._store.request_stop(self.offer.deliveries.running()))
+        else:
+            send_signal()
+
+    # What the pool reports.
+
+    def _on_accepted(self, pid: Any, time_accepted: Any) -> None:
+        offer, self.is_accepted = self.offer, True
+        self._reception.add(self)
+        self._keeper.leases.keep(
+            offer.outbox, offer.token, DURABLE_CONSUMER, message_id=offer.message_id
+        )
+        self.request.on_accepted(pid, time_accepted)
+
+    def _on_result(self, report: Any) -> None:
+        if not isinstance(
+            report, Report
+        ):  # A thread has raised SystemExit, or a greenlet was killed.
+            self._on_error(report if isinstance(report, ExceptionInfo) else None)
+        elif report.may_be_leased and report.seconds is not None:
+            self._on_error(None)
+        elif report.may_be_leased:
+            self._end()
+            self._do(self._give_back)
+        else:
+            self._keeper.leases.drop(self.offer.token)
+            if self._is_terminated and report.outcome not in (None, Outcome.SUCCEEDED):
+                self._do(
+                    lambda: self._store.discard(self.offer.deliveries, failures.REVOKED.reason)
+                )
+            self._report(report)
+
+    def _on_error(self, einfo: Any) -> None:
+        self._einfo = einfo
+        is_timeout = einfo is not None and isinstance(error_in(einfo), TimeLimitExceeded)
+        self._lose(failures.TIMED_OUT if is_timeout else failures.INTERRUPTED)
+
+    def _on_timeout(self, soft: bool, timeout: float) -> None:
+        if soft:
+            self.request.on_timeout(soft, timeout)
+        else:
+            self._timeout = timeout
+            self._lose(failures.TIMED_OUT)
+
+    def on_shutdown(self) -> None:
+        """Settle the call if the pool has stopped without a report. A thread would still be running."""
+        if self._keeper.pool != "thread":
+            self._is_acknowledged = True  # The broker's connection is closed.
+            self._lose(failures.INTERRUPTED)
+
+    def _lose(self, why: Failed) -> None:
+        why = failures.REVOKED if self._is_terminated else why
+        self.offer = self.offer._replace(digest="")  # The run may have changed the row.
+
+        def decide(attempt: DurableAttempt) -> Ended | None:
+            is_ended = attempt.lease.delivery.was_interrupted or self._is_terminated
+            return attempt.lost(why) if is_ended else None
+
+        self._end_in_keeper(decide)
+
+    # The end.
+
+    def _end(self) -> None:
+        self._has_ended = True
+        if self.request is not None:
+            compat.forget(self.request)
+        self.acknowledge()
+        self._reception.remove(self)
+
+    def _end_in_keeper(self, decide: Callable[[DurableAttempt], Ended | None]) -> None:
+        if not self._has_ended:
+            self._end()
+            self._keeper.do(self.offer.outbox, partial(self._settle, decide))
+
+    def _settle(self, decide: Callable[[DurableAttempt], Ended | None]) -> float | None:
+        """Claim the call and store what ``decide`` returns. If that is None, leave the call to the next tick."""
+        self._keeper.leases.drop(self.offer.token)
+        try:
+            attempt = claiming.claim(self.offer)
+        except NotYet:
+            return _AGAIN
+        if attempt is None:
+            self._follow()
+        elif (ended := decide(attempt)) is None:
+            self._store.release([attempt.lease.delivery])
+        elif claiming.settle(attempt, ended):
+            self._keeper.in_main_loop(partial(self._report, Report.of(ended)))
+        return None
+
+    def _give_back(self) -> None:
+        self._keeper.leases.drop(self.offer.token)
+        self._store.undo_claim(self.offer.message_id, self.offer.token)
+        claiming.withdraw(self.offer)
+        self._follow()
+
+    def _report(self, report: Report) -> None:
+        """Tell Celery and the dashboard how the call has ended, and offer the calls that waited for that."""
+        request, cause = self.request, report.cause
+        if request is not None:
+            with reporting(request):
+                self._tell_celery(request, report)
+        self._end()
+        task = self.envelope.topic.removeprefix(f"{DURABLE_TASKS}.")
+        if report.outcome and cause not in (*DISCARDING, *UNKNOWN_CAUSES):
+            self._keeper.count(self.offer.outbox, task, cause, report.reason, report.seconds)
+        if report.concerns_others:
+            self._do(self._follow)
+
+    def _tell_celery(self, request: Any, report: Report) -> None:
+        if report.traced:
+            request.on_success(report.traced)
+        elif report.outcome in (Outcome.CUT_SHORT, Outcome.WAIT):
+            logger.warning(
+                "Task %s[%s] will run again: %s",
+                request.name,
+                request.id,
+                report.reason,
+                extra={"event": "task_cut_short", "task": request.name},
+            )
+        elif report.outcome is Outcome.FAILED and report.cause is Cause.TIMED_OUT:
+            if self._einfo is not None:
+                request.on_failure(self._einfo)
+            if self._timeout is not None:
+                request.on_timeout(False, self._timeout)
+        elif report.outcome is Outcome.FAILED:
+            announce(request, report.cause, has_run=report.seconds is not None, einfo=self._einfo)
+
+    def _follow(self) -> None:
+        self._reception.recovery(self.offer.outbox).follow([self.offer.message_id])
+
+    def _do(self, work: Callable[[], object]) -> None:
+        def job() -> None:
+            work()
+
+        self._keeper.do(self.offer.outbox, job)
+
+    @property
+    def _store(self) -> DeliveryStore:
+        return store_for(self.offer.outbox.database)

@@ -1,0 +1,165 @@
+"""Send the envelopes of the calls that may start and have none.
+
+These calls have waited for their order, a limit, a pause or a long countdown, or they were requeued, or
+their envelope was lost. ``Delivery.offered_at`` is NULL for them. A claim resets it to NULL.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Any, Final
+
+from django.db.models import Q, QuerySet
+
+from django_outbox.brokers.celery.durable.consumer import options_of_task
+from django_outbox.brokers.celery.durable.envelopes import LARGEST_COPY, Envelope
+from django_outbox.brokers.celery.durable.sending import is_behind, send_envelope
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.clock import (
+    DatabaseNow,
+    as_aware,
+    as_microseconds,
+    as_moment,
+    as_parameter,
+    read_clock,
+)
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.lifecycle import State
+from django_outbox.deliveries.limits import EARLY, RECOUNT, limits_of, offset_of, taken_places
+from django_outbox.deliveries.store import Lane
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Quota
+from django_outbox.pauses.state import PauseWatch
+
+#: A filter for the calls that an envelope could start.
+MAY_START: Final = Q(State.DUE.condition, is_running=False)
+_BATCH: Final = 200
+#: The seconds after which a lane is read again if its calls were locked, or the sender was behind.
+_SOON: Final = 0.1
+#: A task with a rate has at most the envelopes for this many seconds in its queue.
+_AHEAD: Final = 5.0
+
+
+class Offering:
+    """Offers the calls of one outbox. Any thread may use it, inside ``Outbox.served()``."""
+
+    def __init__(self, outbox: Outbox, pauses: PauseWatch) -> None:
+        self._outbox, self._pauses, self._store = outbox, pauses, store_for(outbox.database)
+
+    def pending_in(self, lane: Lane) -> QuerySet[Delivery]:
+        """Return the lane's pending deliveries from its ``due_since`` on, in their order."""
+        rows = self._rows.filter(lane.condition, status=DeliveryStatus.PENDING)
+        if lane.due_since:  # SQLite compares times as text, so an equal one may seem earlier.
+            rows = rows.filter(available_at__gte=self.stored(as_aware(lane.due_since - 1000)))
+        return rows.order_by("available_at", "id")
+
+    def offer(self, lane: Lane) -> Lane | None:
+        """Offer one batch of the lane's calls.
+
+        Return the lane if there is more to do before the next tick. Its ``due_in`` says when.
+        """
+        paused, tick = self._pauses.current(), outbox_settings().celery.tick
+        if DURABLE_CONSUMER in paused.consumers:
+            return None
+        if is_behind():
+            return lane._replace(due_in=_SOON)
+        if offset_of(lane):  # Earlier calls may still be waiting for the limit.
+            lane = lane._replace(due_since=0)
+        rows = self.pending_in(lane).filter(offered_at=None, is_running=False)
+        columns = ("id", "available_at", "topic")
+        with self._store.claiming():
+            now = read_clock(self._outbox.database)
+            soon = rows.filter(available_at__lte=self.stored(now + tick * 1.5))
+            found = [
+                (pk, self.moment(at), topic)
+                for pk, at, topic in soon.values_list(*columns)[:_BATCH]
+            ]
+        if any(at <= now and topic in paused.topics for _, at, topic in found) and self._store.park(
+            lane.condition
+        ):
+            return lane._replace(due_in=0.0)
+        due = [pk for pk, at, topic in found if at <= now and topic not in paused.topics]
+        allowed, wait = self._allowance(lane, now) if due and offset_of(lane) else (_BATCH, 0.0)
+        sent = self._send(lane, due[:allowed])
+        if len(due) > allowed:
+            return lane._replace(due_in=wait) if wait < tick.total_seconds() * 1.5 else None
+        if sent < len(due):
+            return lane._replace(due_in=_SOON if sent else RECOUNT.total_seconds())
+        later = [at for _, at, _ in found if at > now]
+        if not later and len(found) < _BATCH:
+            return None
+        at = later[0] if later else found[-1][1]
+        seconds = max((at - now).total_seconds(), 0.0 if sent else _SOON)
+        return lane._replace(due_in=seconds, due_since=as_microseconds(at))
+
+    def _allowance(self, lane: Lane, now: datetime) -> tuple[int, float]:
+        """Return how many more envelopes a limited lane may have now, and the seconds until it may get others.
+
+        This only keeps the queue short. The claim enforces the limits.
+        """
+        quotas = Quota.objects.using(self._outbox.database).filter(
+            destination_id=lane.destination_id
+        )
+        quota, recount = quotas.filter(lane_offset=offset_of(lane)).first(), RECOUNT.total_seconds()
+        if quota is None:
+            return 1, recount
+        if (wait := (self.moment(quota.not_before) - now).total_seconds()) > 0:
+            return 0, wait
+        task = project_app().tasks.get(quota.task)
+        limits = options_of_task(task).limits if task else limits_of(quota)
+        with self._store.claiming():
+            first = self.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
+            offers = [self.moment(each) for each in first[: 5 * _BATCH] if each]
+        allowed, wait = _BATCH, recount
+        if limits.max_concurrency:
+            allowed = limits.max_concurrency - len(taken_places(quota)) - len(offers)
+        if (interval := limits.interval) and allowed > 0:
+            # In a long queue, the envelopes must keep their distance, or most of them would be refused.
+            earned = (
+                (now - max(offers)).total_seconds() / interval
+                if offers
+                else 1 + EARLY.total_seconds() / interval
+            )
+            room = max(int(_AHEAD / interval), 1) - len(offers)
+            allowed, wait = (
+                min(allowed, int(earned), room),
+                max(interval, 0.02) if room > 0 else recount,
+            )
+        return max(allowed, 0), wait
+
+    def _send(self, lane: Lane, ids: Sequence[int]) -> int:
+        """Mark the deliveries as offered and send their envelopes, unless another process is doing so."""
+        rows, unoffered = self._rows.filter(id__in=ids), Q(MAY_START, offered_at=None)
+        marked = self._store.update_unlocked(rows, unoffered, offered_at=DatabaseNow())
+        rows = self._rows.filter(id__in=marked).order_by("available_at", "id")
+        calls = list(rows.values_list("message_id", "topic", "attempts", "requeues"))
+        messages = OutboxMessage.objects.using(self._outbox.database).filter(
+            message_id__in=[each[0] for each in calls], size__lte=LARGEST_COPY
+        )
+        copies = {
+            each[0]: each[1:]
+            for each in messages.values_list("message_id", "payload", "headers", "size")
+        }
+        niceness = lane.niceness - offset_of(lane)
+        for key, topic, attempts, requeues in calls:
+            payload, headers, size = copies.get(key, (None, {}, 0))
+            envelope = Envelope(
+                key.hex, topic, lane.queue, niceness, payload, headers, attempts, requeues or 0
+            )
+            send_envelope(self._outbox, envelope, size)
+        return len(calls)
+
+    def moment(self, stored: datetime) -> datetime:
+        """Convert a time that was read from the database."""
+        return as_moment(stored, self._store.database.connection)
+
+    def stored(self, time: datetime) -> Any:
+        """Convert a time for a filter."""
+        return as_parameter(time, self._store.database.connection)
+
+    @property
+    def _rows(self) -> QuerySet[Delivery]:
+        return Delivery.objects.using(self._outbox.database)

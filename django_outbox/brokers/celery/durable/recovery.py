@@ -1,0 +1,204 @@
+"""The keeper's work for the calls of one outbox: offer them in time, and find those that were lost.
+
+The claim stops duplicates, so a good guess is enough. An envelope counts as lost if its call is still
+unclaimed although its queue has been empty for a tick, or although a *marker* has arrived that was sent
+after it. Workers move ``Delivery.offered_at`` forward for the envelopes that they have prefetched.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
+from datetime import datetime, timedelta
+from functools import partial
+from time import monotonic
+from typing import Any, Final
+from uuid import UUID
+
+from django.db.models import Q, QuerySet
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.connecting import connection_with_timeout, limit_amqp_waits
+from django_outbox.brokers.celery.durable.offering import MAY_START, Offering
+from django_outbox.brokers.celery.durable.sending import send_marker
+from django_outbox.brokers.celery.keeper import Keeper
+from django_outbox.brokers.celery.project import project_app
+from django_outbox.brokers.celery.wakeups.sender import close_quietly
+from django_outbox.brokers.celery.wakeups.turns import take_turn
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.clock import DatabaseNow, as_aware, as_microseconds, read_clock
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.limits import offset_of
+from django_outbox.deliveries.store import Lane, LaneKey
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.logs.safety import get_logger
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.models import Delivery
+from django_outbox.pauses.state import PauseWatch
+
+logger = get_logger("django_outbox.contrib.celery")
+
+#: The seconds that a worker gets to renew a lease that has been seen to have ended.
+GRACE = 3.0
+#: The most deliveries that one step changes.
+_BATCH: Final = 5000
+#: How many calls a first marker may declare lost although their queue is long enough to hold them.
+#: Their caller may still have been sending.
+_DOUBTFUL: Final = 100
+#: The longest pause between two tries for the same call, and between two markers in a queue that is too short.
+_LONGEST_PAUSE: Final = timedelta(minutes=2)
+_TIMEOUT: Final = 4.0
+
+
+class Recovery:
+    """Only the keeper's thread for the outbox's database may use this object."""
+
+    def __init__(self, keeper: Keeper, outbox: Outbox) -> None:
+        self._keeper, self._outbox, self._store = keeper, outbox, store_for(outbox.database)
+        self._pauses = PauseWatch(outbox.database)
+        self._offering = Offering(outbox, self._pauses)
+        self._watched: dict[LaneKey, Lane] = {}
+        self._losses: dict[LaneKey, tuple[int, int]] = {}
+        """For each lane, the first call that was last found missing, and how often in a row."""
+
+    # Offering calls in time.
+
+    def watch(self, lanes: Iterable[Lane]) -> None:
+        """Offer the calls of these lanes now, and those that may start before the next tick at their time."""
+        for lane in lanes:
+            known = self._watched.get(lane.key, lane)
+            self._watched[lane.key] = lane._replace(due_since=min(lane.due_since, known.due_since))
+            self._later(partial(self._offer, lane.key), 0, ("offer", lane.key))
+
+    def follow(self, message_ids: Collection[UUID]) -> None:
+        """Watch the lanes of these calls and of their successors, because something has happened to them."""
+        rows = self._rows.filter(message_id__in=message_ids, destination__name=DURABLE_CONSUMER)
+        if found := list(rows.values_list("id", "destination_id", "may_unblock")):
+            ids, destination = [pk for pk, _, _ in found], found[0][1]
+            if any(may_unblock for _, _, may_unblock in found):
+                ids += self._store.unblock({destination: min(ids)})
+            self.watch(self._store.lanes_of(ids, {destination: DURABLE_CONSUMER}))
+
+    def _offer(self, key: LaneKey) -> float | None:
+        if key in self._watched and (again := self._offering.offer(self._watched[key])):
+            self._watched[key] = again
+            return again.due_in
+        self._watched.pop(key, None)
+        return None
+
+    # Finding what was lost.
+
+    def examine(self, lanes: Sequence[Lane]) -> None:
+        """Look for lost envelopes and dead workers in the lanes that a search has found."""
+        self._pauses.forget()
+        self.watch(lanes)
+        for lane in lanes:
+            due = self._offering.pending_in(lane).filter(available_at__lte=DatabaseNow())
+            has_ended = Q(is_running=True, lease_expires_at__lte=DatabaseNow())
+            with self._store.claiming():
+                now = read_clock(self._outbox.database)
+                ended = list(due.filter(has_ended).values_list("id", flat=True)[:_BATCH])
+                oldest = self._offered(lane, now).values_list("offered_at", "available_at").first()
+            if ended:
+                self._later(
+                    partial(self._take_over, lane, ended, now), GRACE, ("take over", lane.key)
+                )
+            if oldest:
+                self._suspect(lane, now, now - self._offering.moment(max(filter(None, oldest))))
+
+    def _take_over(self, lane: Lane, ids: list[int], seen_at: datetime) -> float | None:
+        """Interrupt the calls whose leases nobody has renewed, once their workers have had the time."""
+        grace = max(outbox_settings().lease.total_seconds() / 3, GRACE)
+        if (wait := self._keeper.failed_at[self._outbox.database] + grace - monotonic()) > 0:
+            return wait
+        ended = self._rows.filter(
+            id__in=ids, lease_expires_at__lte=self._offering.stored(seen_at + timedelta(seconds=1))
+        )
+        if self._store.take_over(ended):
+            self.watch([lane])
+        return None
+
+    def _suspect(self, lane: Lane, now: datetime, age: timedelta) -> None:
+        tick, length = outbox_settings().celery.tick, _length_of(lane.queue)
+        if length == 0:
+            # If the same call is lost again and again, something swallows the envelopes.
+            repeats = min(max(self._losses.get(lane.key, (0, 0))[1] - 2, 0), 10)
+            pause = min(tick * 2**repeats, max(_LONGEST_PAUSE, tick)).total_seconds()
+            self._later(partial(self._recover_if_empty, lane, now), pause, ("empty", lane.key))
+        elif age > tick * 0.9:
+            is_short = length is not None and self._offered(lane, now)[length : length + 1].exists()
+            self._mark(lane, now, min(age / 4, _LONGEST_PAUSE) if is_short else age)
+
+    def _recover_if_empty(self, lane: Lane, before: datetime) -> None:
+        if not self._offered(lane, before).exists():
+            self._losses.pop(lane.key, None)
+        elif _length_of(lane.queue) == 0:
+            self._recover(lane, before)
+        else:
+            self._mark(lane, before, timedelta(0))
+
+    def _mark(self, lane: Lane, before: datetime, pause: timedelta) -> None:
+        """Send a marker, unless any keeper has just sent one. The pause grows with the backlog's age."""
+        pause = max(pause, outbox_settings().celery.tick)
+        if take_turn(self._outbox.database, f"marker {lane.niceness} {lane.queue}", pause):
+            self._send_marker(lane, before, is_second=False)
+
+    def _send_marker(self, lane: Lane, before: datetime, *, is_second: bool) -> None:
+        fields = [*lane.key, lane.due_since, as_microseconds(before), is_second]
+        send_marker(self._outbox, lane.queue, lane.niceness - offset_of(lane), fields)
+
+    def note_marker(self, fields: Sequence[Any]) -> None:
+        """Offer the calls again whose envelopes should have arrived before this marker."""
+        destination, queue, niceness, since, sent_at, is_second = fields[:6]
+        lane, before = (
+            Lane(destination, DURABLE_CONSUMER, queue, niceness, 0.0, since),
+            as_aware(sent_at),
+        )
+        missing = most = self._offered(lane, before).count()
+        if missing > _DOUBTFUL and not is_second:
+            most = max(missing - (_length_of(queue) or 0), _DOUBTFUL)
+        if most < missing:
+            self._send_marker(lane, before, is_second=True)
+        self._recover(lane, before, most)
+
+    def _recover(self, lane: Lane, before: datetime, most: int = 2**62) -> None:
+        """Forget the oldest offers that were made before this time, so that they are made again."""
+        rows = self._offered(lane, before)[: min(most, _BATCH)]
+        is_old = Q(offered_at__lte=self._offering.stored(before))
+        if not (lost := self._store.update_unlocked(rows, is_old, offered_at=None)):
+            return
+        first, repeats = self._losses.get(lane.key, (0, 0))
+        self._losses[lane.key] = min(lost), repeats + 1 if first == min(lost) else 1
+        logger.info(
+            "The queue %r seems to have lost the messages of %d durable calls, so they are sent again.",
+            lane.queue,
+            len(lost),
+            extra={"event": "calls_sent_again", "queue": lane.queue, "count": len(lost)},
+        )
+        self.watch([lane])
+        self._later(partial(self._recover, lane, before, most - len(lost)), 0)
+
+    def _offered(self, lane: Lane, before: datetime) -> QuerySet[Delivery]:
+        """Return the unclaimed calls that were both due and offered before this time."""
+        time = self._offering.stored(before)
+        rows = self._offering.pending_in(lane)
+        return rows.filter(MAY_START, offered_at__lte=time, available_at__lte=time)
+
+    def _later(self, job: Callable[[], float | None], after: float, key: Hashable = None) -> None:
+        self._keeper.do(self._outbox, job, after, key)
+
+    @property
+    def _rows(self) -> QuerySet[Delivery]:
+        return Delivery.objects.using(self._outbox.database)
+
+
+def _length_of(queue: str) -> int | None:
+    """Return the number of messages in the broker's queue, or None if that is unknown."""
+    connection = connection_with_timeout(project_app(), _TIMEOUT, max_retries=0)
+    try:
+        limit_amqp_waits(connection, _TIMEOUT)
+        length = compat.queue_length(connection, queue)
+        connection.release()
+    except Exception:  # The broker is down, the queue is missing, or the user lacks the permission.
+        close_quietly(connection)
+        return None
+    return length

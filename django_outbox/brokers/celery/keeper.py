@@ -1,0 +1,247 @@
+"""The keeper, which does the database work of a Celery worker's main process in the background.
+
+It renews the worker's leases, stores what only the main process knows, and looks for due work. Its threads
+share the process's few connections. Each database has its own threads, so that an outage of one does not
+delay the others, and leases have their own, so that a slow search does not delay them.
+"""
+
+from __future__ import annotations
+
+import socket
+import threading
+from collections import defaultdict, deque
+from collections.abc import Callable, Collection, Hashable
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from time import monotonic
+from typing import Any, Final
+from uuid import UUID
+
+from django.db import Error as DatabaseError
+from django.db import connections
+from django.db.models import Q
+
+from django_outbox.conf import outbox_settings
+from django_outbox.databases.base import chunks
+from django_outbox.databases.bookkeeping import bookkeeping
+from django_outbox.databases.connecting import without_pools
+from django_outbox.databases.errors import is_transient, is_unmigrated
+from django_outbox.databases.event_loops import hiding_event_loop
+from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.source import warn_of_lease
+from django_outbox.deliveries.vendors import store_for
+from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.logs import class_name, raised_at
+from django_outbox.logs.safety import get_logger
+from django_outbox.models import Delivery
+from django_outbox.observers import untraced
+from django_outbox.runtime.agenda import Agenda, AgendaJob
+
+logger = get_logger("django_outbox.contrib.celery")
+
+#: The seconds after which a job is repeated if its database was unavailable.
+_AGAIN: Final = 0.5
+#: The seconds between two warnings about the same database.
+_WARN_EVERY: Final = 60.0
+#: The seconds for which a worker that stops waits for the jobs that are due.
+_LAST_JOBS: Final = 5.0
+
+
+class Keeper:
+    """Runs jobs for one worker. Any thread may add them."""
+
+    def __init__(self, pool: str, count: Callable[..., None]) -> None:
+        self.pool = pool
+        """The kind of the worker's pool, such as ``prefork``."""
+        self.count = count
+        """Is given the outbox, task, cause, reason and seconds of each attempt, for the dashboard."""
+        self.consumer: Any = None
+        """The part of the worker that receives messages, or None while it is not connected."""
+        self.leases = Leases(self)
+        self.failed_at = defaultdict[str, float](lambda: -inf)
+        """The monotonic time at which each database was last unavailable."""
+        self._warned_at = defaultdict[str, float](lambda: -inf)
+        self._agendas: dict[tuple[str, str], Agenda] = {}
+        self._lock, self._is_stopped = threading.Lock(), False
+        self._for_main_loop = deque[Callable[[], object]]()
+        self._bell: tuple[socket.socket, socket.socket] | None = None
+
+    def do(self, outbox: Outbox, job: AgendaJob, after: float = 0.0, key: Hashable = None) -> None:
+        """Run the job in the outbox after this many seconds, and again until its database is available.
+
+        ``key`` is as for ``Agenda.add()``.
+        """
+        work = partial(self._serve, outbox, job, is_urgent=False)
+        self.plan("keeper", outbox.database, work, after, key and (outbox, key))
+
+    def tend(self, outbox: Outbox, job: AgendaJob, after: float, key: Hashable) -> None:
+        """Do the same as ``do()`` for a quick job that must be punctual."""
+        work = partial(self._serve, outbox, job, is_urgent=True)
+        self.plan("leases", outbox.database, work, after, (outbox, key))
+
+    def plan(self, thread: str, alias: str, job: AgendaJob, after: float, key: Hashable) -> None:
+        """Run a job that takes a connection itself, in the named thread of this database."""
+        with self._lock:
+            if self._is_stopped:
+                return
+            if (thread, alias) not in self._agendas:
+                self._agendas[thread, alias] = Agenda(f"outbox {thread}")
+        self._agendas[thread, alias].add(partial(self._guarded, alias, job), after, key)
+
+    def _serve(self, outbox: Outbox, job: AgendaJob, *, is_urgent: bool) -> float | None:
+        if not is_urgent and monotonic() < self.failed_at[outbox.database] + _AGAIN / 2:
+            return _AGAIN  # One job is enough to find out whether the database is back.
+        with bookkeeping(outbox.database, is_urgent=is_urgent), outbox.served():
+            return job()
+
+    def _guarded(self, alias: str, job: AgendaJob) -> float | None:
+        try:
+            with untraced(), hiding_event_loop(), without_pools():
+                try:
+                    return job()
+                finally:
+                    connections.close_all()  # The pool forks from this process.
+        except UnknownTenant:
+            return None  # It has been deleted.
+        except Exception as error:
+            if isinstance(error, DatabaseError) and (is_transient(error) or is_unmigrated(error)):
+                self.failed_at[alias] = now = monotonic()
+                if now > self._warned_at[alias] + _WARN_EVERY:
+                    self._warned_at[alias] = now
+                    log_unavailable(alias, error)
+                self.leases.warn_if_late(alias, error)
+                return _AGAIN
+            logger.error(
+                "A background job of the worker raised %s at %s. The next tick finds its work again.",
+                class_name(error),
+                raised_at(error),
+                extra={"event": "job_failed", "error": class_name(error)},
+            )
+            return None
+
+    # The way back to Celery.
+
+    def connect(self, consumer: Any) -> None:
+        """Note that the worker has connected to its broker. Call this in Celery's main thread."""
+        if consumer.hub:
+            self._bell = self._bell or socket.socketpair()
+            for each in self._bell:
+                each.setblocking(False)
+            consumer.hub.add_reader(self._bell[0], self._answer)
+        self.consumer = consumer
+        self.in_main_loop(tuple)
+
+    def in_main_loop(self, step: Callable[[], object]) -> None:
+        """Call ``step`` where Celery's own timers run, as soon as the worker is connected."""
+        self._for_main_loop.append(step)
+        if self._bell:
+            with suppress(OSError):  # It is already ringing, or the worker has stopped.
+                self._bell[1].send(b"x")
+        elif consumer := self.consumer:
+            consumer.timer.call_after(0, self._answer)
+
+    def _answer(self) -> None:
+        if self._bell:
+            with suppress(OSError):
+                self._bell[0].recv(65536)
+        while self._for_main_loop:
+            self._for_main_loop.popleft()()
+
+    def stop(self) -> None:
+        """Finish the jobs that are due, and end the threads."""
+        with self._lock:
+            self._is_stopped, self.consumer = True, None
+        ends = monotonic() + _LAST_JOBS
+        for each in self._agendas.values():
+            each.stop()
+        for each in self._agendas.values():
+            each.join(ends - monotonic())
+        self._answer()
+        for end in self._bell or ():
+            end.close()
+
+
+@dataclass(slots=True)
+class _Lease:
+    outbox: Outbox
+    consumer: str
+    message_id: UUID | None
+    ids: Collection[int]
+    is_needed: Callable[[], bool]
+    renewed_at: float
+    is_warned_of: bool = False
+
+
+class Leases:
+    """The leases of the calls and handlers that one worker is running."""
+
+    def __init__(self, keeper: Keeper) -> None:
+        self._keeper = keeper
+        self._kept: dict[UUID, _Lease] = {}
+
+    def keep(
+        self,
+        outbox: Outbox,
+        token: UUID,
+        consumer: str,
+        *,
+        message_id: UUID | None = None,
+        ids: Collection[int] = (),
+        is_needed: Callable[[], bool] = lambda: True,
+    ) -> None:
+        """Renew the lease of a call, or of the deliveries with these ids, until it is dropped or not needed."""
+        self._kept[token] = _Lease(outbox, consumer, message_id, ids, is_needed, monotonic())
+        self._keeper.tend(outbox, partial(self._renew, outbox), self._interval, "renew")
+
+    def drop(self, token: UUID) -> None:
+        """Stop renewing a lease."""
+        self._kept.pop(token, None)
+
+    @property
+    def _interval(self) -> float:
+        # This also keeps a connection open, which a full server would refuse later.
+        return min(outbox_settings().lease.total_seconds() / 12, 5.0)
+
+    def _renew(self, outbox: Outbox) -> float | None:
+        now, lease = monotonic(), outbox_settings().lease
+        own = {token: each for token, each in self._kept.copy().items() if each.outbox == outbox}
+        due = [
+            token
+            for token, each in own.items()
+            if now > each.renewed_at + lease.total_seconds() / 4
+        ]
+        for token in due:
+            if not own[token].is_needed():
+                self.drop(token)
+        for tokens in chunks([each for each in due if each in self._kept]):
+            which = Q(message_id__in=[own[each].message_id for each in tokens])
+            which |= Q(id__in=[pk for each in tokens for pk in own[each].ids])
+            store_for(outbox.database).renew(Delivery.objects.filter(which), tokens, lease)
+            for each in tokens:
+                own[each].renewed_at, own[each].is_warned_of = now, False
+        return self._interval if own else None
+
+    def warn_if_late(self, alias: str, error: Exception) -> None:
+        """Log once that the leases of running calls could not be renewed. A consumer logs that itself."""
+        lease, now = outbox_settings().lease.total_seconds(), monotonic()
+        own = (
+            it for it in self._kept.copy().values() if it.outbox.database == alias and it.message_id
+        )
+        late = [each for each in own if now > each.renewed_at + lease / 3 and not each.is_warned_of]
+        for each in late:
+            each.is_warned_of = True
+        if late:
+            warn_of_lease(late[0].consumer, alias, error, late[0].renewed_at + lease - now)
+
+
+def log_unavailable(alias: str, error: Exception) -> None:
+    """Log that the outbox in this database cannot be served now."""
+    logger.warning(
+        "The outbox in the database %r is unavailable (%s). %s",
+        alias,
+        class_name(error.__cause__ or error),
+        "Run migrate." if is_unmigrated(error) else "The work continues when it is back.",
+        extra={"event": "database_away", "database": alias},
+    )

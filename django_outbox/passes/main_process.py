@@ -1,0 +1,265 @@
+"""What this package does in the main process of a Celery worker, and the bootsteps that start it.
+
+Envelopes, markers and beat's ticks end here. Only the wake-ups for events go on to the pool.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext
+from datetime import timedelta
+from functools import cached_property, partial
+from math import inf
+from time import monotonic, time
+from typing import Any, Final
+from uuid import UUID
+from zlib import crc32
+
+from celery import bootsteps
+from django.db import connections
+
+from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.durable.compat import pool_name
+from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER, Envelope
+from django_outbox.brokers.celery.durable.reception import Reception
+from django_outbox.brokers.celery.keeper import Keeper
+from django_outbox.brokers.celery.names import PRUNE_INTERVAL, PRUNE_TASK
+from django_outbox.brokers.celery.state import periodic_apps
+from django_outbox.brokers.celery.wakeups.jobs import WakeUp, Work
+from django_outbox.brokers.celery.wakeups.routes import destination_of
+from django_outbox.brokers.celery.wakeups.turns import take_turn
+from django_outbox.causes import Cause
+from django_outbox.conf import outbox_settings
+from django_outbox.consumers.registry import all_consumers
+from django_outbox.databases import main_alias
+from django_outbox.databases.bookkeeping import bookkeeping, share_connections
+from django_outbox.databases.outboxes import Outbox, all_outboxes
+from django_outbox.encryption.tenancy import configured
+from django_outbox.history.recorder import Recorder
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.operations.monitoring.measuring import measure
+from django_outbox.passes.pruning import send_prune_task
+from django_outbox.passes.searching import Search
+from django_outbox.tenants import claiming
+
+#: The most connections of the main process to each database: in the prefork pool, and in the others.
+_CONNECTIONS, _WITH_THREADS = 2, 4
+#: Ticks that have piled up cause one search in this many seconds.
+_BETWEEN_SEARCHES: Final = 0.5
+#: The seconds between two writes of the history, which happen only if there is a new minute to add.
+_HISTORY_INTERVAL: Final = 10.0
+
+
+class MainProcess:
+    """The keeper of one worker, and what it is asked to do."""
+
+    def __init__(self, worker: Any) -> None:
+        self._worker = worker
+        self.keeper = Keeper(pool_name(worker), self._count)
+        self.reception = Reception(self.keeper)
+        self._searches: dict[Outbox, Search] = {}
+        self._recorders: dict[Outbox, Recorder] = {}
+        self._measured: dict[Outbox, int] = {}
+        """The minute in which this worker last had each outbox measured for the charts."""
+        self._searched_at = -inf
+
+    def connect(self, consumer: Any) -> None:
+        """Begin to search, because the worker has connected to its broker."""
+        self.keeper.connect(consumer)
+        self.search_now(is_from_beat=False)
+        self._plan(self._tick, _tick().total_seconds())
+        self._plan(self._prune, PRUNE_INTERVAL)
+        self.keeper.plan("history", "", self._write_history, _HISTORY_INTERVAL, "history")
+
+    def disconnect(self) -> None:
+        """Leave the searches to other workers."""
+        self.keeper.consumer = None
+        self.reception.disconnect()
+
+    def stop(self) -> None:
+        """Store what is left, once the pool has stopped."""
+        self.reception.close()
+        self.keeper.plan("history", "", partial(self._write_history, is_last=True), 0, None)
+        self.keeper.stop()
+        share_connections(0)
+
+    # Messages.
+
+    def receive(self, kwargs: Mapping[str, Any], ack: Callable[[], Any], callbacks: Any) -> bool:
+        """Take care of a wake-up and return True, or return False if it is for the pool."""
+        __traceback_hide__ = True
+        if kwargs.get("work") == Work.START:
+            self.search_now(is_from_beat=False)
+        elif kwargs.get("name") != DURABLE_CONSUMER:
+            return False
+        elif (outbox := Outbox(kwargs["database"], kwargs["tenant"])).database not in connections:
+            pass  # Another project has sent it.
+        elif ENVELOPE in kwargs:
+            self.reception.receive(outbox, Envelope.read(kwargs[ENVELOPE]), ack, callbacks)
+            return True
+        elif marker := kwargs.get(
+            MARKER
+        ):  # Other workers first get the time to say what they hold.
+            after = _tick().total_seconds() / 2
+            self.keeper.do(
+                outbox, lambda: self.reception.recovery(outbox).note_marker(marker), after
+            )
+        elif wake_up := WakeUp.read(kwargs):  # That of a countdown is dated to its end.
+            hints, after = wake_up.hints, max(wake_up.sent_at - time(), 0.0)
+            self.keeper.do(outbox, lambda: self._search_of(outbox).answer(hints), after)
+        ack()
+        return True
+
+    def keep_lease(
+        self, call_id: str, outbox: Any, consumer: str, token: str, ids: list[int]
+    ) -> None:
+        """Renew the lease of a consumer's claim while its wake-up runs, but not beyond ``CONSUMER_TIMEOUT``."""
+        ends = monotonic() + outbox_settings().consumers.consumer_timeout.total_seconds()
+
+        def is_needed() -> bool:
+            return monotonic() < ends and any(
+                it.id == call_id for it in compat.running_and_waiting()[0]
+            )
+
+        self.keeper.leases.keep(
+            Outbox(*outbox), UUID(token), consumer, ids=ids, is_needed=is_needed
+        )
+
+    # Searching.
+
+    def search_now(self, *, is_from_beat: bool) -> None:
+        """Search all outboxes, whether or not it is this worker's turn."""
+        after = max(self._searched_at + _BETWEEN_SEARCHES - monotonic(), 0.0)
+        job = partial(self._search_all, timedelta(0), is_from_beat)
+        self.keeper.plan("ticks", main_alias(), job, after, ("now", is_from_beat))
+
+    def _tick(self) -> None:
+        self._plan(self._tick, _tick().total_seconds())
+        self._search_all(_tick() * 0.9, False)
+
+    def _search_all(self, interval: timedelta, is_from_beat: bool) -> None:
+        if self.keeper.consumer is None:
+            return
+        self._searched_at = monotonic()
+        for own in self._outboxes().values():
+            job = partial(self._search_in_turn, own, interval, is_from_beat)
+            self.keeper.do(own[0], job, key=("turn", interval, is_from_beat))
+
+    def _search_in_turn(
+        self, outboxes: list[Outbox], interval: timedelta, is_from_beat: bool
+    ) -> None:
+        """Search the outboxes of one database, unless another worker has done so within the interval."""
+        with claiming():
+            if not take_turn(outboxes[0].database, self._turn, interval) and interval:
+                return
+        for each in outboxes:
+            self.keeper.do(
+                each, partial(self._search, each, is_from_beat), key=("search", is_from_beat)
+            )
+
+    def _search(self, outbox: Outbox, is_from_beat: bool) -> None:
+        self._search_of(outbox).run(is_from_beat=is_from_beat)
+        if outbox.tenant is None and self._measured.get(outbox) != (minute := int(time() // 60)):
+            self._measured[outbox] = minute
+            self.keeper.plan("history", "", Recorder(outbox.database, measure).write, 0, outbox)
+
+    @cached_property
+    def _turn(self) -> str:
+        """The name of the search. A worker searches only for the consumers that its code has."""
+        return f"search {crc32(' '.join(sorted(each.name for each in all_consumers())).encode())}"
+
+    def _outboxes(self) -> dict[str, list[Outbox]]:
+        with bookkeeping(main_alias()) if configured() else nullcontext():
+            outboxes = sorted(all_outboxes(), key=lambda each: each.tenant or "")
+        by_database = defaultdict[str, list[Outbox]](list)
+        for each in outboxes:
+            by_database[each.database].append(each)
+        return by_database
+
+    def _search_of(self, outbox: Outbox) -> Search:
+        if outbox not in self._searches:
+            self._searches[outbox] = Search(self.reception, outbox, self._recorder_of(outbox))
+        return self._searches[outbox]
+
+    def _plan(self, job: Callable[[], None], after: float) -> None:
+        self.keeper.plan("ticks", main_alias(), job, after, job)
+
+    # Pruning.
+
+    def note_pruning(self) -> None:
+        """Note that the prune task has arrived, so that no worker needs to send it."""
+        self._plan(self._prune_if_due, 0)
+
+    def _prune(self) -> None:
+        self._plan(self._prune, PRUNE_INTERVAL)
+        app = self._worker.app
+        is_reader = destination_of(app.tasks[PRUNE_TASK], {})[0] in app.amqp.queues.consume_from
+        if is_reader and app in periodic_apps and self.keeper.consumer is not None:
+            self._prune_if_due(timedelta(seconds=PRUNE_INTERVAL * 1.5))
+
+    def _prune_if_due(self, interval: timedelta = timedelta(0)) -> None:
+        for first, *_ in list(self._outboxes().values())[:1]:
+            with bookkeeping(first.database), first.served():
+                has_turn = take_turn(first.database, PRUNE_TASK, interval)
+            if has_turn and interval:
+                send_prune_task(self._worker.app.tasks[PRUNE_TASK])
+
+    # The dashboard.
+
+    def _count(
+        self, outbox: Outbox, task: str, cause: Cause | None, reason: str, seconds: float | None
+    ) -> None:
+        if activity := self._worker.outbox_jobs.activities.get(outbox):
+            activity.count("", DURABLE_CONSUMER, cause, reason)
+        recorder = self._recorder_of(outbox)
+        if cause is not Cause.HANDLER_POSTPONED:
+            recorder.add_attempt("", DURABLE_CONSUMER, task, has_failed=cause is not None)
+        if seconds is not None:
+            recorder.add_running_time(DURABLE_CONSUMER, task, seconds)
+
+    def _recorder_of(self, outbox: Outbox) -> Recorder:
+        found = self._recorders.get(outbox)
+        return found or self._recorders.setdefault(
+            outbox, Recorder(outbox.database, tenant=outbox.tenant)
+        )
+
+    def _write_history(self, *, is_last: bool = False) -> float:
+        for each in list(self._recorders.values()):
+            each.write(is_last=is_last)
+        return _HISTORY_INTERVAL
+
+
+def _tick() -> timedelta:
+    return outbox_settings().celery.tick
+
+
+class KeepsWork(bootsteps.StartStopStep):
+    """A Celery bootstep that gives the worker its keeper."""
+
+    def include(self, worker: Any) -> bool:
+        """Go before all other steps, so that the leases are renewed until the pool has stopped."""
+        worker.outbox_main = main = MainProcess(worker)
+        share_connections(_CONNECTIONS if main.keeper.pool == "prefork" else _WITH_THREADS)
+        worker.steps.insert(0, self)
+        return True
+
+    def stop(self, worker: Any) -> None:
+        worker.outbox_main.stop()
+
+    def terminate(self, worker: Any) -> None:
+        worker.outbox_main.stop()
+
+
+class FindsWork(bootsteps.StartStopStep):
+    """A Celery bootstep that tells the keeper and the dashboard whether the broker is connected."""
+
+    requires = ("celery.worker.consumer.tasks:Tasks",)
+
+    def start(self, consumer: Any) -> None:
+        consumer.controller.outbox_jobs.set_connected(True)
+        consumer.controller.outbox_main.connect(consumer)
+
+    def stop(self, consumer: Any) -> None:
+        consumer.controller.outbox_jobs.set_connected(False)
+        consumer.controller.outbox_main.disconnect()
