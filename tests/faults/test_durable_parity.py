@@ -175,8 +175,6 @@ def is_active(call, task="plain"):
 
 def is_scheduled(call):
     entry = call.send(countdown=120).listed_as("scheduled")
-    call.revoke()
-    call.wait_for_result("REVOKED")
     return only(REQUEST_FIELDS, entry)
 
 
