@@ -11,7 +11,7 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, nullcontext, suppress
 from functools import partial
 from time import monotonic, sleep
 from typing import Any, Final
@@ -57,6 +57,12 @@ def borrowed_connection(alias: str, keep_for: float = 0.0) -> Iterator[None]:
         _borrowed.discard(connection)
     if may_keep and (keep_for or kept_until) and _is_reusable(connection):
         _kept.take(connection, max(kept_until, monotonic() + keep_for))
+
+
+def watched_connection(alias: str) -> AbstractContextManager[None]:
+    """Let the watchdog guard this thread's connection during the block, without giving it a kept one."""
+    connection = connections[alias]
+    return watching(connection) if connection.vendor in SESSIONS else nullcontext()
 
 
 def close_kept_connections() -> None:

@@ -1,4 +1,4 @@
-"""What this package does in the main process of a Celery worker, and the bootsteps that start it.
+"""What this package does in the main process of a Celery worker.
 
 Envelopes, markers and beat's ticks end here. Only the wake-ups for events go on to the pool.
 """
@@ -16,7 +16,6 @@ from typing import Any, Final
 from uuid import UUID
 from zlib import crc32
 
-from celery import bootsteps
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
@@ -63,6 +62,10 @@ class MainProcess:
         self._measured: dict[Outbox, int] = {}
         """The minute in which this worker last had each outbox measured for the charts."""
         self._searched_at = -inf
+
+    def share_connections(self) -> None:
+        """Limit the connections of this process's own threads, and of the processes that it forks."""
+        share_connections(_CONNECTIONS if self.keeper.pool == "prefork" else _WITH_THREADS)
 
     def connect(self, consumer: Any) -> None:
         """Begin to search, because the worker has connected to its broker."""
@@ -232,34 +235,3 @@ class MainProcess:
 
 def _tick() -> timedelta:
     return outbox_settings().celery.tick
-
-
-class KeepsWork(bootsteps.StartStopStep):
-    """A Celery bootstep that gives the worker its keeper."""
-
-    def include(self, worker: Any) -> bool:
-        """Go before all other steps, so that the leases are renewed until the pool has stopped."""
-        worker.outbox_main = main = MainProcess(worker)
-        share_connections(_CONNECTIONS if main.keeper.pool == "prefork" else _WITH_THREADS)
-        worker.steps.insert(0, self)
-        return True
-
-    def stop(self, worker: Any) -> None:
-        worker.outbox_main.stop()
-
-    def terminate(self, worker: Any) -> None:
-        worker.outbox_main.stop()
-
-
-class FindsWork(bootsteps.StartStopStep):
-    """A Celery bootstep that tells the keeper and the dashboard whether the broker is connected."""
-
-    requires = ("celery.worker.consumer.tasks:Tasks",)
-
-    def start(self, consumer: Any) -> None:
-        consumer.controller.outbox_jobs.set_connected(True)
-        consumer.controller.outbox_main.connect(consumer)
-
-    def stop(self, consumer: Any) -> None:
-        consumer.controller.outbox_jobs.set_connected(False)
-        consumer.controller.outbox_main.disconnect()

@@ -167,7 +167,7 @@ class TaskHeartbeat(Heartbeat):
 class WakeUpHeartbeat(TaskHeartbeat):
     """Adds the counts of the runs that commits have woken to the row of the relay task.
 
-    It leaves the row's time alone, so that busy producers do not hide that beat has stopped.
+    It leaves the row's time alone, so that busy producers do not hide that the ticks have stopped.
     """
 
     def beat(self, totals: Totals, outages: Mapping[str, Outage], *, stopped: bool = False) -> None:
@@ -180,7 +180,7 @@ class WakeUpHeartbeat(TaskHeartbeat):
         self._reported = {name: row[name] for name in self._reported}
 
     def beat_in_background(self) -> None:
-        """Do nothing, because only beat's runs keep the row alive."""
+        """Do nothing, because only ticks keep the row alive."""
 
 
 @dataclass(frozen=True, slots=True)

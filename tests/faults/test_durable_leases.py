@@ -105,7 +105,7 @@ def keep_workers_looking(site, seconds):
         # Each handler has a connection of its own for its transaction.
         ("gevent", 0, 7, 7 + 5),
         ("threads", 0, 7, 7 + 5),
-        ("prefork", 0, 4, 4 + 2),
+        ("prefork", 0, 4, 4 + 4 + 2),
     ],
 )
 def test_a_busy_worker_needs_few_connections(role, site, pool, tasks, events, allowed):

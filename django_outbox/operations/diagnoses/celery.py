@@ -1,6 +1,6 @@
 """Explain why work waits in a project whose Celery workers are woken.
 
-The three causes need different actions: no worker reads the queue, the workers are busy, or beat has stopped.
+The causes need different actions: no worker reads the queue, the workers are busy, or their ticks fail.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from django_outbox.operations.monitoring.stats import Stats
 from django_outbox.operations.monitoring.tallies import Cohort, Tally
 from django_outbox.startup.lazy import on_use
 
-#: A worker that has run for this long, and for two ticks, should have received the relay task.
+#: A worker that has run for this long, and for two ticks, should have searched for work.
 _FIRST_TICK: Final = timedelta(minutes=1)
 #: Workers that have been busy for fewer seconds than this do not explain why ticks are missing.
 _BRIEFLY: Final = 1.0
@@ -97,7 +97,7 @@ def advice_for_unread_calls(stats: Stats, queue: str) -> str:
 
 
 def expects_ticks(stats: Stats) -> bool:
-    """Return whether a worker has run for long enough that beat should have called the relay task."""
+    """Return whether a worker has run for long enough that it should have made a tick."""
     patience = max(_FIRST_TICK, 2 * outbox_settings().celery.tick)
     return wakes_workers() and any(
         each.is_alive and stats.taken_at - each.started_at > patience for each in stats.consumers
@@ -163,24 +163,17 @@ def _advice_if_busy(readers: list[Report], queue: str = "") -> str:
     return advice % (queue or readers[0].celery_queue)
 
 
-def _advice_without_beat() -> str:
-    return _(
-        "Celery beat has stopped, or does not call the relay task. Start celery beat, and check that"
-        " celery.py calls add_periodic_tasks(app). Until then, retries, schedules and messages whose"
-        " wake-up was lost wait. No messages are lost."
-    )
-
-
 def why_no_relay(stats: Stats) -> tuple[str, str]:
     """Return a sentence that says why the relay task is not running, and what to do."""
     if not (readers := _readers(stats)):
         return _("No Celery worker is running the relay."), advice_without_worker(stats)
     if cause := cause_if_busy(stats):
-        advice = _advice_if_busy(readers)
-        if min(each.busy_for for each in readers) < _FIRST_TICK.total_seconds():
-            advice += " " + _("A worker was idle recently, so also check that celery beat runs.")
-        return cause, advice
-    return _("Celery beat is not calling the relay task."), _advice_without_beat()
+        return cause, _advice_if_busy(readers)
+    advice = _(
+        "Look for errors in the workers' logs, and restart them. Only workers of version 0.6 and earlier"
+        " need celery beat for this. No messages are lost."
+    )
+    return _("Celery's workers are not searching for due work."), advice
 
 
 def advice_if_ticks_are_rare(limit: timedelta) -> str:
@@ -189,7 +182,7 @@ def advice_if_ticks_are_rare(limit: timedelta) -> str:
     if not wakes_workers() or tick <= limit:
         return ""
     advice = _(
-        "Retries and delayed messages may wait for beat, which calls the relay task only every %s. Lower"
+        "Retries and delayed messages may wait for a tick, which comes only every %s. Lower"
         " OUTBOX['CELERY']['TICK'], or raise ALERT_LAG and ALERT_AGE."
     )
     return advice % in_words(tick)
@@ -231,6 +224,6 @@ def advice_if_behind(stats: Stats, consumer: str) -> str:
     if consumer in TASK_CONSUMERS:
         return ""
     return _(
-        "Its Celery workers have idle processes. Check whether celery beat has just stopped, the task's"
+        "Its Celery workers have idle processes. Check whether the task's"
         " rate_limit is too low, or a handler hangs or fails."
     )

@@ -89,7 +89,8 @@ def not_pruned(stats: Stats, limits: Limits) -> Iterator[Diagnosis]:
     if stats.unpruned_for is not None:
         summary = _("Old messages are not being pruned: the retention of the oldest ended %s ago.")
         advice = _(
-            "The tables grow and keep personal data until then. With Celery, check that beat runs and"
+            "The tables grow and keep personal data until then. With Celery, check that celery.py"
+            " calls add_periodic_tasks(app), that beat runs if OUTBOX['CELERY'] has no APP, and"
             " that a worker reads the queue of django_outbox.tasks.prune. Otherwise, add --prune to"
             " outbox_relay or outbox_consume, or run manage.py outbox_prune daily. If you already do, run"
             " it by hand to see why it fails."

@@ -103,7 +103,7 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
     if seen.next_run is None:
         code, level = "schedule_not_started", Level.INFO if is_new else Level.WARNING
         summary = _("No relay has started the schedule '%s'.") % seen.name
-        advice = _("Start a relay with this version of the code.")
+        advice = _advice_to_start()
     elif seen.error:
         code, level = "schedule_failing", Level.ERROR if is_overdue else Level.WARNING
         summary = _("The schedule '%s' cannot be enqueued.") % seen.name
@@ -113,9 +113,10 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
         words = {"name": seen.name, "time": in_words(seen.overdue)}
         summary = _("The schedule '%(name)s' is overdue by %(time)s.") % words
         advice = _(
-            "Start a relay with this version of the code. If one is running, read its log, and"
-            " check that no function that builds a scheduled event hangs."
+            "%s If one is running, read its log, and check that no function that builds a scheduled"
+            " event hangs."
         )
+        advice %= _advice_to_start()
     elif seen.unfinished_since is not None and now - seen.unfinished_since > limits.age:
         code, level = "schedule_skipping", Level.WARNING
         words = {"name": seen.name, "time": in_words(now - seen.unfinished_since)}
@@ -127,6 +128,14 @@ def problem_of(seen: ScheduleSeen, now: datetime, limits: Limits, is_new: bool) 
     else:
         return None
     return Diagnosis(code, level, seen.name, summary, advice, _button(), seen.error)
+
+
+def _advice_to_start() -> str:
+    if outbox_settings().celery.app:
+        return _(
+            "Start celery beat and a worker for the relay's queue, or a relay, with this version of the code."
+        )
+    return _("Start a relay with this version of the code.")
 
 
 def pause_of(seen: ScheduleSeen) -> Diagnosis:

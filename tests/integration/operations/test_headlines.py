@@ -36,8 +36,8 @@ def sentence():
     ("busy", "cause"),
     [
         (None, "No Celery worker"),
-        ({}, "Celery beat"),
-        ({"busy_for": 0.001, "busy_with": {"quick": 0.02}}, "Celery beat"),
+        ({}, "not searching"),
+        ({"busy_for": 0.001, "busy_with": {"quick": 0.02}}, "not searching"),
         ({"busy_for": 200}, "are busy"),
         ({"busy_for": 200, "running": 1, "running_for": 200}, "'ledger'"),
         ({"busy_for": 200, "busy_with": {"reports.export": 200}}, "'reports.export'"),
@@ -52,10 +52,9 @@ def test_all_front_ends_say_why_the_relay_task_does_not_run(busy, cause):
         assert cause in text
 
 
-@pytest.mark.parametrize(("seconds", "names_beat"), [(3, True), (200, False)])
-def test_workers_that_were_idle_recently_do_not_hide_a_missing_beat(seconds, names_beat):
-    worker(busy_for=seconds)
-    assert ("celery beat" in health()["no_relay"]) is names_beat
+def test_busy_workers_are_not_told_to_start_beat():
+    worker(busy_for=3)
+    assert "beat" not in health()["no_relay"]
 
 
 @pytest.mark.parametrize("has_relay", [False, True])
@@ -88,7 +87,7 @@ def test_workers_that_handle_a_backlog_too_slowly_are_overloaded_and_beat_is_not
     worker(**{"handled": 60, "recently_handled": 60, "last_result_ago": 0.1, **report})
     deliver(number=20, available_at=ago(2))
     [found] = [each for each in diagnose(collect_status()) if each.code == "consumer_behind"]
-    assert ("overloaded" in found.summary, "beat" not in found.advice) == (is_overloaded,) * 2
+    assert ("overloaded" in found.summary, "beat" not in found.advice) == (is_overloaded, True)
 
 
 def test_a_long_tick_is_not_taken_for_a_stopped_beat(outbox_settings):
@@ -100,7 +99,7 @@ def test_a_long_tick_is_not_taken_for_a_stopped_beat(outbox_settings):
     deliver(available_at=ago(2))
     assert "TICK" in diagnose(collect_status())[0].advice
     RelayProcess.objects.update(seen_at=ago(25))
-    assert "Celery beat" in sentence()
+    assert "not searching" in sentence()
 
 
 def test_events_without_a_consumer_are_reported_with_their_topic():

@@ -12,7 +12,7 @@ from django.db import transaction
 from django.db.models import F
 
 from django_outbox import Event
-from django_outbox.brokers.celery.wakeups import sender
+from django_outbox.brokers.celery.wakeups import sender, turns
 from django_outbox.brokers.celery.wakeups.jobs import Job, Work
 from django_outbox.consumers import consumer
 from django_outbox.contrib.celery import send_through_outbox
@@ -21,7 +21,6 @@ from django_outbox.django_tasks.running import register_consumer
 from django_outbox.models import Destination, OutboxMessage, RelayProcess, WakeUpCount
 from django_outbox.operations.diagnoses import diagnose
 from django_outbox.operations.monitoring.status import collect_status
-from django_outbox.passes import counting
 from django_outbox.passes.running import SLICE, slice_for
 from django_outbox.relay.loop import Relay
 from django_outbox.schedules import registry, schedule
@@ -289,7 +288,10 @@ def test_a_wake_up_of_the_previous_release_is_answered_and_counted(shop):
 def test_only_one_process_gets_each_turn_for_housekeeping(database):
     job, interval = Job(Work.RUNNER, "default", name="webhooks"), timedelta(hours=1)
     for _ in range(2):
-        assert [counting.take_turn(job, interval) for _ in range(2)] == [True, False]
+        assert [turns.take_turn(job.database, job.own_route, interval) for _ in range(2)] == [
+            True,
+            False,
+        ]
         WakeUpCount.objects.update(sent_at=F("sent_at") - 2 * interval)
 
 

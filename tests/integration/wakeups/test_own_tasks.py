@@ -1,12 +1,13 @@
 """The options of this package's tasks, and the warnings about other Celery apps."""
 
+import grimp
 import pytest
 from celery import Celery, Task, signals
 
 from django_outbox import observers
 from django_outbox.brokers.celery import state
 from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_TASK
-from django_outbox.brokers.celery.wakeups import periodic
+from django_outbox.brokers.celery.wakeups import own_task, periodic
 from django_outbox.consumers.celery import ConsumerTask
 from tests.support.deliveries import book
 from tests.support.woken import woken
@@ -108,11 +109,10 @@ def test_a_worker_warns_once_about_the_wake_ups_of_another_project(
     assert worker.text.count("] This worker of") == 1
 
 
-def test_a_worker_imports_the_passes_before_its_pool_forks(shop, monkeypatch):
-    imported = []
-    monkeypatch.setattr(periodic, "import_module", imported.append)
-    periodic._add_worker_steps(type("Worker", (), {"app": shop.app}))
-    assert imported == ["django_outbox.passes.running"]
+@pytest.mark.slow
+def test_a_worker_imports_the_passes_before_its_pool_forks():
+    graph = grimp.build_graph("django_outbox", cache_dir=None)
+    assert graph.chain_exists("django_outbox.passes.main_process", "django_outbox.passes.running")
 
 
 def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):
@@ -122,7 +122,7 @@ def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, cap
         second.task(base=ConsumerTask, name=name, topics=["order.*"], shared=False)(book)
     for app in (shop.app, second):
         worker = type("Worker", (), {"app": app})
-        periodic._add_worker_steps(worker)
+        own_task._add_worker_steps(worker)
         signals.worker_ready.send(sender=worker)
     [warning] = logged(caplog, "tasks_of_other_app")
     assert ": tally." in warning

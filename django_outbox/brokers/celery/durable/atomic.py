@@ -18,8 +18,7 @@ from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.consumers.commit import effect_transaction
 from django_outbox.context import uncommitted_consumer
 from django_outbox.databases import Database, set_to
-from django_outbox.databases.sessions import SESSIONS
-from django_outbox.databases.watchdog import watching
+from django_outbox.databases.keeping import watched_connection
 from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
 
@@ -59,10 +58,9 @@ class TaskTransaction:
                 each.new.write(database)
             database.refuse_undone(savepoint)
 
-        is_watched = is_worker_or_beat() and database.vendor in SESSIONS
         transaction = effect_transaction(database, CONSUMER, [message], before_commit)
         try:
-            with watching(database.connection) if is_watched else nullcontext():
+            with watched_connection(database.alias) if is_worker_or_beat() else nullcontext():
                 returned = in_transaction(transaction, effect)
         except Ignore:
             self.is_committed = True

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from time import monotonic, time
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final, Protocol
 from uuid import UUID, uuid4
 
 from billiard.einfo import ExceptionInfo
@@ -21,9 +21,11 @@ from django_outbox.brokers.celery.durable.claiming import NotYet, Offer
 from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of
 from django_outbox.brokers.celery.durable.executing import Report, run_offer
 from django_outbox.brokers.celery.durable.outcomes import Outcome
+from django_outbox.brokers.celery.durable.recovery import Recovery
 from django_outbox.brokers.celery.durable.request import announce, error_in, reporting
 from django_outbox.brokers.celery.durable.revoking import is_without_signal
 from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended
+from django_outbox.brokers.celery.keeper import Keeper
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import Outbox
@@ -32,13 +34,22 @@ from django_outbox.deliveries.vendors import store_for
 from django_outbox.logs.safety import get_logger
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 
-if TYPE_CHECKING:
-    from django_outbox.brokers.celery.durable.reception import Reception
-
 logger = get_logger("django_outbox.contrib.celery")
 
 #: The seconds after which the keeper tries a locked row again.
 _AGAIN: Final = 0.5
+
+
+class Holder(Protocol):
+    """What a held call needs of ``Reception``."""
+
+    keeper: Keeper
+
+    def add(self, held: HeldCall) -> None: ...
+
+    def remove(self, held: HeldCall) -> None: ...
+
+    def recovery(self, outbox: Outbox) -> Recovery: ...
 
 
 class HeldCall:
@@ -50,7 +61,7 @@ class HeldCall:
     _is_acknowledged = _is_terminated = _has_ended = False
 
     def __init__(
-        self, reception: Reception, outbox: Outbox, envelope: Envelope, ack: Callable[[], Any]
+        self, reception: Holder, outbox: Outbox, envelope: Envelope, ack: Callable[[], Any]
     ) -> None:
         self._reception, self._keeper, self._ack = reception, reception.keeper, ack
         self.envelope, lane = envelope, (envelope.queue, envelope.niceness)

@@ -126,7 +126,7 @@ class Recovery:
             self._later(partial(self._recover_if_empty, lane, now), pause, ("empty", lane.key))
         elif age > tick * 0.9:
             is_short = length is not None and self._offered(lane, now)[length : length + 1].exists()
-            self._mark(lane, now, min(age / 4, _LONGEST_PAUSE) if is_short else age)
+            self._mark(lane, now, min(age / 4, _LONGEST_PAUSE) if is_short else age / 2)
 
     def _recover_if_empty(self, lane: Lane, before: datetime) -> None:
         if not self._offered(lane, before).exists():

@@ -83,7 +83,7 @@ def no_app(problem: str, hint: str) -> checks.Error:
 def no_periodic_tasks() -> checks.Warning:
     return checks.Warning(
         "OUTBOX['CELERY']['APP'] is set, but the app does not call add_periodic_tasks(), so Celery's"
-        " workers may not run the consumers, and never retry them.",
+        " workers may not run the consumers, and never prune old rows.",
         hint="Add to the end of celery.py: from django_outbox.contrib.celery import"
         " add_periodic_tasks; add_periodic_tasks(app)",
         id="django_outbox.W211",

@@ -87,5 +87,5 @@ def _add_worker_steps(sender: Any, **kwargs: Any) -> None:
     if sender.app.conf.broker_url == project_app().conf.broker_url:
         steps = sender.app.steps
         steps["worker"].add("django_outbox.brokers.celery.wakeups.presence:ReportsJobs")
-        steps["worker"].add("django_outbox.passes.main_process:KeepsWork")
-        steps["consumer"].add("django_outbox.passes.main_process:FindsWork")
+        steps["worker"].add("django_outbox.brokers.celery.wakeups.steps:KeepsWork")
+        steps["consumer"].add("django_outbox.brokers.celery.wakeups.steps:FindsWork")

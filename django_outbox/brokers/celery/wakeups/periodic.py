@@ -45,7 +45,7 @@ def add_periodic_tasks(app: Celery) -> None:
     ``OUTBOX["CELERY"]["TICK"]`` is the time between two ticks, which is five seconds by default.
 
     This also registers the tasks of this package. With ``OUTBOX["CELERY"]["APP"]``, the app's workers
-    then run all consumers.
+    then run all consumers. They also tick and prune without beat, which only schedules need.
 
     :param app: The project's Celery app. Call this function in the module that creates the app.
     """
@@ -58,7 +58,10 @@ def add_periodic_tasks(app: Celery) -> None:
     # The project may still assign beat_schedule. Beat sends this signal before it reads the schedule.
     signals.import_modules.connect(add, sender=app, weak=False, dispatch_uid=__name__)
     signals.beat_init.connect(_slow_down_behind_long_queues)
-    signals.user_preload_options.connect(_warn_of_purge)
+    if command := click.get_current_context(
+        silent=True
+    ):  # The celery command is importing the app.
+        command.call_on_close(partial(_warn_of_purge, command))
     for task in (RELAY_TASK, WAKE_UP_TASK):
         signals.before_task_publish.connect(name_project, sender=task)
     checks.register(_check_app_is_installed, "django_outbox")
@@ -78,11 +81,10 @@ def _add_entries(app: Any, **kwargs: Any) -> None:
         app.add_periodic_task(interval, call, name=task)
 
 
-def _warn_of_purge(**kwargs: Any) -> None:
+def _warn_of_purge(command: click.Context) -> None:
     """Make ``celery purge`` say how to remove stored calls. That command does not set Django up."""
-    command = click.get_current_context(silent=True)
     with suppress(ImproperlyConfigured):
-        if command and command.info_name == "purge" and has_durable_setting():
+        if command.invoked_subcommand == "purge" and has_durable_setting():
             click.echo(PURGE_ADVICE, err=True)
 
 
