@@ -12,7 +12,7 @@ from contextlib import suppress
 from typing import Any
 
 from django.core.exceptions import FieldError
-from django.db.models import When
+from django.db.models import Subquery, UniqueConstraint, When
 from django.db.models.expressions import Col, ColPairs, DatabaseDefault, OrderBy, Ref
 from django.db.models.sql import DeleteQuery, InsertQuery, Query, UpdateQuery
 from django.db.models.sql.compiler import SQLCompiler
@@ -149,42 +149,83 @@ def _distinct_by(compiler: Any) -> Iterable[Any]:
 def _grouped_by(compiler: Any) -> Iterable[Any]:
     query = compiler.query
     grouped = [] if query.group_by is True else [c for e in query.group_by for c in _unpacked(e)]
+    is_named = any(
+        isinstance(each, Col) and ciphertext_of(each) for each in map(_unaliased, grouped)
+    )
     # Django also groups by whatever else is selected, or is tested together with an aggregate.
     for each in (*_selected(compiler), *filter(None, [compiler.having])):
         grouped += each.get_group_by_cols() if each.contains_aggregate else [each]
-    return _without_their_row(query, grouped)
+    return _without_their_row(query, grouped, trusts_indexes=not is_named)
 
 
-def _without_their_row(query: Any, compared: list[Any]) -> Iterator[Any]:
+def _without_their_row(
+    query: Any, compared: list[Any], *, trusts_indexes: bool = False
+) -> Iterator[Any]:
     """Yield the encrypted fields that would make DISTINCT or GROUP BY tell equal rows apart.
 
     Ciphertext does no harm if the other compared columns already determine the row that it is read
-    from, as the primary key, a foreign key to it, or a unique column without NULLs does.
+    from, as the primary key, a foreign key to it, or unique columns without NULLs do.
+
+    A unique blind index means that equal values are in the same row, unless that row is not indexed
+    yet. It counts for the result of a subquery, and with ``trusts_indexes`` for a column.
     """
     encrypted = [(each, field) for each in compared if (field := ciphertext_of(each))]
     if not encrypted:
         return
-    plain = {
-        (column.alias, column.target)
-        for column in map(_unaliased, compared)
-        if isinstance(column, Col) and not hasattr(column.target, "is_encrypted")
-    }
-    rows = {
-        alias
-        for alias, target in plain
-        if (target.unique and not target.null and not target.generated)
-        or all((alias, key) in plain for key in target.model._meta.pk_fields)
-    }
+    columns = {(it.alias, it.target) for it in map(_unaliased, compared) if isinstance(it, Col)}
+    plain = {(alias, target) for alias, target in columns if not hasattr(target, "is_encrypted")}
+    known = columns if trusts_indexes else plain
+    rows = set()
+    for alias, target in known:
+        for key in _unique_keys(target.model):
+            if all((alias, each) in known for each in key):
+                nullable = [each for each in key if each.null or each.generated]
+                if not nullable:
+                    rows.add(alias)
+                elif len(nullable) == 1:  # Several rows may have NULL, but it is not encrypted.
+                    plain = plain | {(alias, nullable[0])}
     for alias, join in query.alias_map.items():
         # The aliases are in join order. The first table has no join fields.
         for near, far in getattr(join, "join_fields", None) or ():
             if far.unique and (join.parent_alias in rows or (join.parent_alias, near) in plain):
                 rows.add(alias)
     for expression, field in encrypted:
+        if _selects_unique_column(expression):
+            continue
         for column in _inputs(expression):
             is_fixed = column.alias in rows or column.alias not in query.alias_map
             if not (is_fixed or (column.alias, column.target) in plain):
                 yield field
+
+
+def _unique_keys(model: Any) -> Iterator[list[Any]]:
+    """Yield each list of fields that is unique in the table. A blind index stands for its source."""
+    meta = model._meta
+    yield list(meta.pk_fields)
+    for names in (
+        *([each.name] for each in meta.local_concrete_fields if each.unique),
+        *meta.unique_together,
+        *(
+            it.fields
+            for it in meta.constraints
+            if isinstance(it, UniqueConstraint) and it.fields and not it.condition
+        ),
+    ):
+        # A named index skips blank values.
+        fields = map(meta.get_field, names)
+        yield [each if getattr(each, "is_named", True) else each.source for each in fields]
+
+
+def _selects_unique_column(expression: Any) -> bool:
+    """Return whether this is a subquery of a column in which equal values have the same ciphertext."""
+    while isinstance(expression, Ref | Subquery):
+        expression = sources_of(expression)[0]
+    if not isinstance(expression, Query) or expression.combinator:
+        return False
+    return all(
+        isinstance(each, Col) and [each.target] in _unique_keys(each.target.model)
+        for each in sources_of(expression)
+    )
 
 
 def _unaliased(expression: Any) -> Any:
@@ -214,8 +255,10 @@ def _refuse_set_operation(compiler: Any) -> None:
                 f"{query.combinator}() would mix it with another column, and the result could not"
                 " be decrypted. Combine the results in Python.",
             )
+    # Two tables can share a context, but not a unique index.
+    is_one_table = all(len(set(column)) == 1 for column in zip(*columns, strict=False))
     for part in () if query.combinator == "union" and query.combinator_all else parts:
-        for field in _without_their_row(part.query, _selected(part)):
+        for field in _without_their_row(part.query, _selected(part), trusts_indexes=is_one_table):
             raise refusal(
                 field,
                 f"{query.combinator}() cannot detect equal values. Select the primary keys too, or"

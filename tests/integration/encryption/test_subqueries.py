@@ -24,7 +24,7 @@ from django.db.models.functions import Coalesce, Length, Lower
 from django.db.models.lookups import Exact
 from django.test.utils import CaptureQueriesContext, isolate_apps
 
-from django_outbox.encryption import EncryptedTextField
+from django_outbox.encryption import BlindIndexField, EncryptedTextField
 from tests.encryptionapp.models import Customer, Everything, Order, Twin
 from tests.support.databases import on_every_database, on_postgresql
 
@@ -204,3 +204,61 @@ def test_a_query_that_a_release_has_pickled_still_loads():
     rows = customers.all()
     rows.query = pickle.loads(pickled)
     assert [*rows] == [{"pk": ada.pk, "notes": "n"}]
+
+
+@on_every_database
+def test_a_unique_blind_index_makes_comparing_rows_right():
+    for name, tax_id in [("a", "1"), ("a", "2"), ("b", "3"), ("a", None), ("b", None)]:
+        pair = {
+            "customer": customers.create(name=name, tax_id=tax_id),
+            "twin": twins.create(name=name, tax_id=tax_id),
+        }
+        orders.bulk_create([Order(number=n, **pair) for n in range(2)])
+
+    def answers(rows, relation):
+        some = rows.filter(name="a")
+        of_order = orders.values(n=Subquery(rows.filter(pk=OuterRef(relation)).values("tax_id")))
+        queries = [
+            rows.difference(some).values_list("tax_id"),
+            rows.intersection(some).values_list("tax_id", "name"),
+            rows.union(some).values_list("tax_id"),
+            rows.values("name").annotate(n=Count("pk")).values_list("n", "tax_id"),
+            of_order.distinct(),
+            of_order.annotate(k=Count("pk")),
+        ]
+        return [sorted(each, key=str) for each in queries]
+
+    assert answers(customers, "customer") == answers(twins, "twin")
+    for names in (
+        ["surname"],
+        ["tax_id", "notes"],
+    ):  # The rows without a tax id may have equal notes.
+        with pytest.raises(FieldError, match="is encrypted"):
+            list(customers.union(customers.all()).values(*names))
+
+
+@isolate_apps("tests.encryptionapp")
+@on_postgresql
+def test_columns_that_are_unique_together_determine_the_row():
+    class Member(models.Model):
+        club = models.IntegerField()
+        number = models.IntegerField()
+        email = EncryptedTextField()
+        email_index = BlindIndexField("email")
+        notes = EncryptedTextField()
+
+        class Meta:
+            app_label = "encryptionapp"
+            unique_together = (("club", "number"),)
+            constraints = (
+                models.UniqueConstraint(fields=["club", "email_index"], name="in_club"),
+                models.UniqueConstraint(
+                    fields=["email_index"], condition=Q(club=1), name="partial"
+                ),
+            )
+
+    both = Member.objects.union(Member.objects.all())
+    for name in ("number", "email"):
+        assert "UNION" in str(both.values("club", name, "notes").query)
+        with pytest.raises(FieldError, match="is encrypted"):
+            str(both.values(name, "notes").query)
