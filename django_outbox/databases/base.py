@@ -39,7 +39,12 @@ from django_outbox.databases.claims import (
 )
 from django_outbox.databases.clock import as_model_value, as_stored
 from django_outbox.databases.connecting import notice_lost_server, refresh
-from django_outbox.databases.errors import ReadOnlyServer, is_lock_timeout, is_retryable
+from django_outbox.databases.errors import (
+    ReadOnlyServer,
+    is_lock_timeout,
+    is_retryable,
+    refuses_writes,
+)
 from django_outbox.databases.parking import FIRST_PARKED, PARKED_WORDS
 from django_outbox.databases.watchdog import is_watched, patience
 from django_outbox.encryption import inserting, transactions
@@ -282,6 +287,28 @@ class Database(ABC):
         """Return whether a transaction is open or autocommit is off, without connecting."""
         connection = self.connection
         return compat.in_atomic_block(connection) or not compat.autocommits(connection)
+
+    @property
+    def must_roll_back(self) -> bool:
+        """Return whether a transaction is open that can no longer commit, without a query."""
+        if not self.is_in_transaction:
+            return False
+        if self.connection.connection is None:
+            return compat.in_atomic_block(self.connection)
+        return self._is_undone
+
+    def try_writing(self, write: Callable[[], object]) -> bool:
+        """Call ``write`` in the open transaction. If that is read-only, return False and keep it usable."""
+        __traceback_hide__ = True
+        try:
+            write()
+        except DatabaseError as error:
+            if not refuses_writes(error):
+                raise
+            if compat.in_atomic_block(self.connection):
+                self.connection.set_rollback(False)  # Only the statement has failed.
+            return False
+        return True
 
     @abstractmethod
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:

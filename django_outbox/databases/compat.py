@@ -64,6 +64,11 @@ def will_roll_back(connection: BaseDatabaseWrapper) -> bool:
     return connection.needs_rollback or was_closed_in_transaction(connection)
 
 
+def commits_at_block_end(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether ``atomic()`` has begun the open transaction, and not ``set_autocommit(False)``."""
+    return connection.in_atomic_block and connection.commit_on_exit
+
+
 def commit_callbacks(connection: BaseDatabaseWrapper) -> int:
     """Return how many ``on_commit`` callbacks the open transaction has."""
     return len(connection.run_on_commit)

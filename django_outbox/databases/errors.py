@@ -148,6 +148,16 @@ def is_unknown_commit(error: BaseException) -> bool:
     return isinstance(error, DatabaseError) and _has_label(error, "UnknownTransactionCommitResult")
 
 
+def refuses_writes(error: DatabaseError) -> bool:
+    """Return whether the error says that the transaction, the session or the server is read-only.
+
+    PostgreSQL's state is the one for an attempt to make such a transaction writable.
+    """
+    state, number, text = _identity(error)
+    is_of_sqlite = text == "attempt to write a readonly database"
+    return state == "25001" or number in {1290, 1792, 1836} or is_of_sqlite
+
+
 def is_locked_file(error: BaseException) -> bool:
     """Return whether this is SQLite's error "database is locked"."""
     return isinstance(error, DatabaseError) and "database is locked" in _identity(error)[2]

@@ -28,6 +28,11 @@ def repeats_subqueries(connection: BaseDatabaseWrapper) -> bool:
     return connection.vendor == "sqlite"
 
 
+def has_one_writer(connection: BaseDatabaseWrapper) -> bool:
+    """Return whether an open transaction may keep every other connection from committing."""
+    return connection.vendor == "sqlite"
+
+
 def is_in_this_process(connection: BaseDatabaseWrapper) -> bool:
     """Return whether the database exists only in this process's memory."""
     return connection.vendor == "sqlite" and compat.is_in_memory(connection)

@@ -49,7 +49,7 @@ from django_outbox.databases.listening import (
     lock_key,
 )
 from django_outbox.databases.parking import POSTGRESQL_PARKED_WORDS
-from django_outbox.databases.round_trip import PreparedStatements, run_together
+from django_outbox.databases.round_trip import PreparedStatements, run_together, sending_first
 from django_outbox.databases.sessions import TRANSACTION
 from django_outbox.databases.watchdog import note_transaction
 from django_outbox.logs.safety import get_logger
@@ -121,6 +121,15 @@ _OTHER_CONFLICT = (
     " its message id. If the rows were copied from another server, reset the sequences with the SQL"
     " that `manage.py sqlsequencereset django_outbox` prints."
 )
+
+# These fail in a read-only transaction, but inside a savepoint, whereas a failed INSERT would abort the
+# transaction. The INSERT itself stays outside, because many savepoints that write slow the server down.
+_REQUIRE_WRITABLE = (
+    "SAVEPOINT outbox_writable",
+    "SET LOCAL transaction_read_only = off",
+    "RELEASE outbox_writable",
+)
+_RESUME_READING = ("ROLLBACK TO outbox_writable", "RELEASE outbox_writable")
 
 # Columns that have their default value are left out of the INSERT, because every parameter makes
 # the caller's transaction slower.
@@ -456,6 +465,16 @@ class PostgreSQL(Database):
 
     def has_any(self, rows: QuerySet[Any]) -> bool:
         return bool(self.some_ids(rows, 1))
+
+    def try_writing(self, write: Callable[[], object]) -> bool:
+        __traceback_hide__ = True
+        with sending_first(self.connection, _REQUIRE_WRITABLE):
+            if super().try_writing(write):
+                return True
+        with self.connection.cursor() as cursor:
+            for each in _RESUME_READING:
+                cursor.execute(each)
+        return False
 
     def insert_messages(self, rows: Sequence[NewMessage]) -> dict[UUID, Inserted]:
         if all(row.is_fresh for row in rows) or not self._has_snapshot_isolation:

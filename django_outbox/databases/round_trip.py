@@ -12,7 +12,8 @@ Query" in PostgreSQL's manual).
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import lru_cache
 from hashlib import blake2b
@@ -46,6 +47,29 @@ def run_together(
         pass
     rows: list[tuple[Any, ...]] = cursor.fetchall()
     return rows
+
+
+@contextmanager
+def sending_first(connection: BaseDatabaseWrapper, commands: Sequence[str]) -> Iterator[None]:
+    """Run the commands before the block's first statement, in the same round trip."""
+    is_sent = False
+
+    def prepend(execute: Any, sql: str, params: Any, many: bool, context: dict[str, Any]) -> Any:
+        __traceback_hide__ = True
+        nonlocal is_sent
+        if is_sent:
+            return execute(sql, params, many, context)
+        is_sent = True
+        cursor, is_psycopg3 = context["cursor"], compat.uses_psycopg3()
+        if is_psycopg3:
+            compat.bind_on_client(cursor)
+        result = execute("; ".join([*commands, sql]), params, many, context)
+        for _ in commands if is_psycopg3 else ():
+            cursor.nextset()
+        return result
+
+    with connection.execute_wrapper(prepend):
+        yield
 
 
 class PreparedStatements:

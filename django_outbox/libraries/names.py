@@ -199,7 +199,7 @@ DJANGO: Final = (
         {
             _CONNECTION: (
                 "in_atomic_block savepoint_ids atomic_blocks autocommit closed_in_transaction"
-                " needs_rollback run_on_commit"
+                " needs_rollback run_on_commit commit_on_exit"
             ),
             "django.db.models.sql.compiler:SQLCompiler": "as_sql compile",
             "django.db.models.sql.query:Query": "get_compiler where",
