@@ -68,6 +68,11 @@ class OwnTask(Task):  # type: ignore[type-arg] # generic in the stubs only
             else:
                 setattr(cls, name, value)
 
+    @classmethod
+    def get_tenant_databases(cls) -> tuple[str, ...]:
+        """Tell tenant-schemas-celery, which asks every task, to switch no schema for this one."""
+        return ()
+
     def apply_async(self, *args: Any, **options: Any) -> Any:
         """Route a call like a wake-up. Start no trace, because beat sends one every few seconds."""
         from django_outbox.brokers.celery.wakeups.routes import router_of
