@@ -64,6 +64,8 @@ class OutboxSettings:
     seal_outcomes: bool = False
     erasure_topic: str = ""
     max_message_bytes: int = 1024 * 1024
+    max_call_bytes: int = 8 * 1024 * 1024
+    """The limit for a durable call. Encoded and encrypted, it fits MariaDB's default packet of 16 MiB."""
     batch_size: int = 500
     batch_bytes: int = 4 * 1024 * 1024
     lease: timedelta = timedelta(seconds=60)
@@ -556,6 +558,7 @@ def _parsed(reader: SettingsReader) -> OutboxSettings:
         defaults = replace(defaults, publishers={"default": PublisherConfig(DATABASE_PUBLISHER)})
     parsed = OutboxSettings(
         **plain,
+        max_call_bytes=plain.get("max_message_bytes", defaults.max_call_bytes),
         source=reader.read("SOURCE", _source, "") or _default_source(),
         publishers={
             **(_publishers(reader) or defaults.publishers),

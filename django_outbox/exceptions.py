@@ -182,6 +182,23 @@ class UnknownTask(OutboxError):
     """A worker's code lacks a task, or a Django task's backend or queue. The task was not run."""
 
 
+class CallNotStored(OutboxError):
+    """The call of a durable task cannot be stored, and the broker cannot do what the call asks for.
+
+    Nothing was stored or sent.
+    """
+
+    def __init__(self, task: str, reason: str, promises: list[str]) -> None:
+        super().__init__(task, reason, promises)
+
+    def __str__(self) -> str:
+        task, reason, promises = self.args
+        return (
+            f"The call of the durable task {task!r} cannot be stored, because {reason}. It was not sent"
+            f" to the broker either, because that would ignore {' and '.join(promises)}."
+        )
+
+
 class CallNotCommitted(OutboxError):
     """Code has waited for the result of a durable task inside the transaction that made the call."""
 

@@ -128,3 +128,11 @@ def _is_periodic_pruning() -> bool:
     from django_outbox.brokers.celery.state import is_from_broker, periodic_apps
 
     return is_from_broker(task.request) and task.app in periodic_apps
+
+
+@shared_task(name="django_outbox.tasks.check_chord", base=OwnTask, bind=True)
+def _check_chord(self: Any, group_id: str, body: str, body_id: str | None) -> None:
+    """Become a dead letter if the result backend has lost this chord of durable tasks."""
+    from django_outbox.brokers.celery.durable.chords import fail_if_lost
+
+    fail_if_lost(self.backend, group_id, body, body_id)

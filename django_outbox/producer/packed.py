@@ -33,7 +33,7 @@ from django_outbox.tenants import TENANT_HEADER, enqueuing_tenant
 _POINTER: Final = f"/{CONTENT}"
 #: A payload of up to this many bytes fits into every supported database, so its size is not
 #: checked.
-_ALWAYS_FITS: Final = 512 * 1024
+ALWAYS_FITS: Final = 512 * 1024
 #: The number of bytes that are reserved for the rest of the INSERT statement, besides the payload.
 _OVERHEAD: Final = 64 * 1024
 
@@ -123,7 +123,7 @@ def read_document(message: Message) -> Any:
 def refuse_unstorable(database: Database, topic: str, text: str) -> None:
     """Raise ``MessageTooLarge`` for a payload that would make the server drop the connection."""
     __traceback_hide__ = True
-    if len(text) <= _ALWAYS_FITS or not (measured := size_limit(database.connection, text)):
+    if len(text) <= ALWAYS_FITS or not (measured := size_limit(database.connection, text)):
         return
     size, limit, setting = measured
     if size > limit - _OVERHEAD:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from dataclasses import replace
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -35,6 +36,8 @@ def test_the_default_in_the_reference_is_the_default(key: str, settings: Any) ->
     settings.OUTBOX = {}
     untouched = outbox_settings()
     settings.OUTBOX = {key: literal(DEFAULTS[key])}
+    if key == "MAX_MESSAGE_BYTES":  # Only if it is set does it apply to durable calls.
+        untouched = replace(untouched, max_call_bytes=untouched.max_message_bytes)
     assert outbox_settings() == untouched
 
 

@@ -7,7 +7,7 @@ from celery.backends.cache import _DUMMY_CLIENT_CACHE
 from celery.worker import state
 
 from django_outbox.brokers.celery.calls import bypass
-from django_outbox.brokers.celery.durable import claiming, matching, storing
+from django_outbox.brokers.celery.durable import claiming, matching, transactions
 from django_outbox.conf import outbox_settings, with_durable_route
 from django_outbox.databases.bookkeeping import share_connections
 from django_outbox.databases.clock import DatabaseNow
@@ -85,7 +85,8 @@ def booked():
 def durable(shop, settings, monkeypatch):
     for module, name in [(bypass, "_logged"), (matching, "_stored")]:
         monkeypatch.setattr(module, name, {})
-    monkeypatch.setattr(storing, "_called_late", set())
+    for name in ("_called_late", "_rolled_back"):
+        monkeypatch.setattr(transactions, name, set())
     _DUMMY_CLIENT_CACHE.clear()
     monkeypatch.setattr("celery._state._tls.current_app", shop.app, raising=False)
     claiming.pauses_of.cache_clear()

@@ -17,6 +17,7 @@ from celery import signals
 from django_outbox.brokers.celery.state import is_worker_or_beat
 from django_outbox.context import uncommitted_consumer
 from django_outbox.logs.safety import get_logger
+from django_outbox.startup.lazy import on_use
 
 logger = get_logger("django_outbox.consumers.celery")
 
@@ -29,6 +30,9 @@ _TEXT: Final = (
 )
 _ADVICE: Final = "Use delay_on_commit() or transaction.on_commit(), or enqueue an event."
 _ADVICE_FOR_REPLACE: Final = "Instead of replace(), call transaction.on_commit(signature.delay)."
+_ADVICE_FOR_ASYNC: Final = (
+    "Use async_to_sync() and, inside it, sync_to_async(task.delay_on_commit)."
+)
 #: The task, file and line of each call about which this process has warned.
 _warned: set[tuple[str, str, int]] = set()
 
@@ -54,6 +58,8 @@ def _warn(consumer: str, task: str) -> None:
     if (call := _early_call()) is None:
         return
     place, advice = call
+    if on_use("brokers.celery.calls.side_connection.is_async")():
+        advice = _ADVICE_FOR_ASYNC
     if (task, *place) in _warned:
         return
     _warned.add((task, *place))

@@ -3,6 +3,7 @@
 from typing import Final
 
 RELAY_TASK: Final = "django_outbox.tasks.relay"
+CHORD_TASK: Final = "django_outbox.tasks.check_chord"
 PRUNE_TASK: Final = "django_outbox.tasks.prune"
 WAKE_UP_TASK: Final = "django_outbox.tasks.wake_up"
 

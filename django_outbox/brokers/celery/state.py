@@ -49,6 +49,9 @@ def is_from_pool(error: BaseException) -> bool:
     return isinstance(error, SystemExit) and compat.is_pool_process()  # The worker replaces it.
 
 
+#: Whether ``delay_on_commit()`` or ``apply_async_on_commit()`` is making the current call.
+is_for_commit: Final = ContextVar("django_outbox_for_commit", default=False)
+
 # Retries and replacements.
 
 _is_resending: ContextVar[bool] = ContextVar("django_outbox_resending", default=False)
@@ -95,6 +98,12 @@ def _on_program_start(**kwargs: Any) -> None:
 # worker_init is not used, because a worker that is embedded in a project's tests also sends it.
 signals.celeryd_init.connect(_on_program_start)
 signals.beat_init.connect(_on_program_start)
+
+
+@signals.beat_init.connect
+def _on_beat_start(sender: Any, **kwargs: Any) -> None:
+    if sender.app in durable_apps:
+        on_use("brokers.celery.durable.beat.verify_keys")(sender)
 
 
 @signals.worker_init.connect

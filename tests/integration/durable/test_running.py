@@ -212,13 +212,6 @@ def test_an_error_callback_is_stored(durable):
     assert booked() == [1]
 
 
-def test_a_next_step_that_is_too_large_goes_through_the_broker(durable, add, outbox_settings):
-    outbox_settings(MAX_MESSAGE_BYTES=10_000)
-    result = (durable.task("shop.large")(lambda: "x" * 10_000).s() | add.s()).delay()
-    assert durable.work() == ["shop.add"]
-    assert (result.parent.state, outcomes()) == ("SUCCESS", [("done", "")])
-
-
 def test_a_replacement_survives_the_tasks_own_rollback(durable, add):
     @durable.task("shop.replaced", bind=True)
     def replaced(self):

@@ -503,6 +503,7 @@ def test_a_call_that_needs_no_transaction_needs_no_database(
     app_on: Callable[..., Any],
     outbox_settings: Callable[..., None],
     after_a_failed_migrate: bool,
+    monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     if after_a_failed_migrate:
         emit_pre_migrate_signal(0, False, "default", apps=apps, plan=[])
@@ -511,9 +512,12 @@ def test_a_call_that_needs_no_transaction_needs_no_database(
     add = app_on(rabbitmq.url, queue).tasks["calls.add"]
     add.delay(1, 2)
     connection.connection.close()  # as a server's restart does
-    add.delay(3, 4)
+    add.delay(2, 3)
     connection.close()
-    assert len(calls_in_table()) == 1
+    with monkeypatch.context() as patched:
+        patched.setitem(connection.settings_dict, "NAME", "missing_database")
+        add.delay(3, 4)
+    assert len(calls_in_table()) == 2
     [(_, body)] = rabbitmq.take(queue)
     assert json.loads(body)[0] == [3, 4]
 

@@ -8,12 +8,14 @@ from __future__ import annotations
 import logging
 from contextlib import suppress
 from enum import StrEnum
+from functools import partial
 from typing import Any, Final
 
 from django.db import Error as DatabaseError
 
 from django_outbox import observers
 from django_outbox.brokers.celery import state
+from django_outbox.brokers.celery.calls.side_connection import outside_event_loop
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import database_for, outbox_alias
 from django_outbox.exceptions import InvalidKey
@@ -44,6 +46,8 @@ class Bypass(StrEnum):
     UNKNOWN_TASK = "unknown_task"
     NO_SINGLE_QUEUE = "no_single_queue"
     TOO_LARGE = "too_large"
+    UNUSABLE_TRANSACTION = "unusable_transaction"
+    OWN_STRATEGY = "own_strategy"
 
 
 _EXPLANATIONS: Final = {
@@ -58,7 +62,7 @@ _EXPLANATIONS: Final = {
     Bypass.EXCLUDED: (logging.INFO, "the task is excluded"),
     Bypass.RETRY: (logging.INFO, "it retries or replaces a running task"),
     Bypass.NOT_MIGRATED: (logging.WARNING, "the migrations of django_outbox are not applied yet"),
-    Bypass.DATABASE_DOWN: (logging.WARNING, "the database is unreachable"),
+    Bypass.DATABASE_DOWN: (logging.WARNING, "the database is unreachable, or cannot write now"),
     Bypass.UNKNOWN_TASK: (
         logging.WARNING,
         (
@@ -76,9 +80,25 @@ _EXPLANATIONS: Final = {
     ),
     Bypass.TOO_LARGE: (
         logging.WARNING,
-        "it follows another call, and is larger than OUTBOX['MAX_MESSAGE_BYTES']",
+        "it is too large for the database. On MySQL and MariaDB, raise max_allowed_packet",
+    ),
+    Bypass.UNUSABLE_TRANSACTION: (
+        logging.WARNING,
+        (
+            "its transaction has failed or is read-only, and no second connection can write beside"
+            " it. Call the task after the atomic() block"
+        ),
+    ),
+    Bypass.OWN_STRATEGY: (
+        logging.WARNING,
+        ("a task with its own Strategy cannot be durable. List it in OUTBOX['CELERY']['EXCLUDE']"),
     ),
 }
+
+
+def explain(reason: Bypass) -> str:
+    """Return the reason in words that can follow "because"."""
+    return _EXPLANATIONS[reason][1]
 
 
 def is_excluded(task: str) -> bool:
@@ -121,7 +141,7 @@ def reason_to_bypass(
             return Bypass.SENT_BY_CELERY if is_by_celery else Bypass.OUTSIDE_TRANSACTION
     # If the database is down, storing the call fails too, and the caller handles that.
     with suppress(DatabaseError):
-        if state.is_migrating() and not state.has_outbox_table(alias):
+        if state.is_migrating() and not outside_event_loop(partial(state.has_outbox_table, alias)):
             return Bypass.NOT_MIGRATED
     return None
 

@@ -43,7 +43,8 @@ def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResul
     """Send a Celery task through the outbox with a ``Replace`` or ``Unique`` key.
 
     The message is stored in the current transaction, or in a new one if none is open. If no
-    transaction is open and the database is down, the task is sent directly and the key is ignored.
+    transaction is open and the database is down, the task is sent directly and the key is ignored,
+    unless the task is durable.
 
     If a ``Unique`` call would be dropped in favour of one that ``expires`` earlier, it replaces that
     call instead.
@@ -54,6 +55,7 @@ def send_with_key(signature: Signature[Any], key: Key) -> KeyedResult[AsyncResul
         was dropped as a duplicate, the ``AsyncResult`` is that of the existing task.
     :raises TypeError: The signature is a group, a chain or a chord, or is not a signature.
     :raises ImproperlyConfiguredOutbox: The task is not durable, and its app does not use the outbox.
+    :raises CallNotStored: The task is durable, and the database cannot store the call.
     :raises InvalidKey: The key cannot be used, for example because the task is excluded.
     """
     __traceback_hide__ = True

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import base64
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from datetime import datetime
 from functools import lru_cache, partial
@@ -17,22 +18,22 @@ from typing import Any, Final
 from uuid import UUID
 
 from celery.utils.time import maybe_iso8601, maybe_make_aware
-from django.db import Error as DatabaseError
 from kombu import Exchange, Producer, Queue
 from kombu.common import Broadcast
 from kombu.compression import decompress
 from kombu.utils import json
 
 from django_outbox.brokers.celery import compat, declarations
-from django_outbox.brokers.celery.calls.bypass import Bypass, reason_to_bypass, report_bypass
+from django_outbox.brokers.celery.calls.bypass import reason_to_bypass, report_bypass
 from django_outbox.brokers.celery.calls.keys import KEY_OPTION, KeyedCall
 from django_outbox.brokers.celery.calls.origin import note_origin
+from django_outbox.brokers.celery.calls.side_connection import is_async
+from django_outbox.brokers.celery.calls.writing import write_call
 from django_outbox.conf import outbox_settings
 from django_outbox.context import current_context, uncommitted_consumer
 from django_outbox.databases import Database, database_for, outbox_alias, set_to
 from django_outbox.databases.base import NewMessage
 from django_outbox.databases.clock import as_utc
-from django_outbox.databases.errors import lost_connection
 from django_outbox.databases.parking import is_parked_time
 from django_outbox.encryption.conf import keyring
 from django_outbox.encryption.exceptions import EncryptionError
@@ -80,22 +81,8 @@ def send_task_message(
     fields = _destination(app, call.declared)
     is_encrypted = outbox_settings().celery.seal
     new = new_call(call, Kind.CELERY_TASK, fields, keyed, is_encrypted=is_encrypted)
-    database = database_for(outbox_alias())
-    if database.is_in_transaction:
-        new.write(database)
-        return None
-    is_written = False
-    try:
-        with database.atomic():
-            new.write(database)
-            is_written = True
-    except DatabaseError as error:
-        # If the database is down, send the call directly. Otherwise, a worker that calls the next
-        # task of a chain would lose the chain. Do not do this after a failed commit, which may have
-        # succeeded.
-        if is_written or not lost_connection(error):
-            raise
-        report_bypass(name, Bypass.DATABASE_DOWN)
+    if reason := write_call(database_for(outbox_alias()), new):
+        report_bypass(name, reason)
         return send(producer, name, message, **options)
     return None
 
@@ -117,6 +104,12 @@ class Captured:
         return _moment(self.details.get("eta"))
 
     @property
+    def size(self) -> int:
+        """The bytes of the body as Celery has serialized it."""
+        body: str = self.message["body"]
+        return len(body) // 4 * 3 - body[-2:].count("=")
+
+    @property
     def text(self) -> str:
         """The call as it is stored."""
         return json.dumps({**self.message, "expires": self.details.get("expires")})
@@ -129,7 +122,8 @@ def capture(
     kept = _CapturingProducer(
         producer.connection, is_mandatory=not isinstance(options.get("queue"), Broadcast)
     )
-    with set_to(uncommitted_consumer, ""):  # A stored call needs no warning.
+    # A call needs no warning if it is stored in the handler's transaction, which async code is not in.
+    with nullcontext() if is_async() else set_to(uncommitted_consumer, ""):
         send(kept, name, message, **{**options, "retry": False, "event_dispatcher": kept.events})
     details = message.headers if "id" in message.headers else message.body
     return Captured(name, details, kept.message, kept.declared)

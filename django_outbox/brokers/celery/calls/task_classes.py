@@ -18,7 +18,8 @@ from celery.contrib.django.task import DjangoTask
 from django.db import transaction
 from kombu.utils.imports import symbol_by_name
 
-from django_outbox.brokers.celery.state import resending
+from django_outbox.brokers.celery.state import is_for_commit, resending
+from django_outbox.databases import database_for, outbox_alias, set_to
 from django_outbox.startup.lazy import on_use
 
 
@@ -66,13 +67,15 @@ class OutboxTask(DjangoTask, _RetriesDirectly):  # type: ignore[type-arg] # gene
         ``OUTBOX["CELERY"]["OUTSIDE_TRANSACTION"]`` applies, as it does to ``delay``.
         """
         if _is_stored_now(self):
-            return self.delay(*args, **kwargs)
+            with set_to(is_for_commit, True):
+                return self.delay(*args, **kwargs)
         return super().delay_on_commit(*args, **kwargs)
 
     def apply_async_on_commit(self, *args: Any, **kwargs: Any) -> Any:
         """Queue the task like ``delay_on_commit``, but with the arguments of ``apply_async``."""
         if _is_stored_now(self):
-            return self.apply_async(*args, **kwargs)
+            with set_to(is_for_commit, True):
+                return self.apply_async(*args, **kwargs)
         return super().apply_async_on_commit(*args, **kwargs)
 
 
@@ -96,7 +99,6 @@ def _is_stored_now(task: Any) -> bool:
     if task.app.conf.task_always_eager or not is_for_outbox(task.app, task.name):
         return False
     from django_outbox.brokers.celery.calls.bypass import reason_to_bypass
-    from django_outbox.databases import database_for, outbox_alias
 
     is_in_transaction = database_for(outbox_alias()).is_in_transaction
     if transaction.get_connection().in_atomic_block and not is_in_transaction:

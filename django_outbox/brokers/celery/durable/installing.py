@@ -42,6 +42,7 @@ def intercept_calls(app: Any) -> None:
     intercept_sending(app)
     compat.replace_class(app, "control", _with_revoking)
     compat.for_every_task(app, _surround_if_atomic)
+    compat.for_every_backend(app, on_use("brokers.celery.durable.chords.watch_chords"))
     compat.for_every_backend(app, on_use("brokers.celery.durable.results.guard_waiting"))
     signals.worker_init.connect(on_use("brokers.celery.durable.revoking.hear_revokes"))
 

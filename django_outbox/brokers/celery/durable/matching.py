@@ -7,17 +7,20 @@ it consults the names that ``migrate`` and the workers have stored.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 from math import inf
 from time import monotonic
 from typing import Any, Final
 
+from celery import Task
 from django.db import Error as DatabaseError
 
 from django_outbox.brokers.celery.calls.bypass import Bypass, is_excluded, report_bypass
+from django_outbox.brokers.celery.calls.side_connection import on_usable_connection
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import durable_apps, is_migrating
 from django_outbox.conf import outbox_settings
-from django_outbox.databases import outbox_alias
+from django_outbox.databases import database_for, outbox_alias
 from django_outbox.deliveries.destinations import has_deliveries, store_destinations
 from django_outbox.messages.routing import DURABLE_CONSUMER, matches
 from django_outbox.models import Destination
@@ -42,6 +45,11 @@ def is_ordinary(task: Any) -> bool:
     return not hasattr(type(task), "outbox_consumer")
 
 
+def has_own_strategy(task: Any) -> bool:
+    """Return whether the task decides itself how a worker runs its messages, as in celery-batches."""
+    return bool(task.Strategy != Task.Strategy)
+
+
 def is_durable(app: Any, name: str) -> bool:
     """Return whether the calls of the named task are to be stored.
 
@@ -50,6 +58,9 @@ def is_durable(app: Any, name: str) -> bool:
     if app not in durable_apps or not is_selected(name):
         return False
     if (task := app.tasks.get(name)) is not None:
+        if is_ordinary(task) and has_own_strategy(task):
+            report_bypass(name, Bypass.OWN_STRATEGY)
+            return False
         return is_ordinary(task)
     if not (is_known := _is_stored(name)):
         report_bypass(name, Bypass.UNKNOWN_TASK)
@@ -59,13 +70,24 @@ def is_durable(app: Any, name: str) -> bool:
 def durable_tasks(app: Any) -> dict[str, Any]:
     """Return the durable tasks among those that the app has loaded, by name."""
     tasks = sorted(app.tasks.items())
-    return {name: task for name, task in tasks if is_selected(name) and is_ordinary(task)}
+    return {
+        name: task
+        for name, task in tasks
+        if is_selected(name) and is_ordinary(task) and not has_own_strategy(task)
+    }
 
 
 def store_names(using: str) -> None:
     """Add the names of the app's durable tasks to those that the database knows."""
     if names := tuple(durable_tasks(project_app())):
         store_destinations(_NAMES, {DURABLE_CONSUMER: names}, using=using)
+    # A task may have had no strategy of its own when its name was stored.
+    tasks = project_app().tasks.items()
+    if unfit := {name for name, it in tasks if is_selected(name) and is_ordinary(it)} - {*names}:
+        with database_for(using).atomic():
+            for row in Destination.objects.using(using).filter(kind=_NAMES).select_for_update():
+                row.patterns = sorted({*row.patterns} - unfit)
+                row.save(using=using, update_fields=["patterns"])
 
 
 def _is_stored(name: str) -> bool:
@@ -74,8 +96,14 @@ def _is_stored(name: str) -> bool:
     if name in names or monotonic() < read_at + _READ_AGAIN:
         return name in names
     with suppress(DatabaseError):  # The call could not be stored either.
-        if not is_migrating() or has_deliveries(alias):
-            rows = Destination.objects.using(alias).filter(kind=_NAMES)
-            names = frozenset(rows.values_list("patterns", flat=True).first() or ())
+        if (found := on_usable_connection(partial(_read_names, alias))) is not None:
+            names = found
             _stored[key] = names, monotonic()
     return name in names
+
+
+def _read_names(alias: str) -> frozenset[str] | None:
+    if is_migrating() and not has_deliveries(alias):
+        return None
+    rows = Destination.objects.using(alias).filter(kind=_NAMES)
+    return frozenset(rows.values_list("patterns", flat=True).first() or ())

@@ -15,8 +15,8 @@ from typing import Any
 from celery.worker import control
 from django.db import Error as DatabaseError
 
+from django_outbox.brokers.celery.calls.side_connection import outside_event_loop
 from django_outbox.brokers.celery.durable.rows import CallRow
-from django_outbox.brokers.celery.durable.storing import outside_event_loop
 from django_outbox.databases import database_for, lifecycle, outbox_alias, set_to
 from django_outbox.databases.clock import DatabaseNow
 from django_outbox.databases.outboxes import Outbox

@@ -1,0 +1,81 @@
+"""Write the row of a task call, durable or not, in a transaction that can take it."""
+
+from __future__ import annotations
+
+from contextlib import nullcontext
+from functools import partial
+from typing import Final, Protocol
+
+from django.db import Error as DatabaseError
+
+from django_outbox.brokers.celery.calls.bypass import Bypass
+from django_outbox.brokers.celery.calls.side_connection import is_async, on_side_connection
+from django_outbox.databases import Database
+from django_outbox.databases.errors import is_transient, lost_connection
+from django_outbox.databases.features import has_one_writer
+from django_outbox.encryption.compat import is_in_test_case
+from django_outbox.encryption.tenancy import UnknownTenant
+from django_outbox.exceptions import MessageInProgress
+
+#: The seconds for which a write beside the caller's transaction waits for a lock. The caller may hold it.
+_LOCK_TIMEOUT: Final = 2.0
+
+
+class _Row(Protocol):
+    def write(self, database: Database) -> None: ...
+
+
+def has_transaction(database: Database) -> bool:
+    """Return whether the caller is in a transaction, which async code never is."""
+    return database.is_in_transaction and not is_async()
+
+
+def write_call(database: Database, new: _Row, *, is_beside: bool = False) -> Bypass | None:
+    """Write the row in the caller's transaction, or else commit it. Return why that failed, or None.
+
+    With ``is_beside``, the row is committed although the caller has a transaction.
+    """
+    __traceback_hide__ = True
+    if is_beside:
+        # A committed row would outlive a TestCase.
+        if has_one_writer(database.connection) or is_in_test_case(database.alias):
+            return Bypass.UNUSABLE_TRANSACTION
+    elif has_transaction(database):
+        new.write(database)
+        return None
+    is_written = False
+
+    def commit(*, may_reconnect: bool) -> None:
+        __traceback_hide__ = True
+        nonlocal is_written
+        was_open = database.connection.connection is not None
+        try:
+            with database.atomic():
+                with database.lock_timeout(_LOCK_TIMEOUT) if is_beside else nullcontext():
+                    new.write(database)
+                is_written = True
+        except DatabaseError as error:
+            if is_written or not lost_connection(error):
+                raise
+            database.connection.close()
+            if not (was_open and may_reconnect):
+                raise
+        if not is_written:  # The connection may have ended while it was idle.
+            commit(may_reconnect=False)
+
+    try:
+        if is_beside or is_async():
+            on_side_connection(partial(commit, may_reconnect=True))
+        else:
+            commit(may_reconnect=True)
+    except (
+        MessageInProgress,
+        UnknownTenant,
+    ):  # The caller's transaction has the lock or the tenant.
+        return Bypass.UNUSABLE_TRANSACTION
+    except DatabaseError as error:
+        # A failed commit may have succeeded, so the call must not be sent as well.
+        if is_written or not (lost_connection(error) or is_transient(error)):
+            raise
+        return Bypass.DATABASE_DOWN
+    return None

@@ -1,0 +1,83 @@
+"""Say how a durable call depends on its caller's transaction, and warn if that may be a surprise."""
+
+from __future__ import annotations
+
+from typing import Any
+from weakref import finalize
+
+from django_outbox.brokers.celery.state import is_for_commit
+from django_outbox.context import current_context, uncommitted_consumer
+from django_outbox.databases import Database, compat
+from django_outbox.encryption.compat import is_in_test_case, on_commit_first
+from django_outbox.encryption.transactions import on_commit
+from django_outbox.logs.safety import get_logger
+from django_outbox.messages.routing import DURABLE_CONSUMER
+from django_outbox.producer.placement import runs_commit_hooks
+
+logger = get_logger("django_outbox.contrib.celery")
+
+#: The tasks that this process has named for a call after a commit, and for one that was rolled back.
+_called_late: set[str] = set()
+_rolled_back: set[str] = set()
+
+
+def needs_commit(app: Any) -> bool:
+    """Return whether a call that is made now must never survive a rollback.
+
+    That is so for ``delay_on_commit()``, and for the calls of a consumer or an atomic task.
+    """
+    running = app.current_task, app.current_worker_task
+    return (
+        is_for_commit.get()
+        or bool(uncommitted_consumer.get())
+        or current_context().consumer not in ("", DURABLE_CONSUMER)
+        or any(getattr(each, "atomic", None) is True for each in running)
+    )
+
+
+def watch_for_rollback(app: Any, database: Database, task: str) -> None:
+    """Name the task if the call that has just been stored is rolled back."""
+    if task in _rolled_back or is_for_commit.get() or is_in_test_case(database.alias):
+        return
+    if compat.commits_at_block_end(database.connection):
+        # If an earlier callback raises, Django drops this one too. A handler has its own first one.
+        register = on_commit if needs_commit(app) else on_commit_first
+        register(_UnlessCommitted(task), database.alias)
+
+
+class _UnlessCommitted:
+    """An ``on_commit`` callback that notices if it is dropped, because Django has no hook for rollbacks."""
+
+    def __init__(self, task: str) -> None:
+        self._report = finalize(self, name_rolled_back, task)
+        self._report.atexit = False
+
+    def __call__(self) -> None:
+        self._report.detach()
+
+
+def name_rolled_back(task: str) -> None:
+    """Log once that a call of this task has been rolled back."""
+    if task not in _rolled_back:
+        _rolled_back.add(task)
+        logger.warning(
+            "A call of the durable task %r was rolled back with its transaction, and will not run. If"
+            " it must survive a rollback, list the task in OUTBOX['CELERY']['EXCLUDE'], or call it"
+            " outside the transaction. Otherwise, delay_on_commit() avoids this warning. This is logged"
+            " once per process.",
+            task,
+            extra={"event": "task_rolled_back", "task": task},
+        )
+
+
+def name_if_called_late(task: str) -> None:
+    """Log once that this task is called from an ``on_commit`` callback, if it is."""
+    if task not in _called_late and runs_commit_hooks():
+        _called_late.add(task)
+        logger.warning(
+            "The durable task %r is called from an on_commit callback, so a crash just after the commit"
+            " loses the call. Call it inside the transaction instead. If its task class defers the call"
+            " with on_commit(), remove that from the class. This is logged once per process.",
+            task,
+            extra={"event": "task_called_late", "task": task},
+        )

@@ -1,0 +1,354 @@
+"""A call that worked in Celery neither raises nor vanishes when its task becomes durable."""
+
+import asyncio
+import os
+import threading
+from contextlib import contextmanager, suppress
+from contextvars import copy_context
+
+import pytest
+from celery import signals
+from celery.beat import Scheduler, Service
+from celery.contrib.django.task import DjangoTask
+from django.db import DatabaseError, connection, transaction
+from django.db.backends.signals import connection_created
+from kombu import Queue
+from kombu.common import Broadcast
+
+from django_outbox import Unique, enqueue
+from django_outbox.brokers.celery import early_calls
+from django_outbox.brokers.celery.calls import side_connection
+from django_outbox.brokers.celery.durable import beat
+from django_outbox.contrib.celery import send_through_outbox, send_with_key
+from django_outbox.deliveries.destinations import store_consumers
+from django_outbox.exceptions import CallNotStored, MessageTooLarge
+from django_outbox.models import Destination, OutboxMessage
+from tests.support.celery_apps import no_app_stays
+from tests.support.databases import (
+    on_every_database,
+    on_mysql,
+    on_postgresql,
+    on_postgresql_and_mysql,
+    on_sqlite,
+)
+from tests.support.durable_shop import book, booked
+from tests.support.threads import wait_until
+
+__all__ = ["no_app_stays"]
+
+MIB = 1024 * 1024
+
+
+@pytest.fixture
+def task(durable):
+    return durable.task("shop.book", base=DjangoTask)(book)
+
+
+@pytest.fixture
+def measure(durable):
+    return durable.task("shop.measure")(lambda value: book(len(value)))
+
+
+def events(caplog, name):
+    return [each.getMessage() for each in caplog.records if getattr(each, "event", "") == name]
+
+
+def execute(sql):
+    with connection.cursor() as cursor:
+        cursor.execute(sql)
+
+
+def from_async(function, *args):
+    async def view():
+        return function(*args)
+
+    return asyncio.run(view())
+
+
+@contextmanager
+def marked_for_rollback():
+    with transaction.atomic():
+        book(99)
+        transaction.set_rollback(True)
+        yield
+
+
+@contextmanager
+def aborted():
+    """Django does not notice the error of a raw query. Only PostgreSQL then ends the transaction."""
+    with transaction.atomic():
+        with suppress(DatabaseError):
+            execute("SELECT * FROM missing_table")
+        transaction.set_rollback(connection.vendor != "postgresql")
+        yield
+
+
+@contextmanager
+def read_only():
+    is_sqlite = connection.vendor == "sqlite"
+    with transaction.atomic():
+        execute("PRAGMA query_only = ON" if is_sqlite else "SET TRANSACTION READ ONLY")
+        try:
+            yield
+        finally:
+            execute("PRAGMA query_only = OFF" if is_sqlite else "SELECT 1")
+
+
+# Large calls.
+
+
+@on_every_database
+@pytest.mark.slow
+def test_eight_mebibytes_are_stored_encrypted_and_more_are_refused(durable, measure):
+    durable.app.conf.accept_content = ["json", "pickle"]
+    measure.apply_async([os.urandom(8 * MIB - 200)], serializer="pickle")
+    with pytest.raises(MessageTooLarge, match="8,388,608"):
+        measure.delay("x" * 8 * MIB)
+    assert durable.work() == []
+    assert booked() == [8 * MIB - 200]
+
+
+def test_the_projects_own_limit_applies_to_celerys_message(durable, measure, outbox_settings):
+    outbox_settings(MAX_MESSAGE_BYTES=MIB)
+    measure.delay("x" * (MIB - 200))
+    with pytest.raises(MessageTooLarge):
+        measure.delay("x" * MIB)
+
+
+@on_mysql
+def test_a_call_above_the_servers_limit_goes_to_the_broker(durable, measure, outbox_settings):
+    outbox_settings(MAX_MESSAGE_BYTES=2000 * MIB)
+    with transaction.atomic(), connection.cursor() as cursor:
+        cursor.execute("SELECT @@max_allowed_packet")
+        measure.delay("x" * int(cursor.fetchone()[0] * 0.6))
+        book(1)
+    assert (durable.work(), booked()) == (["shop.measure"], [1])
+
+
+def test_a_retry_and_next_steps_are_stored_whatever_their_size(durable, measure, outbox_settings):
+    outbox_settings(MAX_MESSAGE_BYTES=10_000)
+
+    @durable.task("shop.grow", bind=True)
+    def grow(self, text):
+        if not text:
+            raise self.retry(args=["x" * 20_000], countdown=0)
+        return text
+
+    (grow.s("") | grow.s() | measure.s()).delay()
+    assert durable.work() == durable.later() == []
+    assert booked() == [20_000]
+
+
+# Transactions that cannot store a call.
+
+
+@on_every_database
+@pytest.mark.parametrize("unusable", [marked_for_rollback, aborted, read_only])
+def test_a_call_in_an_unusable_transaction_runs(durable, task, unusable):
+    with unusable():
+        task.delay(1)
+        task.delay(2)
+    expected = (["shop.book"] * 2, []) if connection.vendor == "sqlite" else ([], [1, 2])
+    assert (durable.work(), booked()) == expected
+
+
+@on_postgresql
+def test_a_read_only_transaction_keeps_its_changes_and_stays_read_only(durable, task):
+    with transaction.atomic():
+        book(1)
+        execute("SET TRANSACTION READ ONLY")
+        send_with_key(task.s(2), Unique("once"))
+        with pytest.raises(DatabaseError, match="read-only"), transaction.atomic():
+            book(3)
+    durable.work()
+    assert booked() == [1, 2]
+
+
+@on_postgresql
+def test_a_name_is_looked_up_beside_a_failed_transaction(durable, task):
+    store_consumers()
+    durable.app.tasks.unregister("shop.book")
+    with marked_for_rollback():
+        durable.app.send_task("shop.book", [1])
+    assert OutboxMessage.objects.count() == 1
+
+
+@on_postgresql
+@pytest.mark.slow
+def test_a_call_does_not_wait_forever_for_its_callers_lock(durable, task):
+    with transaction.atomic():
+        send_with_key(task.s(1), Unique("once"))
+        transaction.set_rollback(True)
+        with pytest.raises(CallNotStored, match="its key"):
+            send_with_key(task.s(2), Unique("once"))
+
+
+@on_every_database
+def test_delay_on_commit_runs_only_after_a_commit(durable, task, caplog):
+    for failed in (marked_for_rollback, aborted):
+        with failed():
+            task.delay_on_commit(1)
+    for block in (read_only, transaction.atomic):
+        with suppress(KeyError), block():
+            task.apply_async_on_commit([2])
+            raise KeyError
+    with read_only():
+        task.delay_on_commit(3)
+    assert (durable.work(), booked(), events(caplog, "task_rolled_back")) == ([], [3], [])
+
+
+def test_delay_on_commit_bypasses_the_outbox_only_after_a_commit(durable, task):
+    queue = durable.shop.queue + "x" * 100
+    for rolls_back in (True, False):
+        with transaction.atomic():
+            task.apply_async_on_commit([1], queue=queue)
+            assert durable.shop.take(queue) == []
+            transaction.set_rollback(rolls_back)
+    assert len(durable.shop.take(queue)) == 1
+
+
+@on_postgresql
+@pytest.mark.parametrize("caller", ["consumer", "atomic task", "direct call"])
+def test_the_call_of_a_handler_never_survives_a_rollback(durable, task, caller):
+    def handle(message):
+        with marked_for_rollback():
+            task.delay(1)
+        book(2)
+
+    if caller == "consumer":
+        durable.shop.task()(handle)
+        with transaction.atomic():
+            enqueue("order.paid", {})
+    else:
+        atomic = durable.task("shop.atomic", atomic=True)(handle)
+        (atomic if caller == "direct call" else atomic.delay)(None)
+    assert (durable.work(), booked()) == ([], [2])
+
+
+@on_sqlite
+@pytest.mark.parametrize(
+    "promise", ["atomic", "max_concurrency", "max_rate", "key", "order", "SEAL"]
+)
+def test_a_bypass_that_would_break_a_promise_is_refused(durable, promise):
+    durable.configure(DURABLE=["#"], SEAL=promise == "SEAL")
+    options = {"atomic": True, "max_concurrency": 1, "max_rate": "1/s"}
+    call = durable.task("shop.book", **{promise: options.get(promise)})(book).s(1)
+    if promise == "order":
+        call.set(headers={"outbox-order-key": "7"})
+    with marked_for_rollback(), pytest.raises(CallNotStored, match=promise):
+        send_with_key(call, Unique("once")) if promise == "key" else call.delay()
+    assert (durable.work(), booked()) == ([], [])
+
+
+@on_postgresql
+def test_a_promise_also_holds_for_a_broadcast_and_during_an_outage(durable, task, monkeypatch):
+    durable.app.conf.task_queues = [Queue(durable.shop.queue), Broadcast("everybody")]
+    durable.configure(DURABLE=["#"], SEAL=True)
+    with pytest.raises(CallNotStored, match="broadcast"):
+        task.apply_async([1], queue="everybody")
+    connection.close()
+    with monkeypatch.context() as patched:
+        patched.setitem(connection.settings_dict, "NAME", "missing_database")
+        with pytest.raises(CallNotStored, match="unreachable"):
+            task.delay(2)
+    assert durable.work() == []
+
+
+@pytest.mark.parametrize("is_nested", [False, True])
+def test_a_task_whose_call_is_rolled_back_is_named_once(durable, task, caplog, is_nested):
+    audit = durable.task("shop.audit")(book)
+    with suppress(ZeroDivisionError), transaction.atomic():  # It commits before it raises.
+        transaction.on_commit(lambda: 1 / 0)
+        task.delay(1)
+    for _ in range(2):
+        with transaction.atomic(), suppress(KeyError), transaction.atomic(savepoint=is_nested):
+            audit.delay(2)
+            raise KeyError
+    [line] = events(caplog, "task_rolled_back")
+    assert "'shop.audit'" in line
+    assert "EXCLUDE" in line
+
+
+# Async callers.
+
+
+@on_postgresql_and_mysql
+def test_async_calls_share_a_connection_that_is_closed_when_idle(durable, task, monkeypatch):
+    monkeypatch.setattr(side_connection, "_KEPT_FOR", 60)
+    from_async(task.delay, 0)
+    opened = []
+
+    def note(connection, **kwargs):
+        opened.append(connection)
+
+    connection_created.connect(note)
+    side_connection.on_side_connection(lambda: connection.connection.close())
+    for amount in (1, 2):
+        from_async(task.delay, amount)
+    monkeypatch.setattr(side_connection, "_KEPT_FOR", 0.01)
+    from_async(task.delay, 3)
+    connection_created.disconnect(note)
+    [kept] = opened
+    wait_until(lambda: kept.connection is None, "the connection is closed")
+    durable.work()
+    assert booked() == [0, 1, 2, 3]
+
+
+@on_postgresql
+def test_async_code_can_call_through_outbox_celery(durable, task, no_app_stays):
+    durable.configure(OUTSIDE_TRANSACTION="enqueue")
+    send_through_outbox(durable.app)
+    from_async(task.delay, 1)
+    assert OutboxMessage.objects.get().kind == "celery_task"
+
+
+@on_postgresql
+def test_the_signals_of_an_async_call_run_in_the_callers_thread(durable, task):
+    threads = []
+
+    @signals.before_task_publish.connect(sender="shop.book")
+    def note(**kwargs):
+        threads.append(threading.current_thread())
+
+    from_async(task.delay, 1)
+    signals.before_task_publish.disconnect(note, sender="shop.book")
+    assert threads == [threading.current_thread()]
+
+
+@on_postgresql
+@pytest.mark.filterwarnings("ignore:.*before its transaction has committed")
+def test_an_async_call_beside_a_handlers_transaction_is_named(durable, task, caplog):
+    early_calls.watch_calls()
+    task.delay(0)
+    durable.task("shop.atomic", atomic=True)(lambda: from_async(task.delay, 1).id).delay()
+    durable.work()
+    assert "sync_to_async" in events(caplog, "task_called_early")[0]
+
+
+# Beat and other packages.
+
+
+def test_beat_stops_at_a_later_entry_that_it_cannot_encrypt(durable, task, settings):
+    settings.OUTBOX_ENCRYPTION = {"KEYRINGS": {"default": ""}}
+    durable.configure(DURABLE=["shop.#"])
+    service, context = Service(durable.app, scheduler_cls=Scheduler), copy_context()
+    context.run(beat.verify_keys, service)
+    entry = service.scheduler.add(name="new", task="shop.book", schedule=1, args=[1])
+    with pytest.raises(beat.BeatLacksKeys):
+        context.run(service.scheduler.apply_entry, entry)
+    assert (durable.work(), booked()) == ([], [])
+
+
+def test_a_task_with_its_own_strategy_is_left_to_celery(durable, task, caplog):
+    store_consumers()
+    task.Strategy = lambda *args: None
+    store_consumers()
+    task.delay(1)
+    assert durable.work() == ["shop.book"]
+    assert "Strategy" in events(caplog, "task_bypassed")[0]
+    assert "shop.book" not in Destination.objects.get(kind="task-names").patterns
+
+
+def test_our_tasks_have_the_method_that_tenant_schemas_celery_calls(durable):
+    own = [it for name, it in durable.app.tasks.items() if name.startswith("django_outbox.")]
+    assert {each.get_tenant_databases() for each in own} == {()}
