@@ -12,6 +12,7 @@ from django.conf import settings as django_settings
 from django.core import checks
 from django.core.checks import CheckMessage
 
+from django_outbox.brokers.celery.durable.checks import check_globs
 from django_outbox.brokers.rabbitmq.checks import (
     DEAD_LETTER_ARGUMENT,
     no_dead_letters,
@@ -117,6 +118,8 @@ def check_task_classes(**kwargs: Any) -> Iterator[CheckMessage]:
         return
     with suppress(Exception):  # A worker reports a task module that cannot be imported.
         app.loader.import_default_modules()
+    if not outbox_settings().celery.app:  # Otherwise, an ordinary check does this.
+        yield from check_globs(app.tasks)
     tasks = {
         name: task
         for name, task in sorted(app.tasks.items())

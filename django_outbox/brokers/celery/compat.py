@@ -428,6 +428,11 @@ def for_every_backend(app: Any, callback: Callable[[Any], None]) -> None:
         callback(app._backend)
 
 
+def function_of(task: Any) -> Any:
+    """Return the task's function, without the wrapper that ``autoretry_for`` adds."""
+    return getattr(task, "_orig_run", task.run)
+
+
 def subscribe_late(backend: Any) -> None:
     """Make a Redis result backend subscribe to a result only when somebody waits for results.
 

@@ -1,6 +1,9 @@
 """The system checks for durable tasks and for stored arguments."""
 
+import asyncio
+
 import pytest
+from celery import Task
 from django.core.checks import run_checks
 
 from django_outbox.conf import settings_problems
@@ -81,3 +84,37 @@ def test_arguments_in_plaintext_are_reported(durable, settings, no_app_stays):
     durable.configure(DURABLE=["#"])
     settings.OUTBOX_ENCRYPTION = {}
     assert "durable tasks" in reported("django_outbox.W310")[0]
+
+
+@pytest.mark.parametrize("key", ["DURABLE", "EXCLUDE"])
+def test_a_pattern_that_celery_would_read_differently_is_reported(durable, key):
+    durable.task("shop.book")(book)
+    durable.configure(**{key: ["shop.*"]})
+    assert reported("django_outbox.W320") == []
+    durable.task("shop.tasks.alert")(book)
+    [message] = reported("django_outbox.W320")
+    assert f"['{key}'] does not match the task 'shop.tasks.alert'" in message
+    durable.configure(**{key: ["shop.*", "shop.tasks.*"]})
+    assert reported("django_outbox.W320") == []
+
+
+@pytest.mark.compatibility
+@pytest.mark.parametrize("options", [{}, {"atomic": True}, {"autoretry_for": [OSError]}], ids=str)
+def test_an_async_task_is_reported_unless_its_class_may_await_it(durable, options):
+    class Awaiting(Task):
+        def __call__(self):
+            return asyncio.run(self.run())
+
+    async def fetch():
+        pass
+
+    durable.task("shop.forgotten", **options)(fetch)
+    durable.task("shop.awaited", base=Awaiting, **options)(fetch)
+    [message] = reported("django_outbox.W321")
+    assert "'shop.forgotten'" in message
+
+
+def test_the_options_of_a_consumer_task_are_reported(durable):
+    durable.task("shop.book", max_attempts=3, retry_on=[OSError], on_give_up=book)(book)
+    durable.shop.task("shop.consumer", max_attempts=3)(lambda message: None)
+    assert len(reported("django_outbox.W322")) == 3

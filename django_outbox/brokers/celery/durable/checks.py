@@ -5,8 +5,10 @@ They run only if ``OUTBOX["CELERY"]["APP"]`` is set. Importing this module does 
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
+from fnmatch import fnmatchcase
 from importlib.util import find_spec
+from inspect import iscoroutinefunction
 from typing import Any, Final
 
 from django.core import checks
@@ -22,6 +24,14 @@ from django_outbox.models import ProcessedMessage
 
 #: The options that an ordinary task has only if it is durable.
 _OPTIONS: Final = ("atomic", "max_concurrency", "max_rate", "outage_on")
+#: The options that only a consumer task has, each with what Celery offers instead.
+_OF_CONSUMERS: Final = {
+    "max_attempts": "max_retries",
+    "retry_on": "autoretry_for",
+    "fail_on": "dont_autoretry_for",
+    "retry_schedule": "retry_backoff",
+    "on_give_up": "on_failure()",
+}
 _BUILT_IN: Final = ("celery.", "django_outbox.")
 _SETTING: Final = "OUTBOX['CELERY']['DURABLE']"
 
@@ -34,19 +44,49 @@ def check_tasks(**kwargs: Any) -> Iterator[CheckMessage]:
     if (tasks := _ordinary_tasks()) is None:
         return
     from django_outbox.brokers.celery.durable.consumer import read_options
-    from django_outbox.brokers.celery.durable.matching import is_selected
+    from django_outbox.brokers.celery.durable.matching import has_own_strategy, is_selected
 
     for pattern in patterns or ():
         if not any(matches(pattern, name) for name in tasks):
             yield matches_no_task(pattern)
+    yield from check_globs(tasks)
     for name, task in tasks.items():
-        if is_selected(name):
+        if is_selected(name) and not has_own_strategy(task):
+            yield from _check_durable(task)
             try:
                 read_options(task)
             except ValueError as error:
                 yield invalid_option(name, str(error))
         elif given := [each for each in _OPTIONS if _is_option(getattr(task, each, None))]:
             yield options_without_effect(name, given)
+
+
+def check_globs(names: Collection[str]) -> Iterator[CheckMessage]:
+    """Warn of each pattern that misses one of these tasks, which it would match in ``task_routes``."""
+    settings = outbox_settings().celery
+    for key, patterns in {"DURABLE": settings.durable or (), "EXCLUDE": settings.exclude}.items():
+        missed = [
+            name
+            for name in names
+            if not name.startswith(_BUILT_IN)
+            and not any(matches(each, name) for each in (*patterns, *settings.exclude))
+        ]
+        for pattern in patterns:
+            if meant := [name for name in missed if fnmatchcase(name, pattern)]:
+                yield not_a_glob(key, pattern, min(meant))
+
+
+def _check_durable(task: Any) -> Iterator[CheckMessage]:
+    from django_outbox.brokers.celery.compat import function_of
+
+    for option, instead in _OF_CONSUMERS.items():
+        if getattr(task, option, None) is not None:
+            yield option_of_consumers(task.name, option, instead)
+    # A __call__ of the project's class may await the function.
+    if iscoroutinefunction(function_of(task)):
+        callers = (each for each in type(task).__mro__ if "__call__" in vars(each))
+        if all(each.__module__.startswith(_BUILT_IN) for each in callers):
+            yield never_awaited(task.name)
 
 
 def check_relay_queue(**kwargs: Any) -> Iterator[CheckMessage]:
@@ -122,7 +162,8 @@ def options_without_effect(task: str, options: list[str]) -> checks.Warning:
     return checks.Warning(
         f"The Celery task {task!r} has {' and '.join(options)}, which has no effect because the task"
         " is not durable.",
-        hint=f"Add the task to {_SETTING} and remove it from EXCLUDE, or remove the option.",
+        hint=f"Add the task to {_SETTING} and remove it from EXCLUDE, or remove the option. A task"
+        " with its own Strategy cannot be durable.",
         id="django_outbox.W307",
     )
 
@@ -142,4 +183,31 @@ def waits_for_relay(task: str, queue: str, of_relay: str) -> checks.Warning:
         hint=f"Add the task to {_SETTING}. Or give 'django_outbox.tasks.relay' a queue and a worker of"
         " its own in task_routes.",
         id="django_outbox.W309",
+    )
+
+
+def not_a_glob(key: str, pattern: str, task: str) -> checks.Warning:
+    return checks.Warning(
+        f"The pattern {pattern!r} in OUTBOX['CELERY'][{key!r}] does not match the task {task!r},"
+        " although it would in Celery's task_routes.",
+        hint=f"Here, '*' stands for exactly one word. Write {pattern.replace('*', '#')!r} for any number"
+        " of words, or list the full names.",
+        id="django_outbox.W320",
+    )
+
+
+def never_awaited(task: str) -> checks.Warning:
+    return checks.Warning(
+        f"The durable task {task!r} is an async function, which Celery does not await. Its calls can"
+        " count as done although its code has not run.",
+        hint="Make the task an ordinary function that calls async_to_sync().",
+        id="django_outbox.W321",
+    )
+
+
+def option_of_consumers(task: str, option: str, instead: str) -> checks.Warning:
+    return checks.Warning(
+        f"The durable task {task!r} has {option}, which only a consumer task uses.",
+        hint=f"Use Celery's {instead}. If the attribute is your own, rename it or silence this check.",
+        id="django_outbox.W322",
     )
