@@ -45,3 +45,10 @@ def test_the_large_next_step_of_a_task_from_the_broker_is_stored(project):
     project.worker("--pool", "solo")
     (project.app.tasks["late"].s("first") | project.app.tasks["plain"].s()).delay()
     wait_until(Delivery.objects.done().exists, "the next step has run")
+
+
+@pytest.mark.parametrize("pool", ["gevent", "prefork"])
+def test_a_task_can_make_a_call_from_its_event_loop(project, pool):
+    project.worker("--pool", pool)
+    project.app.tasks["loop"].delay()
+    wait_until(Delivery.objects.done().exists, "the call has run")

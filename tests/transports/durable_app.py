@@ -1,5 +1,6 @@
 """A Celery app with ordinary tasks, which the settings make durable."""
 
+import asyncio
 import json
 import os
 import threading
@@ -60,6 +61,13 @@ def use_session():
         note("session", left=cursor.fetchone()[0])
 
 
+def call_from_loop(self):
+    async def call():
+        self.app.tasks["plain"].delay("from a loop")
+
+    asyncio.run(call())
+
+
 def retry_once(self):
     note("began", retries=self.request.retries)
     if not self.request.retries:
@@ -76,6 +84,7 @@ def make_app(broker, **conf):
         ("alone", work, {"max_concurrency": 1}),
         ("stuck", ignore_interruptions, {"acks_late": True, "time_limit": 1}),
         ("session", use_session, {}),
+        ("loop", call_from_loop, {"bind": True}),
         ("retry", retry_once, {"bind": True}),
     ]:
         app.task(name=name, shared=False, **options)(function)

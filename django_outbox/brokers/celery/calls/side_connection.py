@@ -23,6 +23,7 @@ from django.db import connections
 from django_outbox.context import start_detached
 from django_outbox.databases import compat, database_for, outbox_alias
 from django_outbox.databases.connecting import may_have_ended
+from django_outbox.databases.event_loops import hiding_event_loop
 from django_outbox.databases.features import uses_sql
 from django_outbox.encryption.tenancy import configured
 
@@ -111,6 +112,7 @@ class _SharedThread:
             _close_all()
             connections[original.alias] = self._kept = type(original)(settings, original.alias)
 
+    @hiding_event_loop()  # Under gevent, this thread is a greenlet, and would see the caller's loop.
     def _run(self) -> None:
         while True:
             try:

@@ -30,6 +30,7 @@ from django_outbox.brokers.celery.names import CHORD_TASK
 from django_outbox.conf import outbox_settings
 from django_outbox.consumers.failures import has_keyring
 from django_outbox.databases import Database, database_for, outbox_alias
+from django_outbox.databases.event_loops import hiding_event_loop, uses_greenlets
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.encryption.transactions import on_commit
 from django_outbox.exceptions import CallNotStored, MessageTooLarge
@@ -86,7 +87,12 @@ def store_if_durable(*arguments: Any) -> bool:
     outgoing, run = Outgoing(*arguments), current_run.get()
     if run is None and not is_selected(outgoing.name):
         return False
-    with run.unguarded() if run else nullcontext(), ending_beat_without_keys():
+    # Under gevent, the running loop may be another task's, and would hide the caller's transaction.
+    with (
+        hiding_event_loop() if uses_greenlets() else nullcontext(),
+        run.unguarded() if run else nullcontext(),
+        ending_beat_without_keys(),
+    ):
         return _store_if_durable(outgoing)
 
 
