@@ -157,7 +157,7 @@ DURABLE_RUNS: Final = Feature(
     "durable tasks cannot run",
     {
         "celery.app.base:Celery": "control_cls",
-        "celery.app.trace": "build_tracer task_has_custom trace_task_ret",
+        "celery.app.trace": "build_tracer task_has_custom fast_trace_task",
         "celery.worker.request:Request": (
             "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
         ),

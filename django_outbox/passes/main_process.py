@@ -19,6 +19,7 @@ from zlib import crc32
 from django.db import connections
 
 from django_outbox.brokers.celery import compat
+from django_outbox.brokers.celery.durable.attempt import PATIENCE
 from django_outbox.brokers.celery.durable.compat import pool_name
 from django_outbox.brokers.celery.durable.envelopes import ENVELOPE, MARKER, Envelope
 from django_outbox.brokers.celery.durable.reception import Reception
@@ -80,11 +81,11 @@ class MainProcess:
         self.keeper.consumer = None
         self.reception.disconnect()
 
-    def stop(self) -> None:
+    def stop(self, *, is_warm: bool) -> None:
         """Store what is left, once the pool has stopped."""
         self.reception.close()
         self.keeper.plan("history", "", partial(self._write_history, is_last=True), 0, None)
-        self.keeper.stop()
+        self.keeper.stop(PATIENCE if is_warm else 1.0)
         share_connections(0)
 
     # Messages.

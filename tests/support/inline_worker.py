@@ -1,5 +1,6 @@
 """A worker's main process and its pool in the test's own thread, so that the test decides when each step runs."""
 
+import pickle
 from collections import defaultdict
 from contextlib import suppress
 from types import SimpleNamespace
@@ -76,7 +77,12 @@ class InlineWorker:
 
     def _apply(self, target, **options):
         try:
-            apply_target(target, propagate=KeyboardInterrupt, **options)
+            # A report reaches the main process as a pickle.
+            apply_target(
+                lambda *args: pickle.loads(pickle.dumps(target(*args))),
+                propagate=KeyboardInterrupt,
+                **options,
+            )
         except KeyboardInterrupt:
             self.__init__(self.app)
             state.reset_state()

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 from math import inf
-from time import monotonic
+from time import monotonic, sleep
 from typing import Any, Final
 from uuid import UUID
 
@@ -60,6 +60,8 @@ class Keeper:
         self.consumer: Any = None
         """The part of the worker that receives messages, or None while it is not connected."""
         self.leases = Leases(self)
+        self.unsettled: set[UUID] = set()
+        """The lease tokens of the finished runs whose outcomes wait for the database."""
         self.failed_at = defaultdict[str, float](lambda: -inf)
         """The monotonic time at which each database was last unavailable."""
         self._warned_at = defaultdict[str, float](lambda: -inf)
@@ -149,8 +151,11 @@ class Keeper:
         while self._for_main_loop:
             self._for_main_loop.popleft()()
 
-    def stop(self) -> None:
-        """Finish the jobs that are due, and end the threads."""
+    def stop(self, patience: float) -> None:
+        """Finish the jobs that are due, and end the threads. Unsettled runs get ``patience`` seconds first."""
+        ends = monotonic() + patience
+        while self.unsettled and monotonic() < ends:
+            sleep(_AGAIN / 5)
         with self._lock:
             self._is_stopped, self.consumer = True, None
         ends = monotonic() + _LAST_JOBS

@@ -1,13 +1,12 @@
 """A worker's process keeps its connection between wake-ups, and never lends it to other code."""
 
 import pytest
-from django.db import Error as DatabaseError
 from django.db import connection, connections
 
 from django_outbox.databases import keeping
 from django_outbox.databases.connecting import own_connection, refresh, temporary_connection
 from django_outbox.databases.keeping import borrowed_connection, close_kept_connections
-from django_outbox.databases.watchdog import cut, is_watched
+from django_outbox.databases.watchdog import is_watched
 from tests.support.databases import on_postgresql_and_mysql
 from tests.support.threads import wait_until
 
@@ -26,7 +25,7 @@ SQL = {
 @pytest.fixture(autouse=True)
 def server(database, monkeypatch):
     """Give the test a connection that nothing has used, and yield a cursor of another one."""
-    monkeypatch.setattr(keeping, "_kept", keeping._Kept(is_only=True))
+    monkeypatch.setattr(keeping, "_kept", keeping._Kept())
     before, other = connections["default"], own_connection("default")
     connections["default"] = connections.create_connection("default")
     with other.cursor() as cursor:
@@ -68,19 +67,6 @@ def test_other_code_gets_a_new_unwatched_connection_in_place_of_the_kept_one(ser
     assert session() != kept
     assert not is_watched(connections["default"])
     wait_for_end(server, kept)
-
-
-def test_a_connection_that_was_set_aside_is_watched_again(monkeypatch):
-    monkeypatch.setattr(keeping, "_LONGEST_ASIDE", 60)
-    monkeypatch.setattr(keeping, "_set_aside", keeping._Kept(is_only=False))
-    with borrowed_connection("default"):
-        own = session()
-        with keeping.connection_set_aside("default"):
-            assert session() != own
-        assert session() == own
-        cut(connections["default"])  # The watchdog does this to a silent connection.
-        with pytest.raises(DatabaseError):
-            session()
 
 
 def test_an_idle_connection_is_closed(server):

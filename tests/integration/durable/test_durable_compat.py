@@ -27,7 +27,7 @@ def test_a_request_has_the_chain_and_runs_in_the_tracer():
     message = Message('[[], {}, {"errbacks": []}]', None, "application/json", headers=headers)
     request = compat.request_for(task, message)
     assert request.request_dict["errbacks"] == []
-    assert compat.trace(request)[:2] == (0, "[]")
+    assert compat.trace(app, *compat.pool_arguments(request))[:2] == (0, "[]")
 
 
 def test_an_expired_id_is_not_remembered_and_a_revoke_is_announced_once():

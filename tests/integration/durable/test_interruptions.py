@@ -7,7 +7,7 @@ from celery import Task
 from celery.exceptions import Ignore, WorkerLostError
 from celery.signals import task_postrun
 from django.core.management import call_command
-from django.db import OperationalError, connection, transaction
+from django.db import ProgrammingError, connection, transaction
 
 from django_outbox.brokers.celery.durable import attempt, settling
 from django_outbox.models import Delivery, OutboxMessage
@@ -108,9 +108,10 @@ def test_a_task_that_has_returned_is_settled_on_a_new_connection(durable, monkey
         return store(*args)
 
     monkeypatch.setattr(attempt, "store_outcome", lose_connection)
-    durable.task("shop.book")(book).delay(1)
+    task = durable.task("shop.book")(book)
+    (task.si(1) | task.si(2)).delay()
     durable.work()
-    assert (booked(), outcomes()) == ([1], [DONE])
+    assert (booked(), outcomes()) == ([1, 2], [DONE, DONE])
 
 
 @on_every_database
@@ -262,9 +263,8 @@ def test_an_eager_call_gets_a_transaction_if_its_task_is_durable(durable, patter
 
 def test_an_outcome_that_can_never_be_stored_is_an_interruption(durable, monkeypatch):
     def fail(*args):
-        raise OperationalError("the connection is closed")
+        raise ProgrammingError("permission denied")
 
-    monkeypatch.setattr(attempt, "PATIENCE", 0)
     monkeypatch.setattr(settling, "record", fail)
     durable.task("shop.book")(book).delay(1)
     durable.work(), durable.later()

@@ -1,6 +1,5 @@
 """The options of this package's tasks, and the warnings about other Celery apps."""
 
-import grimp
 import pytest
 from celery import Celery, Task, signals
 
@@ -10,6 +9,7 @@ from django_outbox.brokers.celery.names import PRUNE_TASK, RELAY_TASK, WAKE_UP_T
 from django_outbox.brokers.celery.wakeups import own_task, periodic
 from django_outbox.consumers.celery import ConsumerTask
 from tests.support.deliveries import book
+from tests.support.small_project import small_project
 from tests.support.woken import woken
 from tests.support.workers import workers
 
@@ -110,9 +110,10 @@ def test_a_worker_warns_once_about_the_wake_ups_of_another_project(
 
 
 @pytest.mark.slow
-def test_a_worker_imports_the_passes_before_its_pool_forks():
-    graph = grimp.build_graph("django_outbox", cache_dir=None)
-    assert graph.chain_exists("django_outbox.passes.main_process", "django_outbox.passes.running")
+def test_a_worker_imports_the_passes_before_its_pool_forks(tmp_path, no_forks):
+    code = "import sys, django_outbox.passes.main_process; print(*sys.modules)"
+    with small_project(tmp_path, "sqlite") as project:
+        assert "django_outbox.passes.running" in project.run(code).split()
 
 
 def test_the_worker_of_a_second_app_names_its_tasks_that_get_no_events(shop, caplog):

@@ -6,11 +6,10 @@ outcome is decided by outcomes.py and stored by settling.py.
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
-from functools import partial
 from time import monotonic, sleep
 from typing import Any, Final
 
@@ -32,7 +31,12 @@ from django_outbox.brokers.celery.durable.run import (
     surround,
 )
 from django_outbox.brokers.celery.durable.session import ending_transactions
-from django_outbox.brokers.celery.durable.settling import Ended, is_recorded, store_outcome
+from django_outbox.brokers.celery.durable.settling import (
+    Ended,
+    is_recorded,
+    may_pass,
+    store_outcome,
+)
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.causes import Cause
 from django_outbox.conf import outbox_settings
@@ -62,7 +66,7 @@ from django_outbox.observers import Consuming, consuming
 from django_outbox.signals import consumer_failed, notify
 from django_outbox.tenants import in_tenant_of, keeping_tenant, unscoped
 
-#: For how many seconds a process waits for the database in order to store the outcome of a task.
+#: For how many seconds a process that could otherwise end waits for the database, in order to store the outcome of a task.
 PATIENCE = 600.0
 #: A call that could not begin waits for a quarter of its age, within these bounds.
 _SHORTEST_WAIT: Final = timedelta(seconds=1)
@@ -106,7 +110,7 @@ class DurableAttempt(Attempt):
             if is_interrupt(error):
                 raise
             ended = self.lost(failures.INTERRUPTED)
-        if self.settle(ended) and plain:
+        if self._settle_patiently(ended) and plain:
             with request.reporting(plain):
                 if self.traced:
                     plain.on_success(self.traced)
@@ -118,7 +122,7 @@ class DurableAttempt(Attempt):
         __traceback_hide__ = True
         if compat.has_expired(plain):
             return Ended(Outcome.FAILED, failures.EXPIRED)
-        return self.run(plain.request_dict, partial(compat.trace, plain))
+        return self.run(compat.pool_arguments(plain))
 
     # Before the run.
 
@@ -179,10 +183,10 @@ class DurableAttempt(Attempt):
 
     # The run.
 
-    def run(self, fields: dict[str, Any], trace: Callable[[], Any]) -> Ended:
-        """Call Celery's tracer for the request with these fields. Raise only what ends the process."""
+    def run(self, arguments: Sequence[Any]) -> Ended:
+        """Call Celery's tracer with the pool's arguments. Raise only what ends the process."""
         __traceback_hide__ = True
-        message, ended = self.message, None
+        message, fields, ended = self.message, arguments[2], None
         fields["delivery_info"]["redelivered"] = self._runs > 1
         steps = list(message.payload.get(rows.STEPS) or ())
         run = Run(self.task, fields, self._invoke, self._runs_again, steps)
@@ -195,7 +199,7 @@ class DurableAttempt(Attempt):
                 in_tenant_of(message),
                 caused_by(self.consumer.name, message),
             ):
-                self._trace(run, trace)
+                self._trace(run, arguments)
                 ended = self._ended(run)
                 if isinstance(ended.result, Failed):  # The observers must see it.
                     raise run.error or run.fault or Retry()
@@ -213,7 +217,7 @@ class DurableAttempt(Attempt):
                 )
         return ended
 
-    def _trace(self, run: Run, trace: Callable[[], Any]) -> None:
+    def _trace(self, run: Run, arguments: Sequence[Any]) -> None:
         __traceback_hide__ = True
         delivery = self.lease.delivery
         surround(run.task)
@@ -229,7 +233,7 @@ class DurableAttempt(Attempt):
                 restoring_state(self.consumer, [self.message]) as call,
             ):
                 call.allow(None)  # Celery applies the time limits.
-                self.traced = call.invoke(trace)
+                self.traced = call.invoke(compat.trace, run.task.app, *arguments)
         except Exception as error:
             if isinstance(error, HandlerStopped) and not run.has_returned:
                 run.error = error
@@ -265,7 +269,10 @@ class DurableAttempt(Attempt):
         if not may_wait or isinstance(cause, Ignore | Reject | Retry):
             return None
         result: Result = failures.failure_in_task(cause, self._database.alias)
-        result = self._persist(partial(self.apply_outage_on, result))
+        with ExitStack() as stack:
+            with suppress(DatabaseError):  # The call then waits without a record of the outage.
+                stack.enter_context(self.bookkeeping())
+            result = self.apply_outage_on(result)
         is_waiting = isinstance(result, Failed) and isinstance(self.decide(result), Postpone)
         return result if is_waiting and isinstance(result, Failed) else None
 
@@ -330,41 +337,35 @@ class DurableAttempt(Attempt):
         failed, steps = replace(failed, reason=reason), [*run.steps, *run.earlier_steps]
         return Ended(outcome, failed, self._backoff, None, run.take_calls(), steps, returned)
 
-    def settle(self, ended: Ended, then: Callable[[], object] = tuple) -> bool:
-        """Store the outcome, and return whether it applies. Call ``then`` on the same connection."""
+    def settle(self, ended: Ended) -> bool:
+        """Store the outcome, and return whether it applies. Repeating this after an error is safe."""
         __traceback_hide__ = True
         result = ended.result
+        if isinstance(result, Failed) and result.holds_consumer and result.delay:
+            self.lease.hold_consumer(self.message, result.delay)
+        applies = store_outcome(self.lease, self.message, ended)
+        if result is Processed.HANDLED:
+            self.apply_outage_on(result)
+        if applies and result not in (failures.REVOKED, failures.EXPIRED):
+            self.record(result, ended.disposition)
+        return applies
 
-        def store() -> bool:
-            __traceback_hide__ = True
-            if isinstance(result, Failed) and result.holds_consumer and result.delay:
-                self.lease.hold_consumer(self.message, result.delay)
-            applies = store_outcome(self.lease, self.message, ended)
-            if result is Processed.HANDLED:
-                self.apply_outage_on(result)
-            if applies and result not in (failures.REVOKED, failures.EXPIRED):
-                self.record(result, ended.disposition)
-            then()
-            return applies
-
-        return bool(self._persist(store))
-
-    def _persist(self, work: Callable[[], Any]) -> Any:
-        """Return ``work()``. If the task has run, repeat it until the database is back."""
+    def _settle_patiently(self, ended: Ended) -> bool:
+        """Settle the call on this thread's connection, and again until the database is back."""
         __traceback_hide__ = True
         began = monotonic()
         while True:
             try:
-                with self.bookkeeping():
-                    return work()
-            except (DatabaseError, PostponeMessage) as error:
-                may_pass = isinstance(error, PostponeMessage) or is_transient(error)
-                may_wait = self.lease.delivery.may_have_run and not self._database.is_in_transaction
-                if not (may_pass and may_wait) or monotonic() > began + PATIENCE:
+                return self.settle(ended)
+            except Exception as error:
+                if (
+                    not may_pass(error)
+                    or self._database.is_in_transaction
+                    or monotonic() > began + PATIENCE
+                ):
                     raise
-            if self.bookkeeping is nullcontext:
-                with suppress(DatabaseError), keeping_tenant():
-                    self._database.connection.close()
+            with suppress(DatabaseError), keeping_tenant():
+                self._database.connection.close()
             sleep(min(monotonic() - began, 1.0))
 
     @property

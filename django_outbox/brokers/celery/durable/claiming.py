@@ -35,6 +35,7 @@ from django_outbox.deliveries.outages import Services
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.deliveries.store import Lane
 from django_outbox.deliveries.vendors import store_for
+from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER
 from django_outbox.models import Delivery, DeliveryStatus, OutboxMessage, Status
 from django_outbox.models.deliveries import DeliveryQuerySet
@@ -109,6 +110,12 @@ def claim(offer: Offer, *, starts: bool = False) -> DurableAttempt | None:
     if offer.digest and (is_replaced or offer.requeues != delivery.requeues):
         store.release([delivery])
         return None
+    return attempt_of(offer, delivery, message)
+
+
+def attempt_of(offer: Offer, delivery: ClaimedDelivery, message: Message) -> DurableAttempt:
+    """Return the attempt for a call that this worker has claimed."""
+    store = store_for(offer.outbox.database)
     services = Services(store, CONSUMER, delivery.destination_id)
     leased = LeasedDelivery(delivery, store, services, Limiter(store, CONSUMER, _lane_of(delivery)))
     attempt = DurableAttempt(CONSUMER, message, leased)
@@ -156,13 +163,10 @@ def settle(attempt: DurableAttempt, ended: Ended) -> bool:
     """Store the outcome, free the call's place under its limit, and return whether the outcome applies."""
     __traceback_hide__ = True
     leased, result = attempt.lease, ended.result
-
-    def free() -> None:
-        with suppress(DatabaseError):  # Places and probes are counted again anyway.
-            leased.services.settled(leased.delivery, has_failed=isinstance(result, Failed))
-            leased.limiter.finish()
-
-    applies = attempt.settle(ended, free)
+    applies = attempt.settle(ended)
+    with suppress(DatabaseError):  # Places and probes are counted again anyway.
+        leased.services.settled(leased.delivery, has_failed=isinstance(result, Failed))
+        leased.limiter.finish()
     is_dead = applies and ended.outcome is Outcome.FAILED and ended.cause not in DISCARDING
     if is_dead and isinstance(result, Failed):
         log_dead_letter(str(attempt.message.id), DURABLE_CONSUMER, result.reason)

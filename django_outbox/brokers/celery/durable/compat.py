@@ -13,6 +13,7 @@ from weakref import WeakSet
 from celery.app import trace as celery_trace
 from celery.worker import state, strategy
 from celery.worker.request import Request
+from kombu.serialization import prepare_accept_content
 from kombu.utils.imports import symbol_by_name
 
 from django_outbox.libraries.guards import needs
@@ -50,11 +51,17 @@ def request_for(task: Any, message: Any) -> Any:
     return request
 
 
-def trace(request: Any) -> Any:
-    """Run the request as a pool does, and return what a pool would return."""
+def pool_arguments(request: Any) -> tuple[Any, ...]:
+    """Return the arguments that Celery gives to its pool for this request."""
+    body = request.body, request.content_type, request.content_encoding
+    return request.type, request.id, request.request_dict, *body
+
+
+def trace(app: Any, *arguments: Any) -> Any:
+    """Call the function of Celery's pool, but for this app's task. A spawned process has a copy of the app."""
     __traceback_hide__ = True
-    message = request.request_dict, request.body, request.content_type, request.content_encoding
-    return _trace.trace_task_ret(request.type, request.id, *message, app=request.app)
+    worker = app.tasks, prepare_accept_content(app.conf.accept_content), arguments[2]["hostname"]
+    return _trace.fast_trace_task(*arguments, _loc=worker)
 
 
 def has_expired(request: Any) -> bool:

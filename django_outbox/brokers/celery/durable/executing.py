@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import signal
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from functools import partial
+from dataclasses import replace
 from time import monotonic, sleep
 from typing import Any, Final, NamedTuple
 
@@ -17,15 +17,17 @@ from django_outbox.brokers.celery.durable.attempt import DurableAttempt
 from django_outbox.brokers.celery.durable.claiming import BRIEFLY, NotYet, Offer
 from django_outbox.brokers.celery.durable.consumer import options_of_task
 from django_outbox.brokers.celery.durable.outcomes import Outcome
-from django_outbox.brokers.celery.durable.settling import Ended
+from django_outbox.brokers.celery.durable.settling import Ended, may_pass
 from django_outbox.brokers.celery.durable.stopping import watched
 from django_outbox.brokers.celery.project import project_app
 from django_outbox.brokers.celery.state import count_repeats, is_worker_or_beat
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import Failed
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.logs import Traceback, class_name
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages import Message
 from django_outbox.observers import untraced
 from django_outbox.runtime.isolation import own_context
 
@@ -38,7 +40,7 @@ class Report(NamedTuple):
     """What the pool tells the worker's main process."""
 
     outcome: Outcome | None = None
-    """The outcome that was stored, or None if the offer was refused or nothing could be stored."""
+    """It is None if the offer was refused, or if the outcome does not apply."""
     cause: Cause | None = None
     reason: str = ""
     seconds: float | None = None
@@ -47,6 +49,8 @@ class Report(NamedTuple):
     """What Celery's tracer has returned for the main process, if anything."""
     may_be_leased: bool = False
     """Whether the database has failed, so that the keeper must give the call back or settle it."""
+    unsettled: tuple[ClaimedDelivery, Message, Ended] | None = None
+    """What the keeper must store, because the database was unavailable at the end of the run."""
     concerns_others: bool = True
     """Whether this call or another one may now need an envelope."""
 
@@ -57,29 +61,29 @@ class Report(NamedTuple):
         return cls(ended.outcome, ended.cause, reason)
 
 
-def run_offer(offer: Offer, trace: Callable[..., Any], *arguments: Any) -> Report:
-    """Call ``trace`` with the arguments that Celery has given to its pool, if the row allows that.
+def run_offer(offer: Offer, *arguments: Any) -> Report:
+    """Run the call with the arguments that Celery has given to its pool, if the row allows that.
 
     An exception that ends the process is not caught. Only the main process knows its reason.
     """
     __traceback_hide__ = True
-    name, _, fields = arguments[:3]
+    name = arguments[0]
     if is_worker_or_beat():
         count_repeats()
     try:
         with untraced(), _without_soft_limit() as alarms:
             attempt = _claim_patiently(offer, name)
     except Exception as error:
-        _log_error("claimed", name, error)
+        log_error("claimed", name, error)
         return Report(may_be_leased=True)
     if isinstance(attempt, Report) or alarms:  # The task would otherwise have no soft limit.
         return attempt if isinstance(attempt, Report) else Report(may_be_leased=True)
     began = monotonic()
     try:
         with watched(offer):
-            return own_context().run(_run, offer, attempt, fields, partial(trace, *arguments))
+            return own_context().run(_run, offer, attempt, arguments)
     except Exception as error:
-        _log_error("settled", name, error)
+        log_error("settled", name, error)
         has_run = attempt.lease.delivery.must_not_repeat
         return Report(seconds=monotonic() - began if has_run else None, may_be_leased=True)
 
@@ -114,19 +118,33 @@ def _claim(offer: Offer, name: str) -> DurableAttempt | Report:
     return attempt if claiming.start(offer, attempt) else Report()
 
 
-def _run(offer: Offer, attempt: DurableAttempt, fields: Any, trace: Callable[[], Any]) -> Report:
+def _run(offer: Offer, attempt: DurableAttempt, arguments: Any) -> Report:
     __traceback_hide__ = True
     attempt.lease.limiter.wait()
     began, delivery = monotonic(), attempt.lease.delivery
     with offer.outbox.served():
-        ended = attempt.run(fields, trace)
-        seconds = monotonic() - began
-        with untraced(), _without_soft_limit():
-            report = Report.of(ended) if claiming.settle(attempt, ended) else Report()
+        ended = attempt.run(arguments)
+    seconds = monotonic() - began
+    with untraced(), _without_soft_limit():
+        report = _settle(offer, attempt, ended)
     options = options_of_task(attempt.task)
     is_tied = delivery.ordering_key is not None or bool(options.limits or options.outage_on)
     concerns_others = is_tied or ended.outcome not in (Outcome.SUCCEEDED, Outcome.FAILED)
     return report._replace(seconds=seconds, traced=attempt.traced, concerns_others=concerns_others)
+
+
+def _settle(offer: Offer, attempt: DurableAttempt, ended: Ended) -> Report:
+    """Store the outcome, or else leave it to the keeper, which can wait without a time limit."""
+    __traceback_hide__ = True
+    try:
+        with offer.bookkeeping():
+            return Report.of(ended) if claiming.settle(attempt, ended) else Report()
+    except Exception as error:
+        if not may_pass(error):
+            raise
+    if isinstance(ended.result, Failed):  # These classes may be impossible to pickle.
+        ended = replace(ended, result=replace(ended.result, exception=None, refused_because=None))
+    return Report.of(ended)._replace(unsettled=(attempt.lease.delivery, attempt.message, ended))
 
 
 @contextmanager
@@ -143,7 +161,8 @@ def _without_soft_limit() -> Iterator[list[int]]:
         signal.signal(_SOFT_LIMIT, handler)
 
 
-def _log_error(step: str, name: str, error: Exception) -> None:
+def log_error(step: str, name: str, error: Exception) -> None:
+    """Log that a step of the bookkeeping has failed for a call of the named task."""
     logger.warning(
         "A call of %s could not be %s (%s). It stays in the database.%s",
         name,

@@ -19,19 +19,21 @@ from django_outbox.brokers.celery.durable import claiming, compat, failures
 from django_outbox.brokers.celery.durable.attempt import DurableAttempt
 from django_outbox.brokers.celery.durable.claiming import NotYet, Offer
 from django_outbox.brokers.celery.durable.envelopes import Envelope, digest_of
-from django_outbox.brokers.celery.durable.executing import Report, run_offer
+from django_outbox.brokers.celery.durable.executing import Report, log_error, run_offer
 from django_outbox.brokers.celery.durable.outcomes import Outcome
 from django_outbox.brokers.celery.durable.recovery import Recovery
 from django_outbox.brokers.celery.durable.request import announce, error_in, reporting
 from django_outbox.brokers.celery.durable.revoking import is_without_signal
-from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended
+from django_outbox.brokers.celery.durable.settling import DISCARDING, Ended, may_pass
 from django_outbox.brokers.celery.keeper import Keeper
 from django_outbox.causes import Cause
 from django_outbox.consumers.policy import UNKNOWN_CAUSES, Failed
 from django_outbox.databases.outboxes import Outbox
+from django_outbox.deliveries.lifecycle import ClaimedDelivery
 from django_outbox.deliveries.store import DeliveryStore
 from django_outbox.deliveries.vendors import store_for
 from django_outbox.logs.safety import get_logger
+from django_outbox.messages import Message
 from django_outbox.messages.routing import DURABLE_CONSUMER, DURABLE_TASKS
 
 logger = get_logger("django_outbox.contrib.celery")
@@ -93,13 +95,13 @@ class HeldCall:
 
     # What Celery's request reports.
 
-    def apply(self, pool: Any, trace: Any, args: Any, options: dict[str, Any]) -> Any:
-        """Give the call to the pool, which claims it before it calls Celery's ``trace``."""
+    def apply(self, pool: Any, args: Any, options: dict[str, Any]) -> Any:
+        """Give the call to the pool, which claims it before it calls Celery's tracer."""
         __traceback_hide__ = True
         self.is_in_pool = True
         options |= {"accept_callback": self._on_accepted, "callback": self._on_result}
         options |= {"error_callback": self._on_error, "timeout_callback": self._on_timeout}
-        return pool.apply_async(run_offer, args=(self.offer, trace, *args), **options)
+        return pool.apply_async(run_offer, args=(self.offer, *args), **options)
 
     def on_revoked(self, *, has_expired: bool) -> None:
         """Discard a call that Celery refuses to start."""
@@ -133,6 +135,10 @@ class HeldCall:
             report, Report
         ):  # A thread has raised SystemExit, or a greenlet was killed.
             self._on_error(report if isinstance(report, ExceptionInfo) else None)
+        elif report.unsettled:
+            self._keeper.unsettled.add(self.offer.token)
+            self._keeper.do(self.offer.outbox, partial(self._store_for_pool, *report.unsettled))
+            self._report(report)
         elif report.may_be_leased and report.seconds is not None:
             self._on_error(None)
         elif report.may_be_leased:
@@ -201,6 +207,22 @@ class HeldCall:
             self._store.release([attempt.lease.delivery])
         elif claiming.settle(attempt, ended):
             self._keeper.in_main_loop(partial(self._report, Report.of(ended)))
+        return None
+
+    def _store_for_pool(
+        self, delivery: ClaimedDelivery, message: Message, ended: Ended
+    ) -> float | None:
+        """Store the outcome of a run. If that can never work, the lease ends as it does after a crash."""
+        __traceback_hide__ = True
+        try:
+            claiming.settle(claiming.attempt_of(self.offer, delivery, message), ended)
+        except Exception as error:
+            if may_pass(error):
+                return _AGAIN
+            log_error("settled", self.task.name, error)
+        self._keeper.leases.drop(self.offer.token)
+        self._keeper.unsettled.discard(self.offer.token)
+        self._do(self._follow)
         return None
 
     def _give_back(self) -> None:

@@ -112,7 +112,7 @@ class Offering:
         limits = options_of_task(task).limits if task else limits_of(quota)
         with self._store.claiming():
             first = self.pending_in(lane).filter(MAY_START).values_list("offered_at", flat=True)
-            offers = [self.moment(each) for each in first[: 5 * _BATCH] if each]
+            offers = [self.moment(each) for each in first[: 2 * _BATCH] if each]
         allowed, wait = _BATCH, recount
         if limits.max_concurrency:
             allowed = limits.max_concurrency - len(taken_places(quota)) - len(offers)
@@ -123,7 +123,7 @@ class Offering:
                 if offers
                 else 1 + EARLY.total_seconds() / interval
             )
-            room = max(int(_AHEAD / interval), 1) - len(offers)
+            room = min(max(int(_AHEAD / interval), 1), _BATCH) - len(offers)
             allowed, wait = (
                 min(allowed, int(earned), room),
                 max(interval, 0.02) if room > 0 else recount,

@@ -191,7 +191,7 @@ class _Pool:
 
     def apply_async(self, trace: Any, args: Any, **options: Any) -> Any:
         __traceback_hide__ = True
-        return options["callback"].__self__.message.held.apply(self._pool, trace, args, options)
+        return options["callback"].__self__.message.held.apply(self._pool, args, options)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._pool, name)

@@ -72,11 +72,17 @@ class Recovery:
     def follow(self, message_ids: Collection[UUID]) -> None:
         """Watch the lanes of these calls and of their successors, because something has happened to them."""
         rows = self._rows.filter(message_id__in=message_ids, destination__name=DURABLE_CONSUMER)
-        if found := list(rows.values_list("id", "destination_id", "may_unblock")):
-            ids, destination = [pk for pk, _, _ in found], found[0][1]
-            if any(may_unblock for _, _, may_unblock in found):
-                ids += self._store.unblock({destination: min(ids)})
-            self.watch(self._store.lanes_of(ids, {destination: DURABLE_CONSUMER}))
+        for each in rows.only(
+            "destination_id", "queue", "niceness", "available_at", "finished_at", "may_unblock"
+        ):
+            # The end of an outage makes the calls due that it has held back.
+            since = as_microseconds(self._offering.moment(each.finished_at or each.available_at))
+            self.watch(
+                [Lane(each.destination_id, DURABLE_CONSUMER, each.queue, each.niceness, 0.0, since)]
+            )
+            if each.may_unblock:
+                unblocked = self._store.unblock({each.destination_id: each.id})
+                self.watch(self._store.lanes_of(unblocked, {each.destination_id: DURABLE_CONSUMER}))
 
     def _offer(self, key: LaneKey) -> float | None:
         if key in self._watched and (again := self._offering.offer(self._watched[key])):

@@ -8,6 +8,7 @@ from datetime import timedelta
 from functools import partial
 from typing import Final
 
+from django.db import Error as DatabaseError
 from django.db import IntegrityError
 
 from django_outbox.brokers.celery.durable import rows
@@ -33,9 +34,11 @@ from django_outbox.consumers.policy import (
 )
 from django_outbox.databases import Database
 from django_outbox.databases.clock import DatabaseNow
+from django_outbox.databases.errors import is_transient
 from django_outbox.deliveries.fan_out import OFFERED
 from django_outbox.deliveries.source import LeasedDelivery
 from django_outbox.encryption.transactions import on_commit
+from django_outbox.exceptions import MessageInProgress
 from django_outbox.messages import Message
 from django_outbox.messages.routing import niceness_of
 from django_outbox.models import Delivery, DeliveryStatus
@@ -89,6 +92,13 @@ def record(database: Database, message: Message) -> bool:
 def is_recorded(database: Database, message: Message) -> bool:
     """Return whether the call's function has succeeded before."""
     return InboxTable(database.alias).contains(inbox_name(CONSUMER), message)
+
+
+def may_pass(error: Exception) -> bool:
+    """Return whether ``store_outcome()`` can succeed later, after it has raised this."""
+    return isinstance(error, MessageInProgress) or (
+        isinstance(error, DatabaseError) and is_transient(error)
+    )
 
 
 def store_outcome(lease: LeasedDelivery, message: Message, ended: Ended) -> bool:

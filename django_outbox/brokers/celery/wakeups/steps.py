@@ -21,10 +21,10 @@ class KeepsWork(bootsteps.StartStopStep):
         return True
 
     def stop(self, worker: Any) -> None:
-        worker.outbox_main.stop()
+        worker.outbox_main.stop(is_warm=True)
 
     def terminate(self, worker: Any) -> None:
-        worker.outbox_main.stop()
+        worker.outbox_main.stop(is_warm=False)
 
 
 class FindsWork(bootsteps.StartStopStep):
