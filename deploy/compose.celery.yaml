@@ -29,7 +29,7 @@ services:
     depends_on:
       topology: { condition: service_completed_successfully }
 
-  # Run exactly one beat. It finds retries and lost wake-ups, and starts the pruning.
+  # Run exactly one beat. It starts your periodic tasks and schedules.
   celery-beat:
     <<: *celery
     extends: { file: compose.yaml, service: topology }

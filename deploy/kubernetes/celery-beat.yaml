@@ -1,4 +1,4 @@
-# Celery beat finds retries and lost wake-ups, and starts the pruning. While it is down, those wait.
+# Celery beat starts your periodic tasks and schedules. While it is down, those wait.
 apiVersion: apps/v1
 kind: Deployment
 metadata:

@@ -245,16 +245,20 @@ class HeldCall:
             self._do(self._follow)
 
     def _tell_celery(self, request: Any, report: Report) -> None:
+        if not report.traced and report.cause and report.cause not in DISCARDING:
+            details, extra = (request.name, request.id, report.reason), {"task": request.name}
+            if report.outcome is Outcome.FAILED:
+                logger.error(
+                    "Task %s[%s] failed: %s", *details, extra={"event": "task_cut_short", **extra}
+                )
+            else:
+                logger.warning(
+                    "Task %s[%s] will run again: %s",
+                    *details,
+                    extra={"event": "task_cut_short", **extra},
+                )
         if report.traced:
             request.on_success(report.traced)
-        elif report.outcome in (Outcome.CUT_SHORT, Outcome.WAIT):
-            logger.warning(
-                "Task %s[%s] will run again: %s",
-                request.name,
-                request.id,
-                report.reason,
-                extra={"event": "task_cut_short", "task": request.name},
-            )
         elif report.outcome is Outcome.FAILED and report.cause is Cause.TIMED_OUT:
             if self._einfo is not None:
                 request.on_failure(self._einfo)
