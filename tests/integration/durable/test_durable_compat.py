@@ -27,6 +27,7 @@ def test_a_request_has_the_chain_and_runs_in_the_tracer():
     message = Message('[[], {}, {"errbacks": []}]', None, "application/json", headers=headers)
     request = compat.request_for(task, message)
     assert request.request_dict["errbacks"] == []
+    compat.renew_tracer(task, "worker")
     assert compat.trace(app, *compat.pool_arguments(request))[:2] == (0, "[]")
 
 
