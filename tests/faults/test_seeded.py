@@ -77,15 +77,25 @@ def test_rabbitmq_and_celery_keep_their_guarantees(tmp_path, server):
     assert result["effects"] > 0
 
 
-@pytest.mark.parametrize("broker", ["rabbitmq", pytest.param("redis", marks=pytest.mark.deep)])
-def test_celerys_workers_keep_the_guarantees_of_events_and_durable_tasks(tmp_path, broker):
-    options = {"woken": True, "broker": broker == "rabbitmq", "redis": broker == "redis"}
+def test_celerys_workers_keep_the_guarantees_of_events_and_durable_tasks(tmp_path):
+    options = {"woken": True, "broker": True, "gevent": False, "results": False}
 
     result = run(tmp_path, "postgresql", "--seed=3 --seconds=8", **EVERYTHING, **options)
 
     assert result["violations"] == {}
     assert result["effects"] > 0
     assert result["webhooks"] > 0
+    assert result["durable_calls"] > 0
+
+
+def test_durable_tasks_on_redis_survive_kills_flushes_duplicates_and_backend_outages(tmp_path):
+    kinds = "celery.kill celery.child broker.purge broker.duplicate backend.unreachable"
+    options = {"woken": True, "broker": False, "redis": True, "gevent": True, "results": True}
+
+    result = run(tmp_path, "postgresql", f"--seed=8 --seconds=8 --only {kinds}", **options)
+
+    assert result["violations"] == {}
+    assert {each.split()[1] for each in result["faults"]} == set(kinds.split())
     assert result["durable_calls"] > 0
 
 

@@ -48,8 +48,12 @@ def run_schedule(options, arguments, folder, database, node):
     ]
     faults = [replace(each, lasts=arguments.lasts or each.lasts) for each in faults]
     queues, began = Queues(node.broker) if options.broker else None, time.monotonic()
-    with closing(Endpoints()) as endpoints:
-        deployment = Deployment(options, folder, database, node, endpoints)
+    backend = Redis(folder) if options.results else None
+    with closing(Endpoints()) as endpoints, ExitStack() as cleanup:
+        if backend:
+            cleanup.callback(backend.kill)
+            backend.start()
+        deployment = Deployment(options, folder, database, node, backend, endpoints)
         oracle = Oracle(deployment, queues)
         if queues:
             queues.delete()
@@ -73,6 +77,7 @@ def run_schedule(options, arguments, folder, database, node):
             for code, examples in deployment.violations.items()
         },
         **oracle.statistics(),
+        "duplicated_messages": deployment.duplicated_messages,
         "caught_up_in": round(catching_up, 1),
         "seconds": round(time.monotonic() - began, 1),
         "options": asdict(options),

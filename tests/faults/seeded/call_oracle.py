@@ -4,10 +4,8 @@ from collections import Counter, defaultdict
 from itertools import pairwise
 from typing import NamedTuple
 
-from tests.faults.seeded.options import MAX_ATTEMPTS, RETRIES
+from tests.faults.seeded.options import MAX_ATTEMPTS, POOL_SIZES, RETRIES
 
-#: The processes of all pools. One fault can interrupt one call in each of them.
-_PROCESSES = 4
 _FAILING = ("failing", "hopeless")
 _OUTCOMES = ("returned", "failed", "lost", "overdue")
 _DEAD = """
@@ -43,6 +41,7 @@ class CallOracle:
     def __init__(self, deployment):
         query, runs = deployment.database.query, deployment.folder / "runs"
         self._report = deployment.report
+        self._most_running = sum(POOL_SIZES[each] for each in deployment.options.pools)
         rows = query("SELECT task_id, task, fate, follows, aggregate FROM shop_call ORDER BY id")
         self._calls = [Call(*row) for row in rows]
         self._letters = query(_DEAD)
@@ -77,7 +76,7 @@ class CallOracle:
         hit = [
             k for k, cause in self._dead.items() if cause == "crashed" and not self._of(k, "died")
         ]
-        if len(hit) > _PROCESSES * len(faults):
+        if len(hit) > self._most_running * len(faults):
             self._report("call_interrupted_without_fault", hit)
         self._check_order()
 
@@ -88,6 +87,9 @@ class CallOracle:
         )
         return {
             "durable_calls": len(self._calls),
+            "calls_in_gevent": sum(
+                any("/" in each.process for each in steps) for steps in self._steps.values()
+            ),
             "chained_calls": sum(bool(call.follows) for call in self._calls),
             "retried_calls": sum(retries == 1 for _, retries in starts),
             "repeated_calls": sum(count > 1 for count in starts.values()),

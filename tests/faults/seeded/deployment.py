@@ -12,6 +12,7 @@ from dataclasses import asdict
 from datetime import UTC, datetime
 from functools import partial
 
+from tests.faults.seeded.options import POOL_SIZES
 from tests.faults.seeded.processes import Process, Service, writing_to
 from tests.support.proxy import TcpProxy
 from tests.support.threads import wait_until
@@ -21,11 +22,13 @@ _KEYRING = f"a:primary:{base64.b64encode(os.urandom(32)).decode()}"
 
 
 class Deployment:
-    """Starts and stops the shop. ``node`` is the broker, or None if the options need none."""
+    """Starts and stops the shop. ``node`` is the broker and ``backend`` the result backend, or None if the options need none."""
 
-    def __init__(self, options, folder, database, node, endpoints):
+    def __init__(self, options, folder, database, node, backend, endpoints):
         self.options, self.folder = options, folder
         self.database, self.node, self.endpoints = database, node, endpoints
+        self.backend = backend
+        self.duplicated_messages = 0
         self.services = []
         self.killed_children = []
         """The name of the service, for each time that a fault has killed one of its worker processes."""
@@ -69,10 +72,10 @@ class Deployment:
             consume.append(f"--processes={options.processes}")
             recycling = []
         celery = ["celery", "-A", f"{_SHOP}.celery"]
-        worker = [*celery, "worker", "-c2", "-lINFO", "--without-gossip", "--without-mingle"]
-        for _ in range(2):
+        worker = [*celery, "worker", "-lINFO", "--without-gossip", "--without-mingle"]
+        for pool in options.pools:
             if options.woken:
-                self._add(["celery"], worker)
+                self._add(["celery", pool], [*worker, "-P", pool, f"-c{POOL_SIZES[pool]}"])
                 continue
             if options.combined:
                 self._add(["consumer", "relay", "sender"], [*consume, "--relay"], recycling)
@@ -82,12 +85,20 @@ class Deployment:
             if options.webhooks:
                 self._add(["sender"], ["django", "outbox_webhooks"])
         if options.celery:
-            self._add(["celery"], worker)
-        if options.woken:
+            self._add(["celery", "prefork"], [*worker, "-c2"])
+        if options.woken and options.beat:
             self._add(["beat"], [*celery, "beat", f"--schedule={self.folder / 'beat'}"])
         self._add(["producer"], [f"{_SHOP}.produce"], [-signal.SIGTERM])
         calls = self.folder / "calls"
         wait_until(lambda: calls.exists() or self.violations, "a handler runs", 0.1, patience=120)
+        if options.gevent:  # It starts more slowly than the others, and would miss the faults.
+            log = self.folder / "celery-1.log"
+            wait_until(
+                lambda: b" ready." in log.read_bytes() or self.violations,
+                "the gevent worker is ready",
+                0.1,
+                patience=120,
+            )
         if self.violations:
             logs = "".join(each.read_text()[-2000:] for each in self.folder.glob("*.log"))
             raise RuntimeError(f"The shop did not start: {dict(self.violations)}\n{logs}")
@@ -130,7 +141,8 @@ class Deployment:
         return Process(arguments, environment, self.folder / "commands.log").wait()
 
     def _ports(self):
-        return {"database": self.database.port} | ({"broker": self.node.port} if self.node else {})
+        servers = {"database": self.database, "broker": self.node, "backend": self.backend}
+        return {name: server.port for name, server in servers.items() if server}
 
     def _environment(self, ports):
         broker = self.node.url(ports["broker"]) if self.node else ""
@@ -142,5 +154,6 @@ class Deployment:
             "SHOP_DATABASE": self.database.url(ports["database"]),
             "SHOP_KEYRING": _KEYRING,
             "SHOP_BROKER": broker,
+            "SHOP_BACKEND": self.backend.url(ports["backend"]) if self.backend else "",
             "SHOP_ENDPOINTS": json.dumps(self.endpoints.arguments()),
         }

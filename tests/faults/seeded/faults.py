@@ -7,6 +7,8 @@ from collections import defaultdict
 from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 
+from tests.faults.seeded.brokers import duplicate_messages
+
 #: How each fault of a connection begins and ends, given its ``TcpProxy``.
 _NETWORK = {
     "cut": (lambda proxy: proxy.cut(), lambda proxy: None),
@@ -32,6 +34,9 @@ WEIGHTS = {
     "consumer.child": 4,
     "beat.kill": 4,
     "broker.purge": 4,
+    "broker.duplicate": 6,
+    "backend.unreachable": 4,
+    "backend.full": 2,
     "producer.kill": 1,
     "broker.unreachable": 2,
     "broker.crash": 0.5,
@@ -91,7 +96,9 @@ def _fits(kind, options):
     """Return whether the deployment has the parts that the fault needs."""
     present = {
         "celery": options.celery or options.woken,
-        "beat": options.woken,
+        "beat": options.woken and options.beat,
+        "backend": options.results,
+        "duplicate": options.woken,
         "purge": options.woken,
         "relay": not options.woken,
         "consumer": not options.woken,
@@ -110,12 +117,22 @@ def _fits(kind, options):
     return all(present.get(part, True) for part in kind.split("."))
 
 
+def _reject(services, server, seconds):
+    """Make the server unreachable for these services."""
+    with ExitStack() as outage:
+        for service in services:
+            service.proxies[server].reject()
+            outage.callback(service.proxies[server].reject, False)
+        time.sleep(seconds)
+
+
 class Injector:
     """Runs each fault in its own thread, so that faults overlap. A server has one fault at a time."""
 
     def __init__(self, deployment):
         self._deployment = deployment
-        self._locks = defaultdict(nullcontext, broker=threading.Lock(), database=threading.Lock())
+        servers = ("broker", "backend", "database")
+        self._locks = defaultdict(nullcontext, {each: threading.Lock() for each in servers})
         self._errors = []
 
     def run(self, faults, seconds):
@@ -142,7 +159,8 @@ class Injector:
             self._errors.append(error)
 
     def _process(self, what, fault):
-        services = self._deployment.with_role(fault.kind.partition(".")[0])
+        role = "prefork" if fault.kind == "celery.child" else fault.kind.partition(".")[0]
+        services = self._deployment.with_role(role)
         service = services[fault.target % len(services)]
         match what.split("."):
             case ["kill"]:
@@ -176,11 +194,10 @@ class Injector:
         node = self._deployment.node
         match what:
             case "unreachable":
-                with ExitStack() as outage:
-                    for service in self._deployment.services:
-                        service.proxies["broker"].reject()
-                        outage.callback(service.proxies["broker"].reject, False)
-                    time.sleep(fault.lasts)
+                _reject(self._deployment.services, "broker", fault.lasts)
+            case "duplicate":
+                count = duplicate_messages(node.url(node.port), fault.lasts)
+                self._deployment.duplicated_messages += count
             case "crash":
                 node.crash()
             case "purge":
@@ -190,6 +207,12 @@ class Injector:
             case "alarm":
                 with node.memory_alarm():
                     time.sleep(fault.lasts)
+
+    def _backend(self, what, fault):
+        if what == "full":
+            self._deployment.backend.refuse_writes(fault.lasts)
+        else:  # The producer stays connected, because Celery's own delay() would raise.
+            _reject(self._deployment.with_role("celery"), "backend", fault.lasts)
 
     def _receiver(self, what, fault):
         self._deployment.endpoints.fail(fault.target, what, fault.lasts)

@@ -9,6 +9,8 @@ import django
 MAX_ATTEMPTS = 6
 #: How often a durable task may call ``self.retry()``.
 RETRIES = 2
+#: How many tasks a Celery worker runs at once, for each kind of pool.
+POOL_SIZES = {"prefork": 2, "gevent": 8}
 #: The value of the one personal field. It must appear only in handlers and at endpoints with a grant.
 MARKER = "Marker-402719553861"
 
@@ -47,6 +49,12 @@ class Options:
     """Whether Celery's workers run the relay, the consumers and the webhook sender, and also durable tasks. No seed chooses this."""
     redis: bool = False
     """Whether these workers use Redis. The schedule then has no RabbitMQ."""
+    gevent: bool = False
+    """Whether the second of these workers uses gevent instead of prefork."""
+    results: bool = False
+    """Whether these workers store results, in a Redis server that is not their broker."""
+    beat: bool = True
+    """Whether beat runs beside these workers. No seed turns it off."""
     mutations: tuple[str, ...] = ()
     """The deliberate bugs from ``shop/mutations.py``."""
 
@@ -54,6 +62,11 @@ class Options:
     def lease(self):
         """Return the seconds for which work is leased. A broker's timeouts must fit into half of that."""
         return 8 if self.broker or self.redis else 4
+
+    @property
+    def pools(self):
+        """Return the pool of each Celery worker in a schedule with ``woken``."""
+        return "prefork", "gevent" if self.gevent else "prefork"
 
     @property
     def on_database(self):
@@ -88,4 +101,5 @@ def choose(seed, transport, overrides):
     if overrides.get("woken"):  # Celery's prefork processes may not start processes of their own.
         broker = not overrides.get("redis")
         chosen = replace(chosen, broker=broker, unruly=False, processes=None, combined=False)
+        chosen = replace(chosen, gevent=dice.random() < 0.5, results=dice.random() < 0.5)
     return replace(chosen, **overrides)

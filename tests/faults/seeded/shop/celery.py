@@ -22,6 +22,11 @@ else:
     app.conf.task_queues = [
         Queue("work", Exchange(""), routing_key="work", no_declare=True, queue_arguments=quorum)
     ]
+if settings.SHOP.results:
+    app.conf.result_backend = settings.RESULT_BACKEND
+    app.conf.task_track_started = True
+    # Celery's own retries would hide a short outage.
+    app.conf.result_backend_transport_options = {"retry_policy": {"max_retries": 1}}
 app.conf.worker_hijack_root_logger = False
 # Workers with one host name would compete for the exclusive queue of remote control.
 app.conf.worker_enable_remote_control = False

@@ -15,6 +15,7 @@ from celery import chain, signals
 from celery.exceptions import TimeLimitExceeded, WorkerLostError
 from django.conf import settings
 from django.db import DatabaseError, InterfaceError
+from kombu.utils.compat import detect_environment
 
 from tests.faults.seeded.options import MARKER, RETRIES
 from tests.faults.seeded.shop.celery import app
@@ -22,11 +23,14 @@ from tests.faults.seeded.shop.models import Booking, Call
 
 #: The relative frequency of each behaviour that a call asks of its task.
 FATES = {"good": 76, "flaky": 12, "failing": 3, "hopeless": 3, "dying": 3, "dying_late": 3}
+_IN_GEVENT = detect_environment() == "gevent"
 
 
 def note(what, task_id, retries=0):
+    # The oracle takes a process to run one call at a time. With gevent, each run counts as a process.
+    process = f"{os.getpid()}/{task_id}/{retries}" if _IN_GEVENT else os.getpid()
     with Path(os.environ["SHOP_CALLS"]).with_name("runs").open("a") as runs:
-        runs.write(f"{what} {task_id} {retries} {os.getpid()} {time.time():.3f}\n")
+        runs.write(f"{what} {task_id} {retries} {process} {time.time():.3f}\n")
 
 
 def work(self, previous=None, *, fate, customer, follows):
@@ -36,7 +40,8 @@ def work(self, previous=None, *, fate, customer, follows):
     if self.name == "atomic":
         Booking.objects.create(task_id=self.request.id, retries=self.request.retries)
         if random.random() < 0.2:
-            make_call(random).delay()
+            # Subscribing to the result would be the task's own failure while the backend is down.
+            make_call(random).apply_async(ignore_result=True)
     else:
         with suppress(DatabaseError, InterfaceError):  # It would be the task's own failure.
             Call.objects.exists()
@@ -55,7 +60,8 @@ def work(self, previous=None, *, fate, customer, follows):
 
 
 def die_once(request):
-    if not request.delivery_info["redelivered"]:
+    # With gevent, this would end the whole worker so often that it did little else.
+    if not request.delivery_info["redelivered"] and not _IN_GEVENT:
         note("died", request.id)
         os.kill(os.getpid(), signal.SIGKILL)
 

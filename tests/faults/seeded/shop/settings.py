@@ -8,6 +8,7 @@ from tests.faults.seeded.options import MAX_ATTEMPTS, Options
 env = environ.Env()
 SHOP = Options(**env.json("SHOP_OPTIONS"))
 BROKER = env.str("SHOP_BROKER")
+RESULT_BACKEND = env.str("SHOP_BACKEND")
 
 SECRET_KEY = "faults"
 USE_TZ = True
