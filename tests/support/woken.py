@@ -29,8 +29,13 @@ class Woken:
 
     def beat(self, *arguments, **environment):
         schedule = f"--schedule={self.workers.folder / 'schedule'}"
+        app = self.outbox["CELERY"]["APP"]
+        return self.program("celery", "--app", app, "beat", schedule, *arguments, **environment)
+
+    def program(self, *arguments, **environment):
+        """Start ``python -m ARGUMENTS`` with the project's settings."""
         return self.workers._run(
-            ["-m", "celery", "--app", self.outbox["CELERY"]["APP"], "beat", schedule, *arguments],
+            ["-m", *arguments],
             self.outbox,
             CHILD_BROKER=self.app.conf.broker_url,
             CHILD_QUEUE=self.queue,
