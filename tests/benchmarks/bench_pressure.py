@@ -1,9 +1,15 @@
-"""What an event costs in Celery's workers beside a backup, in a rush, and with 200 consumers.
+"""What an event or a durable call costs in Celery's workers under pressure.
 
-    uv run python -m tests.benchmarks.bench_pressure [snapshot] [rush] [consumers] [--rounds 3] [--database mariadb]
+    uv run python -m tests.benchmarks.bench_pressure [SITUATION …] [--rounds 3] [--database mariadb]
 
-Each event is about a new aggregate, and has two consumers. Every run starts its own database server and
-Redis, and needs Linux. The processor time includes the servers and the producer.
+Events are measured beside a backup (``snapshot``), in a ``rush``, and with 200 ``consumers``. Each event is about a new
+aggregate, and has two consumers.
+
+Durable calls are measured after a growing history (``durable-history``), beside a backup (``durable-snapshot``), and
+with 200 tasks (``durable-tasks``). ``durable-gevent`` compares their rate with plain Celery's, for tasks that sleep for
+a second in a worker with ``-P gevent -c 50``.
+
+Every run starts its own database server and Redis, and needs Linux. The processor time includes the servers and the producer.
 """
 
 import argparse
@@ -13,6 +19,7 @@ import subprocess
 import sys
 import tempfile
 from contextlib import ExitStack
+from functools import partial
 from pathlib import Path
 from statistics import median
 
@@ -22,12 +29,12 @@ from tests.support.redis_server import RedisServer
 SERVERS = {"postgresql": PostgreSQLServer, "mariadb": MariaDBServer}
 
 
-def run(database, situation, topics=1, batch=None):
+def run(database, situation, topics=1, batch=None, way="events", ages=()):
     with ExitStack() as stack:
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         redis = RedisServer(Path(folder))
         stack.callback(redis.stop)
-        given = {"way": "outbox", "situation": situation, "topics": topics, "batch": batch}
+        given = {"way": way, "situation": situation, "topics": topics, "batch": batch, "ages": ages}
         environment = os.environ | {
             "DJANGO_SETTINGS_MODULE": "tests.benchmarks.pressure_settings",
             "DATABASE_URL": stack.enter_context(SERVERS[database]()).url(),
@@ -41,15 +48,24 @@ def run(database, situation, topics=1, batch=None):
     return json.loads(done.stdout)
 
 
-def consumers(database):
-    few, many = (run(database, "consumers", topics)["processor ms"] for topics in (1, 100))
+def consumers(database, way="events"):
+    few, many = (run(database, "consumers", topics, way=way)["processor ms"] for topics in (1, 100))
     return {"processor ms with 2": few, "processor ms with 200": many, "ratio": many / few}
 
 
+def gevent(database):
+    plain, durable = (run(database, "gevent", way=way)["rate"] for way in ("plain", "durable"))
+    return {"plain a second": plain, "durable a second": durable, "ratio": durable / plain}
+
+
 SITUATIONS = {
-    "snapshot": lambda database: run(database, "snapshot", batch=500),
-    "rush": lambda database: run(database, "rush"),
+    "snapshot": partial(run, situation="snapshot", batch=500, ages=(0, 5000, 50_000)),
+    "rush": partial(run, situation="rush"),
     "consumers": consumers,
+    "durable-history": partial(run, situation="history", way="durable", ages=(0, 1000, 5000)),
+    "durable-snapshot": partial(run, situation="snapshot", way="durable", ages=(0, 1000, 5000)),
+    "durable-tasks": partial(consumers, way="durable"),
+    "durable-gevent": gevent,
 }
 
 

@@ -20,6 +20,8 @@ from tests.benchmarks.pressure_project import RUN
 from tests.benchmarks.processor import processor_ms
 from tests.support.proxy import TcpProxy
 
+#: An event has two effects, and a call has one.
+EFFECTS = 2 if RUN.way == "events" else 1
 numbers = count()
 stack = ExitStack()
 
@@ -43,6 +45,10 @@ def start_beat():
 
 def commit(events=1):
     with transaction.atomic():
+        if RUN.way == "durable":
+            for _ in range(events):
+                project.app.tasks[f"task{next(numbers) % (2 * RUN.topics)}"].delay(time.time())
+            return
         django_outbox.enqueue_many(
             django_outbox.Event(
                 f"topic{n % RUN.topics}.changed", {"sent_at": time.time()}, aggregate=("order", n)
@@ -62,10 +68,10 @@ def handle(commits, events=1):
         commit(events)
         time.sleep(0.1)
     deadline = time.monotonic() + 900
-    while (found := effects()) < 2 * commits * events:
+    while (found := effects()) < EFFECTS * commits * events:
         assert time.monotonic() < deadline, f"only {found} effects have happened"
         time.sleep(0.5)
-    assert found == 2 * commits * events, "an effect was repeated"
+    assert found == EFFECTS * commits * events, "an effect was repeated"
     return [delay for (delay,) in query("SELECT delay FROM effect")]
 
 
@@ -77,17 +83,22 @@ def pages():
     return int(query(f"{fetched} WHERE relname LIKE 'django_outbox%'")[0][0])
 
 
-def snapshot():
-    """Measure single events, without ticks, while a snapshot gets older."""
-    start("worker", "-c2")
-    handle(1)
+def open_snapshot():
     backup = stack.enter_context(closing(connection.copy())).cursor()
     steps = ["BEGIN", "SET TRANSACTION ISOLATION LEVEL REPEATABLE READ"]
     for step in reversed(steps) if connection.vendor == "mysql" else steps:
         backup.execute(step)
     backup.execute("SELECT count(*) FROM auth_user")
+
+
+def history():
+    """Measure single events or calls, without beat, while the history grows."""
+    start("worker", "-c2")
+    handle(1)
+    if RUN.situation == "snapshot":
+        open_snapshot()
     figures, handled = {}, 0
-    for age in (0, 5000, 50_000):
+    for age in RUN.ages:
         handle((age - handled) // 1000, events=1000)
         handled = age
         handle(40)  # Each process reads the new history once.
@@ -127,21 +138,42 @@ def rush():
 
 
 def consumers():
-    """Measure the processor time for one effect at ten events a second."""
+    """Measure the processor time for one effect at ten events or calls a second."""
     start("worker", "-c4")
     start_beat()
     handle(1)
-    handle(100)
+    handle(200 // EFFECTS)
     before = processor_ms()
     delays = handle(200)
     return {"processor ms": (processor_ms() - before) / len(delays)}
+
+
+def gevent():
+    """Measure the tasks a second for a backlog, without the first and the last hundred."""
+    project.ENDS.touch()
+    with transaction.atomic():
+        for _ in range(700):
+            project.sleep.delay()
+    start("worker", "-P", "gevent", "-c50")
+    start_beat()
+    deadline = time.monotonic() + 300
+    while len(ends := project.ENDS.read_text().split()) < 700:
+        assert time.monotonic() < deadline, f"only {len(ends)} tasks have ended"
+        time.sleep(0.5)
+    return {"rate": 500 / (float(ends[600]) - float(ends[100]))}
 
 
 def main():
     django.setup()
     call_command("migrate", verbosity=0)
     query("CREATE TABLE effect (messages int, delay float)")
-    situation = {"snapshot": snapshot, "rush": rush, "consumers": consumers}[RUN.situation]
+    situation = {
+        "history": history,
+        "snapshot": history,
+        "rush": rush,
+        "consumers": consumers,
+        "gevent": gevent,
+    }[RUN.situation]
     with stack:
         print(json.dumps(situation()))
 
