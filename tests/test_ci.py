@@ -30,6 +30,12 @@ def test_the_jobs_on_github_run_every_step():
     assert set(" ".join(on_github).split()) == local
 
 
+def test_every_step_that_runs_pytest_in_its_own_environment_is_in_the_lists():
+    text = RUN.read_text()
+    lists = set(re.findall(r"\w+", text.rpartition("  beside ")[2].partition("\nfi")[0]))
+    assert set(re.findall(r"pytest_in (\w+)", text)) - lists == {"prereleases"}
+
+
 def test_a_release_waits_for_the_full_matrix():
     release = jobs("release.yml")
     assert release["test"] == {"uses": "./.github/workflows/ci.yml", "with": {"full": True}}

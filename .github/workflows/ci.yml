@@ -28,7 +28,7 @@ jobs:
           - docs tests
           - oldest mysqlclient
           - matrix debezium
-          - released
+          - released celery56
           - newest
     uses: ./.github/workflows/steps.yml
     with:
