@@ -38,7 +38,10 @@ def rolled_back(durable):
 
 @on_every_database
 @pytest.mark.parametrize("atomic", [False, True])
-def test_drain_runs_chains_chords_and_retries(durable, pay, rolled_back, atomic):
+def test_drain_runs_chains_chords_and_retries(durable, pay, rolled_back, atomic, monkeypatch):
+    # Celery 5.6 gives a chain that begins with a chord to the current app.
+    monkeypatch.setattr("celery._state._tls.current_app", durable.app)
+
     @durable.task("shop.poll", bind=True, atomic=atomic)
     def poll(self, amounts):
         if not self.request.retries:
