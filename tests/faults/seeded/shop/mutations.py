@@ -5,8 +5,8 @@ Each function patches the package in every process of a schedule that names it i
 
 import itertools
 
-from django_outbox.brokers.celery.durable import endings
-from django_outbox.brokers.celery.durable.attempt import DurableAttempt
+from django_outbox.brokers.celery.durable import attempt, settling
+from django_outbox.brokers.celery.durable.atomic import TaskTransaction
 from django_outbox.databases import database_for
 from django_outbox.deliveries import fan_out
 from django_outbox.deliveries.source import DatabaseSource
@@ -40,17 +40,20 @@ def no_order():
 
 def repeat_every_call():
     """Run an interrupted durable task again, although it has not allowed that."""
-    endings.may_repeat = lambda task, after_time_limit: True
+    attempt._may_repeat = lambda task, why: True
 
 
 def no_transaction():
     """Run a durable task in autocommit although it has ``atomic=True``."""
-    DurableAttempt._atomically = lambda self, message, function: function()
+    TaskTransaction.call = lambda self, run, function: function()
 
 
 def no_next_steps():
     """Settle a durable call without storing the next step of its chain."""
-    DurableAttempt._write = lambda self, calls: None
+    store = settling._store_success
+    settling._store_success = lambda lease, message, ended, is_first: store(
+        lease, message, ended, is_first=False
+    )
 
 
 def wrong_owner():
