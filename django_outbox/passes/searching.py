@@ -40,6 +40,8 @@ from django_outbox.tenants import claiming
 _SLICE: Final = 0.25
 #: If searches need fewer seconds than this between them, every tick makes one.
 _SHORTEST_SPACING: Final = 5.0
+#: Only one worker searches, so it may use this many times the share of its time that a single loop may.
+_SHARE: Final = 5
 
 
 class Search:
@@ -79,8 +81,7 @@ class Search:
 
         If the search is slow, as it is beside an old snapshot, some calls leave most of it out.
         """
-        began = monotonic()
-        is_full = began >= self._surveys_at
+        is_full = monotonic() >= self._surveys_at
         self._database.require_primary()
         self._publishing.note(Hints(since=0 if is_full else None))
         self._publish()
@@ -88,7 +89,7 @@ class Search:
             began = monotonic()
             if calls := [each for each in self._waker.search() if each.name == DURABLE_CONSUMER]:
                 self._reception.recovery(self._outbox).examine(calls)
-            self._spacing.record(monotonic() - began)
+            self._spacing.record((monotonic() - began) / _SHARE)
             if (interval := self._spacing.interval()) > _SHORTEST_SPACING:
                 self._surveys_at = began + interval
         self._waker.wake_runners(is_tick=True)

@@ -109,7 +109,8 @@ class Recovery:
                     partial(self._take_over, lane, ended, now), GRACE, ("take over", lane.key)
                 )
             if oldest:
-                self._suspect(lane, now, now - self._offering.moment(max(filter(None, oldest))))
+                age = now - self._offering.moment(max(filter(None, oldest)))
+                self._later(partial(self._suspect, lane, now, age), 0, ("suspect", lane.key))
 
     def _take_over(self, lane: Lane, ids: list[int], seen_at: datetime) -> float | None:
         """Interrupt the calls whose leases nobody has renewed, once their workers have had the time."""
