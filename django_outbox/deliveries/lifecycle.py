@@ -600,6 +600,14 @@ class Lifecycle(DeliveryTable):
             return is_held, False
         return True, bool(self._mark_started([then_start], then_start.failures + 1))
 
+    def finish_and_record(
+        self, delivery: ClaimedDelivery, consumer: str, row: Mapping[str, object]
+    ) -> bool:
+        """Commit the end of the delivery with its inbox row, and return whether it still had its lease."""
+        with self.database.atomic():
+            self.database.insert_new(consumer, [row])
+            return self.finish([delivery])[0]
+
     def finish_late(self, delivery: ClaimedDelivery) -> bool:
         """Mark a delivery as done whose handler has succeeded after the loss of its lease.
 

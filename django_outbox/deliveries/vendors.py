@@ -18,7 +18,7 @@ from django.db.backends.utils import CursorWrapper
 
 from django_outbox.conf import outbox_settings
 from django_outbox.databases import Database, compat, database_for, mysql, outbox_alias, sqlite
-from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener
+from django_outbox.databases.base import CLAIM_LOCK_TIMEOUT, WorkListener, processed_row
 from django_outbox.databases.claims import MESSAGE_COLUMNS, Lease
 from django_outbox.databases.clock import MICROSECONDS
 from django_outbox.databases.errors import is_void_plan
@@ -350,6 +350,11 @@ _FINISH_AND_START: Final = f""", started AS ({_THEN_START})
 SELECT (SELECT count(*) FROM finished) || ' ' || (SELECT count(*) FROM started),
     set_config('enable_seqscan', NULL, TRUE), set_config('plan_cache_mode', NULL, TRUE)
 """
+_RECORD: Final = """
+INSERT INTO {inbox} (consumer, message_id, topic, aggregate_type, aggregate_id, sequence)
+SELECT %s::text, %s::uuid, %s::text, %s::text, %s::text, %s::bigint
+"""
+_UNLESS_RECORDED: Final = "ON CONFLICT (consumer, message_id) DO NOTHING"
 _MESSAGE_AS: Final = {
     "payload": "message.payload::text",
     "headers": "message.headers::text",
@@ -491,6 +496,13 @@ class PostgreSQLStore(DeliveryStore):
             [(counts, *_)] = self._run(statements, params)
         finished, started = counts.split()
         return int(finished) == len(deliveries), started == "1"
+
+    def finish_and_record(
+        self, delivery: ClaimedDelivery, consumer: str, row: Mapping[str, object]
+    ) -> bool:
+        insert = _RECORD.format(inbox=self.database.inbox_table)
+        result = Statement(insert, _UNLESS_RECORDED, [consumer, *processed_row(row)])
+        return self.finish([delivery], result=result)[0]
 
     def _finishing(self, is_one: bool, result: str) -> str:
         """Return the statement that finishes deliveries, stores ``result`` and starts another one."""

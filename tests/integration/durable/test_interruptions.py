@@ -265,7 +265,7 @@ def test_an_outcome_that_can_never_be_stored_is_an_interruption(durable, monkeyp
     def fail(*args):
         raise ProgrammingError("permission denied")
 
-    monkeypatch.setattr(settling, "record", fail)
+    monkeypatch.setattr(settling, "inbox_row", fail)
     durable.task("shop.book")(book).delay(1)
     durable.work(), durable.later()
     assert (booked(), outcomes()) == ([1], [INTERRUPTED])

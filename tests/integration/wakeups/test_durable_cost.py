@@ -1,11 +1,11 @@
 """What a durable call costs."""
 
 import pytest
-from django.db import connection, transaction
+from django.db import transaction
+from django.db.backends.utils import CursorWrapper
 
-from django_outbox import enqueue
 from django_outbox.models import Delivery
-from tests.support.databases import on_every_database
+from tests.support.databases import on_every_database, on_postgresql
 from tests.support.durable_shop import durable
 
 __all__ = ["durable"]
@@ -13,31 +13,46 @@ __all__ = ["durable"]
 pytestmark = pytest.mark.usefixtures("no_hurry")
 
 
-def queries_of(durable, send):
-    """Return the queries of the caller and of the worker, once both have filled their caches."""
-    queries = []
+@pytest.fixture
+def queries(monkeypatch):
+    """The queries of every connection, because a worker has its own for the bookkeeping."""
+    noted, execute = [], CursorWrapper.execute
 
-    def note(execute, sql, *args):
-        if not sql.startswith("BEGIN"):  # Only SQLite sends it through a cursor.
-            queries.append(sql)
-        return execute(sql, *args)
+    def note(cursor, sql, params=None):
+        noted.append(sql)
+        return execute(cursor, sql, params)
 
-    for _ in range(3):
+    monkeypatch.setattr(CursorWrapper, "execute", note)
+    return noted
+
+
+def cost_of(durable, task, queries):
+    """Return the number of the caller's and the worker's queries, once both have filled their caches."""
+    counts = []
+    for _ in range(5):
         queries.clear()
-        with connection.execute_wrapper(note):
-            with transaction.atomic():
-                send()
-            durable.work()
-    return queries
+        with transaction.atomic():
+            task.delay()
+        durable.work()
+        counts.append(len(queries))
+    return min(counts)
+
+
+@on_postgresql
+@pytest.mark.parametrize(
+    ("options", "expected"), [({}, 3), ({"acks_late": True}, 3), ({"atomic": True}, 4)], ids=str
+)
+def test_a_call_is_stored_claimed_and_settled_with_one_query_each(
+    durable, queries, options, expected
+):
+    task = durable.task("shop.task", **options)(lambda: None)
+    assert cost_of(durable, task, queries) == expected, queries
+    assert Delivery.objects.done().count() == 5
 
 
 @on_every_database
-@pytest.mark.parametrize("options", [{}, {"acks_late": True}, {"atomic": True}], ids=str)
-@pytest.mark.parametrize("count", [2, pytest.param(200, marks=pytest.mark.slow)])
-def test_a_call_takes_at_most_two_queries_more_than_an_event(durable, count, options):
-    durable.shop.task("ledger")(lambda message: None)
-    tasks = [durable.task(f"shop.task{n}", **options)(lambda: None) for n in range(count)]
-    event = queries_of(durable, lambda: enqueue("order.paid", {}))
-    call = queries_of(durable, tasks[-1].delay)
-    assert Delivery.objects.done().count() == 6
-    assert len(call) <= len(event) + 2
+def test_a_call_costs_the_same_among_200_tasks(durable, queries):
+    alone = cost_of(durable, durable.task("shop.task")(lambda: None), queries)
+    tasks = [durable.task(f"shop.task{n}")(lambda: None) for n in range(200)]
+    assert cost_of(durable, tasks[-1], queries) == alone
+    assert Delivery.objects.done().count() == 10

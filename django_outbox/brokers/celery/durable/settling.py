@@ -107,11 +107,16 @@ def store_outcome(lease: LeasedDelivery, message: Message, ended: Ended) -> bool
     If another worker has taken the call over, only a success applies.
     """
     __traceback_hide__ = True
-    database = lease.store.database
+    store, database = lease.store, lease.store.database
     if isinstance(ended.result, Failed):
         with database.atomic():
             return _store_failure(lease, message, ended, ended.result)
     try:
+        is_simple = not (ended.calls or ended.has_progress)
+        if is_simple and store.finish_and_record(
+            lease.delivery, inbox_name(CONSUMER), inbox_row(message)
+        ):
+            return True
         with database.atomic():
             _store_success(lease, message, ended, ended.is_recorded or record(database, message))
     except IntegrityError:  # A sequence is behind. A dead letter would invite a second run.
