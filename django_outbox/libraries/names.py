@@ -158,6 +158,7 @@ DURABLE_RUNS: Final = Feature(
     {
         "celery.app.base:Celery": "control_cls",
         "celery.app.trace": "build_tracer task_has_custom fast_trace_task",
+        "celery.backends.base:Backend": "_call_task_errbacks",
         "celery.worker.request:Request": (
             "_context _eta _already_revoked _announce_revoked request_dict maybe_expire revoked"
         ),

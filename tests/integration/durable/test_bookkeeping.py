@@ -139,6 +139,21 @@ def refused(durable, monkeypatch):
     return Backend.refused
 
 
+@on_postgresql
+@pytest.mark.parametrize("down_for", [(), ("FAILURE",)], ids=str)
+def test_error_callbacks_run_once_even_if_the_failure_cannot_be_stored(durable, refused, down_for):
+    errors = []
+    at_once = durable.task("shop.note")(
+        lambda request, error, traceback: errors.append(type(error))
+    )
+    as_task = durable.task("shop.book")(lambda: book(1))
+    refused.update(down_for)
+    durable.task("shop.fail")(lambda: 1 / 0).apply_async(link_error=[at_once.s(), as_task.si()])
+    durable.work(), durable.later()
+    assert (errors, booked()) == ([ZeroDivisionError], [1])
+    assert [status for status, _ in outcomes()] == ["dead", "done"]
+
+
 of_every_kind = pytest.mark.parametrize(
     "options", [{}, {"acks_late": True}, {"atomic": True}], ids=["plain", "late", "atomic"]
 )

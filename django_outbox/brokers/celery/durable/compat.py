@@ -64,6 +64,12 @@ def trace(app: Any, *arguments: Any) -> Any:
     return _trace.fast_trace_task(*arguments, _loc=worker)
 
 
+def call_errbacks(backend: Any, request: Any, error: BaseException, traceback: Any) -> None:
+    """Call or send the request's error callbacks, without storing a result."""
+    __traceback_hide__ = True
+    backend._call_task_errbacks(request, error, traceback)
+
+
 def has_expired(request: Any) -> bool:
     """Return whether the request has expired. Unlike Celery, do not remember its id as revoked."""
     was_revoked = request.id in _state.revoked

@@ -216,14 +216,28 @@ def _mark_as_done(method: Callable[..., Any], task_id: str, *args: Any, **kwargs
 
 
 def _mark_as_failure(
-    method: Callable[..., Any], task_id: str, exc: Any, *args: Any, **kwargs: Any
+    method: Callable[..., Any],
+    task_id: str,
+    exc: Any,
+    traceback: Any = None,
+    *args: Any,
+    **kwargs: Any,
 ) -> Any:
     __traceback_hide__ = True
-    if run := _outside_function(task_id):
-        run.note_fault(exc)
-        if run.runs_again(run):
-            raise Unfinished
-    return method(task_id, exc, *args, **kwargs)
+    store = partial(method, task_id, exc, traceback, *args, **kwargs)
+    if not (run := _outside_function(task_id)):
+        return store()
+    is_first, request = run.fault is None, kwargs.get("request")
+    run.note_fault(exc)
+    if run.runs_again(run):
+        raise Unfinished
+    if not (request and request.errbacks and kwargs.get("call_errbacks")):
+        return store()
+    try:
+        return store(call_errbacks=False)
+    finally:  # Celery would skip them if the backend is down. It then reports that error too.
+        if is_first:
+            compat.call_errbacks(run.task.backend, request, exc, traceback)
 
 
 def is_atomic(task: Any) -> bool:
